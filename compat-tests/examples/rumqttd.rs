@@ -1,12 +1,12 @@
-//! A broker that was there before, bridged to weida paths: rumqttd runs in this process, and a gateway is its client on both ports.
-//! [D17a]
+//! Bridges an existing MQTT broker to weida paths. rumqttd runs in this process, and a gateway
+//! connects to both of its ports.
 //!
 //! ```text
 //! sensor ──3.1.1──> rumqttd ──3.1.1──> gateway ──/readings──> weida subscriber
 //! valve  <──5.0──── rumqttd <──5.0──── gateway <──/commands── weida pusher
 //! ```
 //!
-//! `cargo build -p weida-gateway`, then `cargo run -p weida-compat-tests --example rumqttd`.
+//! Run `cargo build -p weida-gateway`, then `cargo run -p weida-compat-tests --example rumqttd`.
 
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
@@ -21,9 +21,10 @@ use tokio::time::timeout;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::{Process, Ready, bin};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The whole configuration: each port of the broker is a `[[broker]]`, each direction a `[[route]]`.
+/// Returns the configuration: one `[[broker]]` for each port, and one `[[route]]` for each
+/// direction.
 fn configuration(v311: u16, v5: u16) -> String {
     format!(
         r##"
@@ -70,7 +71,8 @@ bind = "127.0.0.1:0"
     )
 }
 
-/// Starts all of it and sends one message each way; gives what arrived.
+/// Starts the broker and the gateway, sends one message each way, and returns the received
+/// messages.
 pub(crate) async fn run() -> Result<[String; 2], Box<dyn Error>> {
     let (v311, v5) = rumqttd::start().await;
     let folder = tempfile::tempdir()?;
@@ -79,7 +81,7 @@ pub(crate) async fn run() -> Result<[String; 2], Box<dyn Error>> {
         .args(["--config", "gateway.toml", "--log-format", "json", "run"])
         .current_dir(folder.path())
         .ready(Ready::Line("\"ready\"".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await?;
     let address = address(&gateway)
@@ -92,20 +94,20 @@ pub(crate) async fn run() -> Result<[String; 2], Box<dyn Error>> {
     Ok([up, down])
 }
 
-/// `weida://KEY@HOST:PORT`, as the log says it.
+/// Reads the gateway's `weida://KEY@HOST:PORT` from its log.
 async fn address(gateway: &Process) -> Option<String> {
     let field = |line: &str, name: &str| {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
         let found = line.get(name).or_else(|| line.get("fields")?.get(name));
         found?.as_str().map(str::to_owned)
     };
-    let ready = gateway.line("\"ready\"", PATIENCE).await?;
-    let listening = gateway.line("\"listening\"", PATIENCE).await?;
-    let (key, at) = (field(&ready, "fingerprint")?, field(&listening, "addr")?);
-    Some(format!("weida://{key}@{at}"))
+    let ready = gateway.line("\"ready\"", TIMEOUT).await?;
+    let listening = gateway.line("\"listening\"", TIMEOUT).await?;
+    let (key, address) = (field(&ready, "fingerprint")?, field(&listening, "addr")?);
+    Some(format!("weida://{key}@{address}"))
 }
 
-/// A sensor that speaks 3.1.1 is heard by a weida subscriber.
+/// Sends a reading from an MQTT 3.1.1 sensor to a weida subscriber.
 async fn readings(
     runtime: &Runtime,
     tls: &ClientTls,
@@ -117,9 +119,9 @@ async fn readings(
     subscriber.connect(&format!("{gateway}/readings")).await?;
     let options = MqttOptions::new("sensor", "127.0.0.1", port);
     let (sensor, mut connection) = AsyncClient::new(options, 10);
-    let talk = async {
+    let publish_loop = async {
         loop {
-            // Again and again: a fan-out keeps nothing for whoever is not there yet.
+            // Publish repeatedly, because messages are lost until the subscription is active.
             let publish = sensor.publish("plant/7/temp", rumqttc::QoS::AtLeastOnce, false, "21.5");
             publish.await?;
             while !matches!(
@@ -131,17 +133,17 @@ async fn readings(
         #[expect(unreachable_code, reason = "sets the error type of the block")]
         Ok::<(), Box<dyn Error>>(())
     };
-    let heard = timeout(PATIENCE, subscriber.recv());
+    let received = timeout(TIMEOUT, subscriber.recv());
     let transfer = tokio::select! {
-        heard = heard => heard??,
-        talked = talk => { talked?; return Err("the sensor stopped".into()) }
+        received = received => received??,
+        result = publish_loop => { result?; return Err("the sensor stopped".into()) }
     };
     let topic = transfer.meta().topic.clone().unwrap_or_default();
     let payload = String::from_utf8(transfer.collect(1024).await?)?;
     Ok(format!("{topic} {payload}"))
 }
 
-/// What a weida peer pushes reaches a valve that speaks 5.0.
+/// Sends a command from a weida pusher to an MQTT 5.0 valve.
 async fn commands(
     runtime: &Runtime,
     tls: &ClientTls,
@@ -160,12 +162,12 @@ async fn commands(
         ) {}
         Ok::<(), Box<dyn Error>>(())
     };
-    timeout(PATIENCE, subscribed).await??;
+    timeout(TIMEOUT, subscribed).await??;
     let pusher = runtime.pusher(tls.clone());
     pusher.connect(&format!("{gateway}/commands")).await?;
     let meta = TransferMeta::default().with_topic("7");
     pusher.send_with(meta, b"open").await?;
-    let heard = async {
+    let received = async {
         loop {
             if let v5::Event::Incoming(v5::Incoming::Publish(publish)) = connection.poll().await? {
                 let topic = String::from_utf8(publish.topic.to_vec())?;
@@ -174,7 +176,7 @@ async fn commands(
             }
         }
     };
-    timeout(PATIENCE, heard).await?
+    timeout(TIMEOUT, received).await?
 }
 
 #[tokio::main]

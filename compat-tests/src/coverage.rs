@@ -1,14 +1,16 @@
 //! Matches the committed list of claimed requirements to the names of the tests.
 //!
-//! A requirement is a row of a specification table, written as the test names write it: `s8_2`, `wire_r31`, `cn_4`. It may stand
-//! in the name of the module around the tests, where one body runs in several roles.
-//! A test claims a row when the row stands in its name, bounded by `_`, `::` or the end: the row `s8_2` is claimed by
-//! `s8_2_identity_comes_from_the_transport` and not by `s8_21_nothing_is_retained`. A row whose test is named otherwise says which
-//! test it means: `done_when_1 = scenario::mqtt_to_weida`.
+//! A requirement is a row of a specification table, written as the test names write it: `s8_2`,
+//! `wire_r31`, `cn_4`. It may stand in the name of the module around the tests, where one body runs
+//! in several roles. A test claims a row when the row stands in its name, bounded by `_`, `::` or
+//! the end: the row `s8_2` is claimed by `s8_2_identity_comes_from_the_transport` and not by
+//! `s8_21_nothing_is_retained`. A row whose test is named otherwise says which test it means:
+//! `done_when_1 = scenario::mqtt_to_weida`.
 
 use std::collections::BTreeMap;
 
-/// One test may stand for at most this many rows; a test that claims more proves none of them closely.
+/// One test may stand for at most this many rows; a test that claims more proves none of them
+/// closely.
 pub const MAX_ROWS_PER_TEST: usize = 5;
 
 /// One claimed requirement.
@@ -16,7 +18,8 @@ pub const MAX_ROWS_PER_TEST: usize = 5;
 pub struct Claim {
     /// The row as test names write it.
     pub row: String,
-    /// The end of the full name of the test that proves it, where the row does not stand in the name.
+    /// The end of the full name of the test that proves it, where the row does not stand in the
+    /// name.
     pub test: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! A measured figure: what was run, what it must reach, and whether it does.
+//! Benchmark results, their targets, and the generator of `docs/benchmarks.md`.
 
 use std::borrow::Cow;
 
@@ -10,76 +10,78 @@ mod plot;
 pub use page::page;
 pub use plot::{PlotError, plots};
 
-/// How far a figure may stay behind its aim and still count as met: runs on one machine differ by as much.
+/// The fraction by which a result may miss its target and still count as met. Runs on one machine
+/// vary by that much.
 pub const TOLERANCE: f64 = 0.03;
 
-/// One comparison: ours, a peer, and a third that is the limit of both or a second peer, measured in turns.
+/// The result of one benchmark case: this project compared with a peer, and optionally with a
+/// baseline or a second peer. The contenders run in alternation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
-    /// What was run.
+    /// The name of the case.
     pub name: String,
-    /// Of every sample, such as `requests/s`.
+    /// The unit of all samples, such as `requests/s`.
     pub unit: String,
-    /// Which way is good.
+    /// Whether higher or lower values are better.
     pub better: Better,
-    /// Whom ours is compared with.
+    /// The name of the peer.
     pub peer: String,
-    /// Who else was measured.
-    pub third: Option<Third>,
-    /// What must be reached.
-    pub aim: Aim,
-    /// One sample for each round.
+    /// The baseline or second peer, if one was measured.
+    pub third: Option<ThirdContender>,
+    /// The target.
+    pub aim: BenchTarget,
+    /// One sample per round and contender.
     pub samples: Samples,
-    /// Machine, as text.
+    /// A description of the machine.
     pub machine: String,
-    /// Load average of the minute before.
+    /// The one-minute load average before the run.
     pub load: f64,
-    /// Commit of the tree that was measured.
+    /// The measured commit.
     pub commit: String,
 }
 
-/// Which way a figure is good.
+/// The direction in which a result improves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Better {
-    /// A rate.
+    /// Higher is better, as for a rate.
     Higher,
-    /// A time, or memory.
+    /// Lower is better, as for time or memory.
     Lower,
 }
 
-/// What a figure must reach; without any of it it is shown and not judged.
+/// The target of a benchmark case. A case without any target is only displayed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Aim {
-    /// Ours over the peer's.
+pub struct BenchTarget {
+    /// The target ratio of our result to the peer's.
     pub ratio: Option<f64>,
-    /// Ours over the third's.
+    /// The target ratio of our result to the third contender's.
     pub of_third: Option<f64>,
-    /// Ours itself, in its unit, whatever anybody else needs.
+    /// An absolute upper bound on our result, in its unit.
     pub at_most: Option<f64>,
 }
 
-/// Whom ours and its peer are seen beside.
+/// A third contender, measured in addition to this project and its peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Third {
-    /// Its name.
+pub struct ThirdContender {
+    /// The name.
     pub name: Cow<'static, str>,
-    /// What it is to ours.
+    /// Whether it is a baseline or a second peer.
     pub is: Role,
 }
 
-/// What the third contender is.
+/// The role of the third contender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// The bare transport doing the same: nobody can be faster for long.
+    /// A baseline: the bare transport doing the same work, which bounds the achievable result.
     Limit,
     /// A second peer.
     Peer,
 }
 
-impl Third {
-    /// A physical limit.
+impl ThirdContender {
+    /// Creates a baseline.
     #[must_use]
     pub const fn limit(name: &'static str) -> Self {
         Self {
@@ -88,7 +90,7 @@ impl Third {
         }
     }
 
-    /// A second peer.
+    /// Creates a second peer.
     #[must_use]
     pub const fn peer(name: &'static str) -> Self {
         Self {
@@ -99,8 +101,8 @@ impl Third {
 }
 
 impl Role {
-    /// The word for it on the page.
-    const fn word(self) -> &'static str {
+    /// Returns the label used on the page.
+    const fn label(self) -> &'static str {
         match self {
             Self::Limit => "baseline",
             Self::Peer => "second peer",
@@ -108,53 +110,53 @@ impl Role {
     }
 }
 
-/// What each contender gave, round by round.
+/// The samples of each contender, by round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Samples {
-    /// Ours.
+    /// This project's samples.
     pub ours: Vec<f64>,
-    /// The peer's; one for each of ours.
+    /// The peer's samples, one per round.
     pub peer: Vec<f64>,
-    /// The third's; one for each of ours, or none.
+    /// The third contender's samples, one per round, or none.
     pub third: Vec<f64>,
 }
 
-/// The median of the rounds, and how far they lie apart.
+/// The median and the range of the per-round ratios.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ratio {
-    /// The one in the middle.
+    /// The median.
     pub median: f64,
-    /// The smallest.
+    /// The minimum.
     pub lowest: f64,
-    /// The largest.
+    /// The maximum.
     pub highest: f64,
 }
 
-/// Whether a figure reaches its aim.
+/// Whether a result meets its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It does, within [`TOLERANCE`].
+    /// The target is met, within [`TOLERANCE`].
     Met,
-    /// It does not.
+    /// The target is missed.
     Missed,
-    /// Nothing is asked of it.
-    Shown,
+    /// The case has no target.
+    NoTarget,
 }
 
 impl Figure {
-    /// Ours over the peer's, of the rounds.
+    /// Returns the per-round ratio of our result to the peer's.
     #[must_use]
     pub fn ratio(&self) -> Option<Ratio> {
         Ratio::of(&self.samples.ours, &self.samples.peer)
     }
 
-    /// Ours over the third's, of the rounds.
+    /// Returns the per-round ratio of our result to the third contender's.
     #[must_use]
     pub fn of_third(&self) -> Option<Ratio> {
         Ratio::of(&self.samples.ours, &self.samples.third)
     }
 
-    /// Judges every part of the aim; what was not measured is missed.
+    /// Checks every part of the target. A part that was not measured counts as missed.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let of = |ratio: Option<Ratio>| ratio.map(|ratio| ratio.median);
@@ -167,10 +169,10 @@ impl Figure {
                 median(self.samples.ours.clone()),
             ),
         ];
-        let mut verdict = Verdict::Shown;
-        for (aim, better, got) in parts {
-            let Some(aim) = aim else { continue };
-            if !got.is_some_and(|got| better.reaches(got, aim)) {
+        let mut verdict = Verdict::NoTarget;
+        for (aim, better, actual) in parts {
+            let Some(target) = aim else { continue };
+            if !actual.is_some_and(|actual| better.reaches(actual, target)) {
                 return Verdict::Missed;
             }
             verdict = Verdict::Met;
@@ -181,7 +183,8 @@ impl Figure {
 
 impl std::fmt::Display for Figure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let amount = |samples: &[f64]| median(samples.to_vec()).map_or_else(String::new, amount);
+        let amount =
+            |samples: &[f64]| median(samples.to_vec()).map_or_else(String::new, format_amount);
         write!(f, "{}: ", self.name)?;
         if let Some(ratio) = self.ratio() {
             write!(f, "ratio {ratio}, ")?;
@@ -211,18 +214,19 @@ impl std::fmt::Display for Figure {
 }
 
 impl Better {
-    /// Whether `got` is as good as `aim`, within [`TOLERANCE`].
+    /// Returns whether `actual` meets `target`, within [`TOLERANCE`].
     #[must_use]
-    pub fn reaches(self, got: f64, aim: f64) -> bool {
+    pub fn reaches(self, actual: f64, target: f64) -> bool {
         match self {
-            Self::Higher => got >= aim * (1.0 - TOLERANCE),
-            Self::Lower => got <= aim * (1.0 + TOLERANCE),
+            Self::Higher => actual >= target * (1.0 - TOLERANCE),
+            Self::Lower => actual <= target * (1.0 + TOLERANCE),
         }
     }
 }
 
 impl Ratio {
-    /// Of the rounds that both have; `None` without one, or when one is not a number.
+    /// Computes the ratios of the rounds that both have. Returns `None` if there are none, or if
+    /// one is not finite.
     fn of(ours: &[f64], other: &[f64]) -> Option<Self> {
         let ratios: Vec<f64> = ours
             .iter()
@@ -250,7 +254,7 @@ impl std::fmt::Display for Ratio {
     }
 }
 
-/// The middle one, or the mean of the two in the middle.
+/// Returns the median, or `None` for an empty list.
 fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
@@ -262,8 +266,8 @@ fn median(mut values: Vec<f64>) -> Option<f64> {
     })
 }
 
-/// A number as a reader wants it: three digits or whole.
-fn amount(value: f64) -> String {
+/// Formats a number with three significant digits or as an integer, grouping thousands.
+fn format_amount(value: f64) -> String {
     let digits = match value.abs() {
         small if small < 10.0 => 2,
         small if small < 100.0 => 1,
@@ -272,8 +276,8 @@ fn amount(value: f64) -> String {
     let plain = format!("{value:.digits$}");
     let (whole, rest) = plain.split_at(plain.find('.').unwrap_or(plain.len()));
     let mut grouped = String::new();
-    for (place, digit) in whole.chars().enumerate() {
-        if place > 0 && (whole.len() - place) % 3 == 0 {
+    for (index, digit) in whole.chars().enumerate() {
+        if index > 0 && (whole.len() - index) % 3 == 0 {
             grouped.push(' ');
         }
         grouped.push(digit);

@@ -1,8 +1,9 @@
-//! The gateway process: everything is in the library, so that tests reach it.
+//! Entry point of the gateway binary. The logic is in the library, so that tests can call it.
 
 use std::process::ExitCode;
 
-/// Messages are born on one core and end on another, which the system's allocator answers with locks, and musl's more than any.
+/// Messages are allocated on one core and freed on another. System allocators, musl's above all,
+/// take locks for that pattern; mimalloc does not.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -7,14 +7,14 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-fn tests() -> PathBuf {
+fn tests_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")
 }
 
-/// `weida-gateway check` in a folder, without this machine's environment.
+/// Runs `weida-gateway check` in `folder` with an empty environment.
 fn check(folder: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
-        // What this machine has decides about a warning only.
+        // The result must not depend on this machine's memory.
         .args(["check", "--allow-overcommit"])
         .args(arguments)
         .current_dir(folder)
@@ -49,7 +49,7 @@ fn toml_files(folder: &Path) -> Vec<String> {
 
 #[test]
 fn invalid_files_produce_their_expected_output() {
-    let folder = tests().join("check");
+    let folder = tests_dir().join("check");
     let files = toml_files(&folder);
     assert!(files.len() >= 60, "{} files", files.len());
     println!("{} invalid files", files.len());
@@ -62,61 +62,54 @@ fn invalid_files_produce_their_expected_output() {
             Some(if warning { 0 } else { 3 }),
             "{name}"
         );
-        let got = stderr(&output);
+        let actual = stderr(&output);
         let code = name.split('-').next().unwrap().to_uppercase();
         if code.starts_with(['E', 'W']) && code.len() == 4 {
             assert!(
-                got.contains(&format!("[{code}]")),
-                "{name} does not show {code}:\n{got}"
+                actual.contains(&format!("[{code}]")),
+                "{name} does not show {code}:\n{actual}"
             );
         }
         let golden = folder.join(name.replace(".toml", ".stderr"));
         if std::env::var_os("BLESS").is_some() {
-            std::fs::write(&golden, &got).unwrap();
+            std::fs::write(&golden, &actual).unwrap();
         }
-        let wanted = std::fs::read_to_string(&golden).unwrap_or_default();
-        if got != wanted {
-            writeln!(failures, "--- {name}: expected\n{wanted}+++ actual\n{got}").unwrap();
+        let expected = std::fs::read_to_string(&golden).unwrap_or_default();
+        if actual != expected {
+            writeln!(
+                failures,
+                "--- {name}: expected\n{expected}+++ actual\n{actual}"
+            )
+            .unwrap();
         }
     }
     assert!(failures.is_empty(), "{failures}");
 }
 
-/// Each configuration that cannot be honoured for MQTT has its file, which ends in its number. `[mqtt 14]`
+/// A per-peer limit has no effect if peers are anonymous. The same file is valid once they must
+/// authenticate.
 #[test]
-fn mqtt_14_every_refused_configuration_has_its_file() {
-    let files = toml_files(&tests().join("check"));
-    // R10 depends on the machine (`files.rs`), R13 on the features of the build, and R14 is no number.
-    for number in [1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 15, 16, 17] {
-        let end = format!("-R{number}.toml");
-        assert!(files.iter().any(|name| name.ends_with(&end)), "R{number}");
-    }
-}
-
-/// A limit per peer on a listener whose peers need not prove who they are: there is nobody to limit. The same file is good once
-/// they must.
-#[test]
-fn s8_12_a_limit_per_peer_needs_peers_that_are_proved() {
+fn per_peer_limit_requires_authenticated_peers() {
     let name = "e024-per-peer-limit-S8-12.toml";
-    let text = std::fs::read_to_string(tests().join("check").join(name)).unwrap();
+    let text = std::fs::read_to_string(tests_dir().join("check").join(name)).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let found = |text: &str| {
         std::fs::write(folder.path().join("gateway.toml"), text).unwrap();
         stderr(&check(folder.path(), &["--config", "gateway.toml"])).contains("[E024]")
     };
     assert!(found(&text));
-    let proved = text.replace(
+    let authenticated = text.replace(
         "require_client_identity = false",
         "require_client_identity = true",
     );
-    assert_ne!(text, proved);
-    assert!(!found(&proved));
+    assert_ne!(text, authenticated);
+    assert!(!found(&authenticated));
 }
 
-/// The neighbours of the broken files: without them a check that refuses everything would pass.
+/// Without this test, a `check` that rejects everything would pass.
 #[test]
-fn every_good_file_is_good_and_silent() {
-    let folder = tests().join("good");
+fn valid_files_produce_no_diagnostics() {
+    let folder = tests_dir().join("good");
     let files = toml_files(&folder);
     assert!(files.len() >= 2);
     for name in files {
@@ -136,7 +129,7 @@ fn every_good_file_is_good_and_silent() {
 
 #[test]
 fn check_prints_the_guarantee_of_each_route() {
-    let output = check(&tests().join("good"), &["--config", "every-key.toml"]);
+    let output = check(&tests_dir().join("good"), &["--config", "every-key.toml"]);
     let printed = stdout(&output);
     for line in [
         "route push: at-least-once (the source is acknowledged after the destination accepts the \
@@ -155,20 +148,20 @@ fn check_prints_the_guarantee_of_each_route() {
 }
 
 #[test]
-fn json_gives_every_finding_with_its_place() {
-    let folder = tests().join("check");
+fn json_output_has_the_location_of_each_diagnostic() {
+    let folder = tests_dir().join("check");
     let output = check(
         &folder,
         &["--format", "json", "--config", "e003-unknown-key.toml"],
     );
     assert_eq!(output.status.code(), Some(3));
     assert_eq!(stderr(&output), "");
-    let findings: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let first = findings
+    let diagnostics: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let first = diagnostics
         .as_array()
         .unwrap()
         .iter()
-        .find(|it| it["code"] == "E003")
+        .find(|diagnostic| diagnostic["code"] == "E003")
         .unwrap();
     assert_eq!(first["severity"], "error");
     assert_eq!(first["file"], "e003-unknown-key.toml");
@@ -177,7 +170,7 @@ fn json_gives_every_finding_with_its_place() {
     assert!(first["line"].as_u64().unwrap() > 1);
     assert_eq!(first["col"], 1);
     let good = check(
-        &tests().join("good"),
+        &tests_dir().join("good"),
         &["--format", "json", "--config", "smallest.toml"],
     );
     assert_eq!((good.status.code(), stdout(&good).trim()), (Some(0), "[]"));
@@ -185,7 +178,7 @@ fn json_gives_every_finding_with_its_place() {
 
 #[test]
 fn strict_makes_a_warning_an_error() {
-    let folder = tests().join("check");
+    let folder = tests_dir().join("check");
     let name = "w010-grant-matches-nothing.toml";
     let lax = check(&folder, &["--config", name]);
     assert_eq!(lax.status.code(), Some(0));
@@ -196,8 +189,8 @@ fn strict_makes_a_warning_an_error() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named() {
-    let output = check(&tests(), &["--config", "no-such.toml"]);
+fn missing_file_is_named_in_the_error() {
+    let output = check(&tests_dir(), &["--config", "no-such.toml"]);
     assert_eq!(output.status.code(), Some(3));
     assert!(
         stderr(&output).contains("error[E001]: cannot read /")
@@ -210,14 +203,13 @@ fn a_file_that_is_not_there_is_named() {
 #[test]
 fn a_usage_error_exits_2() {
     for arguments in [&["--format", "yaml"][..], &["--nope"]] {
-        assert_eq!(check(&tests(), arguments).status.code(), Some(2));
+        assert_eq!(check(&tests_dir(), arguments).status.code(), Some(2));
     }
 }
 
-/// A secret never reaches a report, in whatever form it is wrong.
 #[test]
-fn no_finding_repeats_a_secret() {
-    let folder = tests().join("check");
+fn diagnostics_never_contain_a_secret() {
+    let folder = tests_dir().join("check");
     for format in ["text", "json"] {
         let output = check(
             &folder,

@@ -1,10 +1,11 @@
-//! Files that a configuration names: secrets, keys, certificates, logins, and the limits of the machine.
+//! Validation of the files that a configuration names, of machine limits, and of the examples in
+//! the documentation.
 
 use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
-use weida_gateway::config::passwd::{File, Scheme};
-use weida_gateway::config::{Diagnostics, Input, load};
+use weida_gateway::config::passwd::{HashScheme, PasswordFile};
+use weida_gateway::config::{ConfigInput, Diagnostics, load};
 use weida_gateway::registry;
 
 const BASE: &str = r##"
@@ -29,7 +30,7 @@ auth = ["anonymous"]
 tls = { cert_file = "tls.crt", key_file = "tls.key" }
 "##;
 
-/// Codes that `check` finds in a folder, after writing `text` as its configuration.
+/// Writes `text` as the configuration in `folder`, and returns the codes of its diagnostics.
 fn codes(folder: &Path, text: &str) -> Vec<&'static str> {
     codes_of(&report(folder, text))
 }
@@ -38,7 +39,7 @@ fn codes_of(report: &Diagnostics) -> Vec<&'static str> {
     report.entries().iter().map(|entry| entry.code).collect()
 }
 
-/// What this machine's memory has to say is left out.
+/// Returns the diagnostics for `text`, ignoring this machine's memory size.
 fn report(folder: &Path, text: &str) -> Diagnostics {
     checked(folder, text, true)
 }
@@ -46,7 +47,7 @@ fn report(folder: &Path, text: &str) -> Diagnostics {
 fn checked(folder: &Path, text: &str, allow_overcommit: bool) -> Diagnostics {
     let file = folder.join("gateway.toml");
     std::fs::write(&file, text).expect("the file can be written");
-    match load(&Input {
+    match load(&ConfigInput {
         file,
         allow_overcommit,
         environment: vec![("RABBIT_PASSWORD".into(), "guest".into())],
@@ -61,13 +62,13 @@ fn set_mode(path: &Path, mode: u32) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("the file exists");
 }
 
-/// Writes a secret for the owner only.
+/// Writes a file that only its owner can read.
 fn write_secret(path: &Path, text: &str) {
     std::fs::write(path, text).expect("the file can be written");
     set_mode(path, 0o600);
 }
 
-/// Writes `tls.crt` and `tls.key`; the certificate ends on that day.
+/// Writes `tls.crt` and `tls.key`, with a certificate that expires on the given day.
 fn write_pair(folder: &Path, (year, month, day): (i32, u8, u8)) {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
@@ -78,7 +79,7 @@ fn write_pair(folder: &Path, (year, month, day): (i32, u8, u8)) {
     write_secret(&folder.join("tls.key"), &key.serialize_pem());
 }
 
-/// The day so many days from now.
+/// Returns the date `days` days from now.
 fn days_from_now(days: u64) -> (i32, u8, u8) {
     let then = std::time::SystemTime::now() + std::time::Duration::from_secs(days * 86_400);
     let text = humantime::format_rfc3339(then).to_string();
@@ -93,14 +94,14 @@ fn days_from_now(days: u64) -> (i32, u8, u8) {
 }
 
 #[test]
-fn a_good_pair_is_good() {
+fn valid_key_pair_has_no_diagnostics() {
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
     assert!(codes(folder.path(), &format!("{BASE}{TLS}")).is_empty());
 }
 
 #[test]
-fn a_certificate_that_ends_soon_is_a_warning_and_one_that_ended_an_error() {
+fn expiring_certificate_is_a_warning_and_expired_one_an_error() {
     let folder = tempfile::tempdir().unwrap();
     for (day, expected) in [
         (days_from_now(5), vec!["W011"]),
@@ -117,7 +118,7 @@ fn a_certificate_that_ends_soon_is_a_warning_and_one_that_ended_an_error() {
 }
 
 #[test]
-fn the_key_of_another_certificate_is_found() {
+fn mismatched_key_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
     let key = folder.path().join("tls.key");
@@ -128,7 +129,7 @@ fn the_key_of_another_certificate_is_found() {
 }
 
 #[test]
-fn a_key_that_everybody_reads_is_refused() {
+fn world_readable_key_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
     for (mode, expected) in [
@@ -169,7 +170,7 @@ fn client_certificates_need_an_authority() {
 }
 
 #[test]
-fn an_identity_of_an_authority_is_checked_like_any_pair() {
+fn ca_issued_identity_is_checked_like_any_key_pair() {
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
     let text = format!("{BASE}[identity]\ncert_file = \"tls.crt\"\nkey_file = \"tls.key\"\n");
@@ -203,10 +204,10 @@ fn an_inline_secret_is_a_warning_where_it_is_allowed_and_never_shown() {
     assert_eq!(report.entries()[0].code, "W001");
     assert!(!(report.to_text(true) + &report.to_json()).contains("horse"));
     let file = folder.path().join("gateway.toml");
-    let (config, _) = load(&Input {
+    let (config, _) = load(&ConfigInput {
         file,
         adapters: registry::adapters(),
-        ..Input::default()
+        ..ConfigInput::default()
     })
     .unwrap();
     assert!(
@@ -219,22 +220,21 @@ fn an_inline_secret_is_a_warning_where_it_is_allowed_and_never_shown() {
     );
 }
 
-/// One odd line makes the whole password file refused.
 #[test]
-fn every_line_of_a_password_file_is_a_login() {
-    let mut users = File::default();
-    users.set("alice", "s3cret", Scheme::default()).unwrap();
+fn one_malformed_line_invalidates_a_password_file() {
+    let mut users = PasswordFile::default();
+    users.set("alice", "s3cret", HashScheme::default()).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("passwd");
     users.save(&file).unwrap();
     let good = std::fs::read_to_string(&file).unwrap();
     let hash = good.trim().strip_prefix("alice:").unwrap().to_owned();
     assert!(
-        File::parse(good.as_bytes())
+        PasswordFile::parse(good.as_bytes())
             .unwrap()
             .verify("alice", "s3cret")
     );
-    assert!(File::parse(b"").unwrap().names().next().is_none());
+    assert!(PasswordFile::parse(b"").unwrap().names().next().is_none());
 
     let other = |from: &str, to: &str| format!("alice:{}\n", hash.replace(from, to));
     for (bad, line) in [
@@ -260,7 +260,9 @@ fn every_line_of_a_password_file_is_a_login() {
         (format!("alice:{}\n", &hash[..hash.rfind('$').unwrap()]), 1),
         ("alice:$2b$12$abcdefghijklmnopqrstuv\n".to_owned(), 1),
     ] {
-        let error = File::parse(bad.as_bytes()).expect_err(&bad).to_string();
+        let error = PasswordFile::parse(bad.as_bytes())
+            .expect_err(&bad)
+            .to_string();
         assert!(
             error.starts_with(&format!("line {line}: ")),
             "{error}\n{bad}"
@@ -269,13 +271,13 @@ fn every_line_of_a_password_file_is_a_login() {
     }
     let not_text = [good.as_bytes(), b"\xff:x\n"].concat();
     assert_eq!(
-        File::parse(&not_text).unwrap_err().to_string(),
+        PasswordFile::parse(&not_text).unwrap_err().to_string(),
         "line 2: invalid UTF-8"
     );
 }
 
 #[test]
-fn a_password_listener_wants_a_good_private_file() {
+fn password_listener_needs_a_valid_private_file() {
     let folder = tempfile::tempdir().unwrap();
     let text = BASE
         .replace("[\"anonymous\"]\n[[grant]]", "[\"password\"]\n[[grant]]")
@@ -283,8 +285,8 @@ fn a_password_listener_wants_a_good_private_file() {
         + "[[credential]]\nfile = \"passwd\"\n";
     let file = folder.path().join("passwd");
     assert_eq!(codes(folder.path(), &text), ["E013"]);
-    let mut users = File::default();
-    users.set("alice", "s3cret", Scheme::default()).unwrap();
+    let mut users = PasswordFile::default();
+    users.set("alice", "s3cret", HashScheme::default()).unwrap();
     users.save(&file).unwrap();
     assert!(codes(folder.path(), &text).is_empty());
     set_mode(&file, 0o644);
@@ -293,9 +295,9 @@ fn a_password_listener_wants_a_good_private_file() {
     assert_eq!(codes(folder.path(), &text), ["E052"]);
 }
 
-/// A default is lowered to what open files allow; a spelled-out value above it is refused.
+/// The default is lowered to fit the open-file limit. An explicit value above it is rejected.
 #[test]
-fn r2_sessions_fit_into_the_open_files() {
+fn max_sessions_must_fit_the_open_file_limit() {
     let folder = tempfile::tempdir().unwrap();
     assert!(codes(folder.path(), BASE).is_empty());
     let many = format!("{BASE}[limits]\nmax_sessions = 1000000\n");
@@ -309,20 +311,20 @@ fn r2_sessions_fit_into_the_open_files() {
     assert_eq!(codes(folder.path(), &over), ["E070"]);
 }
 
-/// Bounds that were spelled out must fit the machine, unless somebody says otherwise.
+/// `--allow-overcommit` disables this check.
 #[test]
-fn mqtt_r10_spelled_out_bounds_fit_the_memory() {
+fn explicit_limits_must_fit_the_memory() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!("{BASE}[limits]\nmax_held_bytes = \"1024GiB\"\n");
-    let refused = checked(folder.path(), &text, false);
-    assert_eq!(codes_of(&refused), ["E071"]);
+    let rejected = checked(folder.path(), &text, false);
+    assert_eq!(codes_of(&rejected), ["E071"]);
     let file = folder.path().join("gateway.toml");
     assert!(
-        load(&Input {
+        load(&ConfigInput {
             file,
             allow_overcommit: true,
             adapters: registry::adapters(),
-            ..Input::default()
+            ..ConfigInput::default()
         })
         .is_ok()
     );
@@ -331,9 +333,8 @@ fn mqtt_r10_spelled_out_bounds_fit_the_memory() {
     assert!(codes_of(&small).is_empty());
 }
 
-/// The configuration that the documentation puts beside Mosquitto's is a good one.
 #[test]
-fn the_example_of_moving_from_mosquitto_is_good() {
+fn mosquitto_migration_example_is_valid() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/mqtt.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, rest) = page.split_once("# weida-gateway.toml\n").unwrap();
@@ -343,15 +344,17 @@ fn the_example_of_moving_from_mosquitto_is_good() {
     for (from, to) in [("tls.crt", "server.pem"), ("tls.key", "server.key")] {
         std::fs::rename(folder.path().join(from), folder.path().join(to)).unwrap();
     }
-    let mut users = File::default();
-    users.set("press-7", "s3cret", Scheme::default()).unwrap();
+    let mut users = PasswordFile::default();
+    users
+        .set("press-7", "s3cret", HashScheme::default())
+        .unwrap();
     users.save(&folder.path().join("passwd")).unwrap();
     let report = report(folder.path(), text);
     assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
 #[test]
-fn the_first_configuration_of_readme_and_quick_start_has_no_findings() {
+fn introductory_examples_have_no_diagnostics() {
     for name in [
         "../README.md",
         "../docs/quick-start.md",
@@ -367,18 +370,20 @@ fn the_first_configuration_of_readme_and_quick_start_has_no_findings() {
     }
 }
 
-/// A key of CURVE, secret or public.
+/// A CURVE key, used as both secret and public key.
 const CURVE: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 
-/// Every configuration of the cookbook is whole: with the files that it names beside it, there is nothing to add or to mend.
+/// Each recipe must be a complete configuration once the files that it names exist.
 #[test]
-fn the_recipes_of_the_cookbook_are_good() {
+fn cookbook_recipes_are_valid() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
-    let mut users = File::default();
-    users.set("press-7", "s3cret", Scheme::default()).unwrap();
+    let mut users = PasswordFile::default();
+    users
+        .set("press-7", "s3cret", HashScheme::default())
+        .unwrap();
     users.save(&folder.path().join("passwd")).unwrap();
     for name in ["curve.key", "curve.allowed"] {
         write_secret(&folder.path().join(name), &format!("{CURVE}\n"));
@@ -404,7 +409,7 @@ fn the_recipes_of_the_cookbook_are_good() {
 
 /// The examples of the AMQP guide form one valid configuration.
 #[test]
-fn the_example_of_the_chapter_on_amqp_is_good() {
+fn amqp_guide_example_is_valid() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/amqp.md");
     let page = std::fs::read_to_string(page).unwrap();
     let blocks = page.split("```toml\n").skip(1);
@@ -419,9 +424,8 @@ fn the_example_of_the_chapter_on_amqp_is_good() {
     assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
-/// And the one of the chapter on ZeroMQ.
 #[test]
-fn the_example_of_the_chapter_on_zeromq_is_good() {
+fn zeromq_guide_example_is_valid() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/zmq.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, rest) = page.split_once("```toml\n").unwrap();
@@ -449,9 +453,8 @@ subscribe = ["/ticks"]
     assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
-/// A revocation list is read before the start, and belongs to authorities.
 #[test]
-fn a_revocation_list_has_to_be_one() {
+fn revocation_list_must_be_valid_and_needs_a_client_ca() {
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
     let with = |more: &str| TLS.replace("\"tls.key\" }", &format!("\"tls.key\", {more} }}"));

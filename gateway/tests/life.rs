@@ -1,4 +1,4 @@
-//! The life of the process: start order, ready, drain, exit codes (`gateway.md` 7).
+//! The lifecycle of the process: startup, readiness, draining and exit codes.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use weida_gateway::config::{Config, Input, load};
-use weida_gateway::process::{Exit, Started, start};
+use weida_gateway::config::{Config, ConfigInput, load};
+use weida_gateway::process::{ExitStatus, Started, start};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn configure(folder: &Path, weida: &str) -> Config {
     let file = folder.join("gateway.toml");
@@ -48,7 +48,7 @@ bind = "127.0.0.1:0"
         data = folder.join("data").display(),
     );
     std::fs::write(&file, text).unwrap();
-    let input = Input {
+    let input = ConfigInput {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
@@ -60,27 +60,36 @@ bind = "127.0.0.1:0"
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap()
+    tokio::time::timeout(TIMEOUT, future).await.unwrap()
 }
 
-/// Everything is bound before ready is called, the identity is made on the first start and kept on the second, and an idle
-/// drain ends with exit 0 and nothing left.
+/// All listeners are bound before the gateway is ready. The identity is created on the first start
+/// and reused on the second. An idle drain exits with 0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_7_1_it_starts_is_ready_and_drains() {
+async fn gateway_starts_becomes_ready_and_drains() {
     let folder = tempfile::tempdir().unwrap();
     let mut keys = Vec::new();
     for _ in 0..2 {
         let stop = CancellationToken::new();
-        let (told, hears) = oneshot::channel::<Started>();
+        let (started_tx, started_rx) = oneshot::channel::<Started>();
         let config = configure(folder.path(), "127.0.0.1:0");
-        let running = start(config, stop.clone(), |started| told.send(started).unwrap());
+        let running = start(config, stop.clone(), |started| {
+            started_tx.send(started).unwrap()
+        });
         let watching = async {
-            let started = hears.await.unwrap();
-            let names: Vec<_> = started.listeners.iter().map(|it| it.protocol).collect();
+            let started = started_rx.await.unwrap();
+            let names: Vec<_> = started
+                .listeners
+                .iter()
+                .map(|listener| listener.protocol)
+                .collect();
             assert_eq!(names, ["weida", "mqtt"]);
-            let addresses = started.listeners.iter().map(|it| it.address.ip().unwrap());
+            let addresses = started
+                .listeners
+                .iter()
+                .map(|listener| listener.address.ip().unwrap());
             let addresses: Vec<_> = addresses.collect();
-            assert!(addresses.iter().all(|it| it.port() != 0));
+            assert!(addresses.iter().all(|address| address.port() != 0));
             assert!(started.state.is_ready() && started.state.is_alive());
             tokio::net::TcpStream::connect(addresses[1]).await.unwrap();
             stop.cancel();
@@ -89,7 +98,7 @@ async fn gateway_7_1_it_starts_is_ready_and_drains() {
         let (report, started) = within(Box::pin(async { tokio::join!(running, watching) })).await;
         assert_eq!(
             (report.exit, report.exit.code()),
-            (Exit::Drained, 0),
+            (ExitStatus::Drained, 0),
             "{report:?}"
         );
         let drain = report.drain.unwrap();
@@ -104,14 +113,14 @@ async fn gateway_7_1_it_starts_is_ready_and_drains() {
     assert_eq!(keys[0], keys[1]);
 }
 
-/// A folder that another process holds is exit 5; an address that is taken is exit 1. Nothing hangs.
+/// A locked data directory exits with 5, and an address in use with 1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_3_exit_codes_name_what_is_wrong() {
+async fn startup_failures_have_distinct_exit_codes() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("data")).unwrap();
     let lock = std::fs::File::create(folder.path().join("data/lock")).unwrap();
     lock.try_lock().unwrap();
-    let refuse = || async {
+    let start_on_used_port = || async {
         let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
         let config = configure(folder.path(), &address);
@@ -120,18 +129,18 @@ async fn gateway_3_exit_codes_name_what_is_wrong() {
         }))
         .await
     };
-    let report = refuse().await;
+    let report = start_on_used_port().await;
     assert_eq!((report.exit.code(), report.drain), (5, None), "{report:?}");
     assert!(report.reason.unwrap().contains("locked"));
     drop(lock);
-    let report = refuse().await;
+    let report = start_on_used_port().await;
     assert_eq!(report.exit.code(), 1, "{report:?}");
     assert!(report.reason.unwrap().contains("weida"));
 }
 
-/// Password files that change are taken up within a minute, without anybody asking; the configuration itself is left alone.
+/// Changed password files are reloaded automatically, without a new configuration generation.
 #[tokio::test]
-async fn gateway_7_4_files_are_looked_at_every_minute() {
+async fn password_files_are_polled_every_minute() {
     let folder = tempfile::tempdir().unwrap();
     let users = folder.path().join("users");
     let set = |name: &str| {
@@ -151,7 +160,7 @@ async fn gateway_7_4_files_are_looked_at_every_minute() {
     let text = text.replace("auth = [\"anonymous\"]", "auth = [\"password\"]");
     let text = text.replace("who = [\"anonymous\"]", "who = [\"user:*\"]");
     std::fs::write(&file, format!("{text}[[credential]]\nfile = \"users\"\n")).unwrap();
-    let input = Input {
+    let input = ConfigInput {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
@@ -159,17 +168,17 @@ async fn gateway_7_4_files_are_looked_at_every_minute() {
     };
     let config = load(&input).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
     let stop = CancellationToken::new();
-    let (told, hears) = oneshot::channel::<Started>();
+    let (started_tx, started_rx) = oneshot::channel::<Started>();
     let running = start(config.0, stop.clone(), |started| {
-        told.send(started).unwrap()
+        started_tx.send(started).unwrap()
     });
     let watching = async {
-        let started = hears.await.unwrap();
+        let started = started_rx.await.unwrap();
         let reloads = || started.state.events().after(0, usize::MAX);
         let reloads = || {
             reloads()
                 .into_iter()
-                .filter(|it| it.kind == "reload")
+                .filter(|event| event.kind == "reload")
                 .count()
         };
         let minute = async || {
@@ -188,7 +197,7 @@ async fn gateway_7_4_files_are_looked_at_every_minute() {
         assert_eq!(started.state.reloads().generation(), 1);
         stop.cancel();
     };
-    // Without a limit of its own: it would see those minutes too.
+    // No timeout here, because advancing the clock would trigger it.
     let (report, ()) = tokio::join!(Box::pin(running), watching);
-    assert_eq!(report.exit, Exit::Drained);
+    assert_eq!(report.exit, ExitStatus::Drained);
 }

@@ -12,15 +12,15 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weida::{Identity, Runtime, RuntimeConfig, Trust};
 use weida_bridge::metrics as names;
-use weida_gateway::config::{Input, load};
-use weida_gateway::process::{Exit, Started, start};
+use weida_gateway::config::{ConfigInput, load};
+use weida_gateway::process::{ExitStatus, Started, start};
 use weida_gateway::registry;
-use weida_gateway::topology::state::State;
+use weida_gateway::topology::state::GatewayState;
 use weida_testkit::free_address;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A weida peer that pulls at `/in`, gone and back as the test likes.
+/// A weida peer that pulls at `/in`. Tests can stop it and start it again.
 struct Destination {
     identity: Identity,
     runtime: Runtime,
@@ -29,7 +29,7 @@ struct Destination {
 }
 
 impl Destination {
-    async fn at(address: &str, identity: Identity) -> Self {
+    async fn bind(address: &str, identity: Identity) -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/in").unwrap();
@@ -63,7 +63,7 @@ fn write_certificate(folder: &Path) {
     std::fs::set_permissions(folder.join("tls.key"), mode).unwrap();
 }
 
-/// A running gateway with one of everything that this version can have.
+/// Runs `test` against a gateway that has each kind of listener, broker and route.
 async fn with_gateway(url: &str, test: impl AsyncFnOnce(&Started)) {
     let folder = tempfile::tempdir().unwrap();
     write_certificate(folder.path());
@@ -120,7 +120,7 @@ bind = "127.0.0.1:0"
 "##
     );
     std::fs::write(&file, text).unwrap();
-    let input = Input {
+    let input = ConfigInput {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
@@ -128,19 +128,21 @@ bind = "127.0.0.1:0"
     };
     let (config, _) = load(&input).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
     let stop = CancellationToken::new();
-    let (told, hears) = oneshot::channel::<Started>();
-    let running = start(config, stop.clone(), |started| told.send(started).unwrap());
+    let (started_tx, started_rx) = oneshot::channel::<Started>();
+    let running = start(config, stop.clone(), |started| {
+        started_tx.send(started).unwrap()
+    });
     let watching = async {
-        let started = hears.await.unwrap();
+        let started = started_rx.await.unwrap();
         test(&started).await;
         stop.cancel();
     };
     let both = Box::pin(async { tokio::join!(running, watching) });
-    let (report, ()) = tokio::time::timeout(PATIENCE * 2, both).await.unwrap();
-    assert_eq!(report.exit, Exit::Drained, "{report:?}");
+    let (report, ()) = tokio::time::timeout(TIMEOUT * 2, both).await.unwrap();
+    assert_eq!(report.exit, ExitStatus::Drained, "{report:?}");
 }
 
-fn value(state: &State, series: &str) -> Option<f64> {
+fn value(state: &GatewayState, series: &str) -> Option<f64> {
     let text = state.render_metrics().unwrap();
     let line = text.lines().find_map(|line| {
         line.strip_prefix("weida_gateway_")?
@@ -150,12 +152,12 @@ fn value(state: &State, series: &str) -> Option<f64> {
     line.and_then(|value| value.parse().ok())
 }
 
-async fn reaches(state: &Arc<State>, series: &str, wanted: f64) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    while value(state, series).is_none_or(|now| now < wanted) {
+async fn wait_for_value(state: &Arc<GatewayState>, series: &str, expected: f64) {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    while value(state, series).is_none_or(|now| now < expected) {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "{series} is {:?}, not {wanted}",
+            "{series} is {:?}, not {expected}",
             value(state, series)
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -164,9 +166,10 @@ async fn reaches(state: &Arc<State>, series: &str, wanted: f64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_metric_exists_from_the_start() {
-    let away = Destination::at(&free_address().to_string(), Identity::generate().unwrap()).await;
-    let url = away.url();
-    away.runtime.shutdown().await;
+    let stopped =
+        Destination::bind(&free_address().to_string(), Identity::generate().unwrap()).await;
+    let url = stopped.url();
+    stopped.runtime.shutdown().await;
     with_gateway(&url, async |started| {
         let text = started.state.render_metrics().unwrap();
         let shown: BTreeSet<&str> = text
@@ -190,7 +193,7 @@ async fn every_metric_exists_from_the_start() {
         ] {
             assert!(shown.contains(name), "{name}");
         }
-        for (series, wanted) in [
+        for (series, expected) in [
             (r#"reloads_total{result="rejected"}"#, 0.0),
             ("config_last_reload_success", 1.0),
             (r#"peer_connections{direction="accepted"}"#, 0.0),
@@ -210,29 +213,28 @@ async fn every_metric_exists_from_the_start() {
                 3_786_912_000.0,
             ),
         ] {
-            assert_eq!(value(&started.state, series), Some(wanted), "{series}");
+            assert_eq!(value(&started.state, series), Some(expected), "{series}");
         }
     })
     .await;
 }
 
-/// Redials, the outbox, refusals per path, what QUIC moved, and names that change their spelling: counted where they happen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn obs_1_redials_refusals_and_traffic_have_series() {
-    let first = Destination::at(&free_address().to_string(), Identity::generate().unwrap()).await;
+async fn reconnects_rejections_and_traffic_are_counted() {
+    let first = Destination::bind(&free_address().to_string(), Identity::generate().unwrap()).await;
     let url = first.url();
     with_gateway(&url, async |started| {
         let state = &started.state;
-        reaches(state, r#"peer_connections{direction="dialled"}"#, 1.0).await;
+        wait_for_value(state, r#"peer_connections{direction="dialled"}"#, 1.0).await;
         assert_eq!(
             value(state, r#"route_redials_total{route="push"}"#),
             Some(0.0)
         );
         let (identity, address) = (first.identity.clone(), first.address.to_string());
         first.runtime.shutdown().await;
-        reaches(state, r#"route_state{route="push",state="retrying"}"#, 1.0).await;
-        let second = Destination::at(&address, identity).await;
-        reaches(state, r#"route_redials_total{route="push"}"#, 1.0).await;
+        wait_for_value(state, r#"route_state{route="push",state="retrying"}"#, 1.0).await;
+        let second = Destination::bind(&address, identity).await;
+        wait_for_value(state, r#"route_redials_total{route="push"}"#, 1.0).await;
 
         let weida = &started.listeners[0].address;
         let peer = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -243,12 +245,12 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
             let meta = weida::TransferMeta::default().with_topic(topic);
             let mut transfer = pusher.open(meta).await.unwrap();
             transfer.write_all(b"x").await.unwrap();
-            // A refusal or a receipt: either way the gateway has seen it.
+            // After a rejection or a receipt, the gateway has seen the transfer.
             let _: Result<(), _> = transfer.finish().unwrap().settled().await;
             pusher
         };
         let _refused = send("/down", "a.b").await;
-        reaches(
+        wait_for_value(
             state,
             r#"route_refused_total{route="down",cause="not_authorized"}"#,
             1.0,
@@ -262,17 +264,17 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
             Some(0.0),
             "rejections are counted only for their own route"
         );
-        let _taken = send("/granted", "a.*.b").await;
-        reaches(state, r#"names_respelled_total{route="granted"}"#, 1.0).await;
+        let _accepted = send("/granted", "a.*.b").await;
+        wait_for_value(state, r#"names_respelled_total{route="granted"}"#, 1.0).await;
         let _canonical = send("/granted", "a.x*.b").await;
-        reaches(state, r#"route_received_total{route="granted"}"#, 2.0).await;
+        wait_for_value(state, r#"route_received_total{route="granted"}"#, 2.0).await;
         assert_eq!(
             value(state, r#"names_respelled_total{route="granted"}"#),
             Some(1.0)
         );
 
-        reaches(state, r#"listener_accepted_total{listener="weida"}"#, 1.0).await;
-        reaches(
+        wait_for_value(state, r#"listener_accepted_total{listener="weida"}"#, 1.0).await;
+        wait_for_value(
             state,
             r#"listener_handshake_seconds_count{listener="weida"}"#,
             1.0,
@@ -287,7 +289,7 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
         let bytes = r#"quic_udp_bytes_total{direction="received"}"#;
         let before = value(state, bytes).unwrap();
         peer.shutdown().await;
-        reaches(
+        wait_for_value(
             state,
             r#"listener_closed_total{listener="weida",reason="peer"}"#,
             1.0,
@@ -330,12 +332,12 @@ fn the_metrics_page_is_up_to_date() {
     let text = std::fs::read_to_string(&page).unwrap();
     let marker = "<!-- generated from the list of metrics; regenerate with BLESS=1 -->\n";
     let (head, old) = text.split_once(marker).expect("the page has the marker");
-    let wanted = reference();
+    let expected = reference();
     if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&page, format!("{head}{marker}{wanted}")).unwrap();
+        std::fs::write(&page, format!("{head}{marker}{expected}")).unwrap();
     } else {
         assert!(
-            old == wanted,
+            old == expected,
             "docs/metrics.md differs from the list of names: run with BLESS=1"
         );
     }

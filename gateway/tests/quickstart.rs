@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a start with its demo, or a stop, may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(40);
+/// The time limit for starting or stopping the gateway on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(40);
 const PORTS: [&str; 6] = [
     "--mqtt",
     "127.0.0.1:0",
@@ -50,7 +50,7 @@ impl Gateway {
     }
 
     async fn line(&mut self) -> String {
-        let line = timeout(PATIENCE, self.lines.next_line())
+        let line = timeout(TIMEOUT, self.lines.next_line())
             .await
             .expect("a line in time");
         line.expect("stdout can be read")
@@ -89,7 +89,7 @@ impl Gateway {
     }
 
     async fn wait(&mut self) -> ExitStatus {
-        let ended = timeout(PATIENCE, self.child.wait())
+        let ended = timeout(TIMEOUT, self.child.wait())
             .await
             .expect("the gateway ends");
         ended.expect("the exit status is available")
@@ -111,7 +111,7 @@ async fn status(url: &str, flag: &str) -> Option<i32> {
 }
 
 #[tokio::test]
-async fn quickstart_shows_a_message_crossing_each_way_and_stops_cleanly() {
+async fn demo_sends_a_message_each_way_and_stops_cleanly() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let mut gateway = Gateway::start(&quickstart(&data, &["--json", "--demo"]));
@@ -126,18 +126,18 @@ async fn quickstart_shows_a_message_crossing_each_way_and_stops_cleanly() {
     );
     assert_ne!(line["mqtt"], "127.0.0.1:0");
     let demo = line["demo"].as_array().unwrap();
-    let crossed: Vec<(&str, &str, &str)> = demo
+    let flows: Vec<(&str, &str, &str)> = demo
         .iter()
-        .map(|it| {
+        .map(|flow| {
             (
-                it["sent"].as_str().unwrap(),
-                it["arrived"].as_str().unwrap(),
-                it["payload"].as_str().unwrap(),
+                flow["sent"].as_str().unwrap(),
+                flow["arrived"].as_str().unwrap(),
+                flow["payload"].as_str().unwrap(),
             )
         })
         .collect();
     assert_eq!(
-        crossed,
+        flows,
         // To and from weida, to and from AMQP 1.0, to ZeroMQ.
         [
             ("plant/demo/temp", "plant.demo.temp", "21.5"),
@@ -166,14 +166,14 @@ async fn quickstart_shows_a_message_crossing_each_way_and_stops_cleanly() {
     assert_eq!(gateway.stop().await.code(), Some(0));
     assert_eq!(status(admin, "--ready").await, Some(7));
 
-    // The same folder is the same gateway, and its file runs without `quickstart` too.
+    // A restart in the same folder keeps the identity.
     let mut again = Gateway::start(&quickstart(&data, &["--json"]));
     assert_eq!(again.json().await["fingerprint"], fingerprint);
     assert_eq!(again.stop().await.code(), Some(0));
 }
 
 #[tokio::test]
-async fn quickstart_tells_people_what_to_try() {
+async fn quickstart_prints_commands_to_try() {
     let folder = tempfile::tempdir().unwrap();
     let mut gateway = Gateway::start(&quickstart(folder.path(), &[]));
     let mut text = String::new();
@@ -192,7 +192,7 @@ async fn quickstart_tells_people_what_to_try() {
 }
 
 #[tokio::test]
-async fn quickstart_does_not_drop_an_address_in_silence() {
+async fn address_flag_that_conflicts_with_an_edited_file_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let mut gateway = Gateway::start(&quickstart(folder.path(), &["--json"]));
     gateway.json().await;
@@ -212,9 +212,8 @@ async fn quickstart_does_not_drop_an_address_in_silence() {
     );
 }
 
-/// Whoever comes back to a folder whose port another program has by now reads what to do about it.
 #[tokio::test]
-async fn a_port_that_was_taken_meanwhile_is_named() {
+async fn port_in_use_is_reported_with_advice() {
     let folder = tempfile::tempdir().unwrap();
     let mut gateway = Gateway::start(&quickstart(folder.path(), &["--json"]));
     gateway.json().await;
@@ -236,10 +235,13 @@ async fn a_port_that_was_taken_meanwhile_is_named() {
             .env_remove("WEIDA_GATEWAY_CONFIG")
             .kill_on_drop(true)
             .output();
-        let output = timeout(PATIENCE, output).await.expect("it ends").unwrap();
-        let said = String::from_utf8([output.stderr, output.stdout].concat()).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains(&taken) && said.contains(advice), "{said}");
+        let output = timeout(TIMEOUT, output).await.expect("it ends").unwrap();
+        let messages = String::from_utf8([output.stderr, output.stdout].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{messages}");
+        assert!(
+            messages.contains(&taken) && messages.contains(advice),
+            "{messages}"
+        );
     }
 }
 
@@ -334,7 +336,7 @@ impl Api {
             route["delivered"].as_u64().expect("a count")
         };
         for route in routes {
-            let (target, deadline) = (delivered(route).await + 2, Instant::now() + PATIENCE);
+            let (target, deadline) = (delivered(route).await + 2, Instant::now() + TIMEOUT);
             while delivered(route).await < target {
                 assert!(Instant::now() < deadline, "{route} delivers nothing");
                 sleep(Duration::from_millis(50)).await;
@@ -387,7 +389,8 @@ const PAST_TIMEOUTS: Duration = Duration::from_millis(3500);
 async fn demo_outlasts_idle_timeouts_and_pauses_without_drops_or_warnings() {
     let folder = tempfile::tempdir().unwrap();
     let (gateway, api) = demo_with_short_timeouts(folder.path()).await;
-    // A paused route leaves its clients with nothing to send but keep-alives, and holds up no other route.
+    // A paused route leaves its clients with nothing to send but keep-alives, and holds up no other
+    // route.
     for (index, route) in ROUTES.iter().enumerate() {
         api.call("POST", &format!("routes/{route}:pause")).await;
         api.wait_for_traffic(&ROUTES[index + 1..]).await;
@@ -464,7 +467,7 @@ async fn signal_during_startup_exits_0() {
     let file = folder.path().join("gateway.toml");
     let mut gateway = Gateway::start(&quickstart(folder.path(), &["--demo"]));
     // The file is written before the supervisor starts.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !file.exists() {
         assert!(Instant::now() < deadline, "no configuration was written");
         sleep(Duration::from_millis(1)).await;
@@ -556,11 +559,11 @@ async fn second_start_leaves_a_running_gateway_alone() {
     assert_eq!(first.stop().await.code(), Some(0));
 }
 
-/// `run` refuses exactly what `check` refuses, and opens nothing.
+/// `run` rejects the same files as `check`, and creates no data directory.
 #[tokio::test]
 async fn run_uses_the_same_check() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/check");
-    let answer = async |command: &str| {
+    let invoke = async |command: &str| {
         Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
             .args([command, "--config", "many-at-once.toml"])
             .current_dir(&folder)
@@ -569,7 +572,7 @@ async fn run_uses_the_same_check() {
             .await
             .unwrap()
     };
-    let (run, check) = (answer("run").await, answer("check").await);
+    let (run, check) = (invoke("run").await, invoke("check").await);
     assert_eq!(run.status.code(), Some(3));
     assert_eq!(
         (run.status.code(), run.stderr),
@@ -578,17 +581,15 @@ async fn run_uses_the_same_check() {
     assert!(!folder.join("data").exists());
 }
 
-/// A wrong `--log` is an error of usage, found before anything starts.
 #[tokio::test]
-async fn a_wrong_log_filter_exits_2() {
+async fn invalid_log_filter_exits_2() {
     let folder = tempfile::tempdir().unwrap();
     let mut gateway = Gateway::start(&quickstart(folder.path(), &["--log", "loud"]));
     assert_eq!(gateway.wait().await.code(), Some(2));
 }
 
-/// A full disk under the log takes the lines and nothing else.
 #[tokio::test]
-async fn a_log_that_takes_nothing_stops_nothing() {
+async fn failing_log_output_does_not_stop_the_gateway() {
     let folder = tempfile::tempdir().unwrap();
     let full = std::fs::File::options()
         .write(true)

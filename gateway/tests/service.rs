@@ -1,4 +1,4 @@
-//! The gateway under a service manager: what it says, and the sockets it is given. [gateway 7.4, 7.5, 15]
+//! The gateway under systemd: readiness notifications and socket activation.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A process that does not outlive its test.
 struct Gateway(Child);
@@ -38,7 +38,7 @@ impl Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _: std::io::Result<()> = self.0.kill();
         let _: std::io::Result<_> = self.0.wait();
     }
@@ -67,23 +67,24 @@ bind = "127.0.0.1:0"
     std::fs::write(folder.join("gateway.toml"), text).unwrap();
 }
 
-/// Ready, reloading with the time and ready again whatever came of it, alive, stopping: in this order.
+/// The order is READY, WATCHDOG, then RELOADING and READY for each reload whether or not it
+/// succeeds, and finally STOPPING.
 #[test]
-fn gateway_7_4_a_service_manager_hears_of_reloads() {
+fn service_manager_is_notified_of_reloads() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
-    let hears = UnixDatagram::bind(&path).unwrap();
-    hears.set_read_timeout(Some(PATIENCE)).unwrap();
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let next = || {
         let mut bytes = [0; 512];
-        let count = hears.recv(&mut bytes).unwrap();
+        let count = socket.recv(&mut bytes).unwrap();
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     };
-    // The watchdog is fed all the time.
-    let other = || loop {
-        let said = next();
-        if said != "WATCHDOG=1" {
-            return said;
+    // Watchdog notifications can arrive at any time.
+    let next_status = || loop {
+        let notification = next();
+        if notification != "WATCHDOG=1" {
+            return notification;
         }
     };
     configure(folder.path(), "");
@@ -92,32 +93,32 @@ fn gateway_7_4_a_service_manager_hears_of_reloads() {
         ("WATCHDOG_USEC", "30000000".to_owned()),
     ];
     let mut gateway = Gateway::run(folder.path(), &environment);
-    assert!(other().starts_with("READY=1\nSTATUS="));
+    assert!(next_status().starts_with("READY=1\nSTATUS="));
     assert_eq!(next(), "WATCHDOG=1");
     configure(folder.path(), "no_such_key = 1");
     gateway.signal(Signal::HUP);
-    assert!(other().starts_with("RELOADING=1\nMONOTONIC_USEC="));
-    let said = other();
+    assert!(next_status().starts_with("RELOADING=1\nMONOTONIC_USEC="));
+    let notification = next_status();
     assert!(
-        said.starts_with("READY=1\n") && said.contains("rejected"),
-        "{said}"
+        notification.starts_with("READY=1\n") && notification.contains("rejected"),
+        "{notification}"
     );
     configure(folder.path(), "[limits]\nmax_sessions = 77");
     gateway.signal(Signal::HUP);
-    assert!(other().starts_with("RELOADING=1\n"));
-    let said = other();
+    assert!(next_status().starts_with("RELOADING=1\n"));
+    let notification = next_status();
     assert!(
-        said.starts_with("READY=1\n") && said.contains("configuration 2"),
-        "{said}"
+        notification.starts_with("READY=1\n") && notification.contains("configuration 2"),
+        "{notification}"
     );
     gateway.signal(Signal::TERM);
-    assert!(other().starts_with("STOPPING=1\n"));
+    assert!(next_status().starts_with("STOPPING=1\n"));
     assert_eq!(gateway.0.wait().unwrap().code(), Some(0));
 }
 
-/// Who connects while the gateway is away is served by the next one: the socket was open all the time.
+/// A client that connects between two processes is served by the second.
 #[test]
-fn gateway_7_5_an_inherited_socket_is_open_over_a_restart() {
+fn inherited_socket_stays_open_across_a_restart() {
     const CONNECT: &[u8] = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a";
     let folder = tempfile::tempdir().unwrap();
     configure(folder.path(), "");
@@ -131,7 +132,7 @@ fn gateway_7_5_an_inherited_socket_is_open_over_a_restart() {
     ];
     for _ in 0..2 {
         let mut client = TcpStream::connect(address).unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.write_all(CONNECT).unwrap();
         let mut gateway = Gateway::run(folder.path(), &environment);
         let mut connack = [0; 4];

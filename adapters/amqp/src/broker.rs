@@ -1,4 +1,4 @@
-//! What the 0-9-1 and the 1.0 client have in common: addresses, the login and route capabilities.
+//! Code shared by the 0-9-1 and the 1.0 client: addresses, the login and route capabilities.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -123,7 +123,7 @@ impl<O: Default> Broker<O> {
             adapter: "amqp",
             listener: (*self.name).into(),
             principal: None,
-            foreign: (*self.name).into(),
+            client_id: (*self.name).into(),
             address: self.urls.first().map(ToString::to_string),
         })
     }
@@ -238,7 +238,7 @@ pub(crate) fn check(
     }
 }
 
-/// What the broker's confirmation of a message means.
+/// The guarantee of the broker's confirmation of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
@@ -261,8 +261,8 @@ pub(crate) fn source_caps(broker: &str) -> SourceCaps {
 }
 
 /// Describes a sink at `broker`. `stores` is whether a confirmed message is on stable storage.
-pub(crate) fn sink_caps(broker: &str, stores: bool) -> SinkCaps {
-    let max_ack = match stores {
+pub(crate) fn sink_caps(broker: &str, is_durable: bool) -> SinkCaps {
+    let max_ack = match is_durable {
         true => (Level::Stored, CONSUMERS_UNKNOWN),
         false => (Level::Accepted, DURABILITY_UNKNOWN),
     };

@@ -55,9 +55,9 @@ pub struct BrokerMetrics {
     /// See [`DEAD_LETTERED`].
     pub dead_lettered: Counter,
     /// See [`RESERVED_META_REMOVED`].
-    pub reserved_meta_removed: Counter,
+    pub reserved_headers_removed: Counter,
     /// See [`META_LEFT_OUT`].
-    pub meta_left_out: Counter,
+    pub headers_dropped: Counter,
     blocked_seconds: Counter,
     blocked: Mutex<BlockedTime>,
     problems: Mutex<BTreeMap<RouteId, Box<str>>>,
@@ -84,8 +84,8 @@ impl BrokerMetrics {
             reply_orphan: scope.counter(&REPLY_ORPHAN),
             reply_undeliverable: scope.counter(&REPLY_UNDELIVERABLE),
             dead_lettered: scope.counter(&DEAD_LETTERED),
-            reserved_meta_removed: scope.counter(&RESERVED_META_REMOVED),
-            meta_left_out: scope.counter(&META_LEFT_OUT),
+            reserved_headers_removed: scope.counter(&RESERVED_META_REMOVED),
+            headers_dropped: scope.counter(&META_LEFT_OUT),
             blocked_seconds: scope.counter(&BLOCKED_SECONDS),
             blocked: Mutex::default(),
             problems: Mutex::default(),
@@ -150,7 +150,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryFabric;
+    use weida_bridge::MemoryRouteTable;
 
     use super::*;
 
@@ -158,7 +158,7 @@ mod tests {
     async fn blocked_time_adds_up() {
         let now = Instant::now();
         let at = |millis| now + Duration::from_millis(millis);
-        let metrics = BrokerMetrics::new("rabbit", &MemoryFabric::new().context());
+        let metrics = BrokerMetrics::new("rabbit", &MemoryRouteTable::new().context());
         metrics.set_blocked(true, at(1000));
         metrics.set_blocked(true, at(2000));
         metrics.refresh(at(4000));
@@ -171,7 +171,7 @@ mod tests {
 
     #[tokio::test]
     async fn repeated_problem_is_not_a_change() {
-        let metrics = BrokerMetrics::new("rabbit", &MemoryFabric::new().context());
+        let metrics = BrokerMetrics::new("rabbit", &MemoryRouteTable::new().context());
         let route = RouteId::new("orders");
         assert!(metrics.set_problem(&route, Some("no queue")));
         assert!(!metrics.set_problem(&route, Some("no queue")));

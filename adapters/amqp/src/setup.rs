@@ -53,12 +53,12 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
             ),
         ],
         client: |target| {
-            let place = match target.selection.get(Field::Exchange) {
+            let destination = match target.selection.get(Field::Exchange) {
                 Some(exchange) => exchange_options(exchange, target),
                 None => format!("-r {}", shell_word(target.selection.get(Field::Queue)?)),
             };
             let (server, payload) = (server_options(target), ClientTarget::PAYLOAD);
-            Some(format!("amqp-publish {server} {place} -b {payload}"))
+            Some(format!("amqp-publish {server} {destination} -b {payload}"))
         },
     },
     sink: EndSetup {
@@ -78,12 +78,12 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
             Question::new(Field::Exchange, "Exchange (empty for amq.topic)"),
         ],
         client: |target| {
-            let place = match target.selection.get(Field::Queue) {
+            let destination = match target.selection.get(Field::Queue) {
                 Some(queue) => format!("-q {}", shell_word(queue)),
                 None => exchange_options(target.selection.get(Field::Exchange)?, target),
             };
             let server = server_options(target);
-            Some(format!("amqp-consume {server} {place} -c 1 cat"))
+            Some(format!("amqp-consume {server} {destination} -c 1 cat"))
         },
     },
     join: JoinSetup {

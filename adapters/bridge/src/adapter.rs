@@ -64,7 +64,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     const ACL_KEYS: &'static [&'static str] = &[];
     /// The counters of this listener whose increase the gateway logs.
     const WATCHED: &'static [WatchedCounter] = &[];
-    /// What the `init` and `bridge` commands need to offer this kind of broker.
+    /// The description that the `init` and `bridge` commands use to offer this kind of broker.
     const SETUP: Option<&'static setup::BrokerSetup> = None;
 
     /// The keys that all brokers, or all listeners, have:
@@ -90,7 +90,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// Checks a pattern of an ACL rule against this listener's topic syntax.
     ///
     /// # Errors
-    /// Returns what is wrong with the pattern and how to write it.
+    /// Returns an error that describes the problem and the correct syntax.
     fn check_acl_pattern(_pattern: &str) -> Result<(), ComponentError> {
         Ok(())
     }
@@ -162,7 +162,8 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         cx: ComponentContext,
     ) -> impl Future<Output = Result<(Self::Component, Task), ComponentError>> + Send;
 
-    /// Connects to the broker and verifies what the routes need there, without changing anything.
+    /// Connects to the broker and verifies the resources that the routes use, without changing
+    /// anything.
     ///
     /// Returns one entry for the connection, followed by one for each queue, exchange or stream.
     /// `check --connect` and `init` call this.
@@ -176,7 +177,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
 pub struct ProbeResult {
     /// The route that the step belongs to, or `None` for the connection itself.
     pub route: Option<crate::RouteId>,
-    /// What was found, such as ``queue `orders` exists``, or the problem.
+    /// A description of the finding, such as ``queue `orders` exists``, or the error.
     pub result: Result<String, ComponentError>,
 }
 

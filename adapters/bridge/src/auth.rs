@@ -1,4 +1,4 @@
-//! Principals, ACL rules and password files, as every listener sees them.
+//! Principals, ACL rules and password files, shared by all listeners.
 
 pub mod scram;
 
@@ -87,11 +87,11 @@ pub struct PublishRate {
     pub messages_per_second: Option<Count<1, 10_000_000>>,
     /// The most bytes per second.
     pub bytes_per_second: Option<Size<1, { 64 * GIB }>>,
-    /// What happens to a client that is faster.
+    /// The action taken when a client exceeds the limit.
     pub on_exceed: OnExceed,
 }
 
-/// What happens to a client that exceeds its rate limit.
+/// The action taken when a client exceeds its rate limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnExceed {

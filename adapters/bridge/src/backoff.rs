@@ -1,13 +1,14 @@
-//! How long to wait before dialling again.
+//! Exponential backoff for reconnects.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// Reconnect delays: doubling from a base to a cap, with jitter, without an attempt limit.
+/// Reconnect delays that double from a base up to a cap, with jitter and without an attempt limit.
 ///
-/// Each delay is the current step minus a random share of it, at most `jitter`: never longer than the cap, and many
-/// clients that lost one broker at one moment do not come back at one moment.
+/// Each delay is the current step minus a random fraction of it, at most `jitter`. A delay
+/// therefore never exceeds the cap, and clients that lost a broker at the same time do not
+/// reconnect at the same time.
 ///
 /// ```
 /// use std::time::Duration;
@@ -27,19 +28,20 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// First step, 200 ms [reconciled R16].
+    /// The default first step.
     pub const BASE: Duration = Duration::from_millis(200);
-    /// Longest step, 30 s [reconciled R16].
+    /// The default longest step.
     pub const CAP: Duration = Duration::from_secs(30);
-    /// Largest share of a step that chance takes off [reconciled R16].
+    /// The default largest fraction of a step that jitter subtracts.
     pub const JITTER: f64 = 0.5;
 
-    /// Steps from `base` to `cap`; `jitter` is clamped to 0..=1, and a cap below the base is the base.
+    /// Creates a backoff from `base` to `cap`.
     ///
-    /// Both are cut at a day, past which a delay is no reconnect any more. A base of zero is taken as one millisecond: an endless loop of dialling at once is never meant.
+    /// `jitter` is clamped to 0..=1, `base` to between one millisecond and one day, and `cap` to
+    /// between `base` and one day. The lower bound prevents a busy reconnect loop.
     #[must_use]
     pub fn new(base: Duration, cap: Duration, jitter: f64) -> Self {
-        let base = base.clamp(Duration::from_millis(1), LONGEST);
+        let base = base.clamp(Duration::from_millis(1), MAX_DELAY);
         let jitter = if jitter.is_finite() {
             jitter.clamp(0.0, 1.0)
         } else {
@@ -47,33 +49,34 @@ impl Backoff {
         };
         Self {
             base,
-            cap: cap.clamp(base, LONGEST),
+            cap: cap.clamp(base, MAX_DELAY),
             jitter,
             step: base,
         }
     }
 
-    /// The next delay.
+    /// Returns the next delay.
     pub fn next<R: Rng + ?Sized>(&mut self, rng: &mut R) -> Duration {
         let step = self.step;
         self.step = step.saturating_mul(2).min(self.cap);
         step.mul_f64(1.0 - self.jitter * rng.random::<f64>())
     }
 
-    /// Starts over at the base; call it once a connection proved useful, not when the socket opened.
+    /// Resets the delay to the base. Call this once a connection has proved usable, not when the
+    /// socket opens.
     pub fn reset(&mut self) {
         self.step = self.base;
     }
 }
 
-/// Waits between two attempts to reach a broker, as they are configured. [reconciled R16]
+/// The configured delays between attempts to connect to a broker.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Reconnect {
-    /// First wait. Default 200 ms.
+    /// The first delay. Defaults to 200 ms.
     pub min: Duration,
-    /// Longest wait. Default 30 s.
+    /// The longest delay. Defaults to 30 s.
     pub max: Duration,
-    /// Largest share of a wait that chance takes off. Default 0.5.
+    /// The largest fraction of a delay that jitter subtracts. Defaults to 0.5.
     pub jitter: f64,
 }
 
@@ -88,8 +91,8 @@ impl Default for Reconnect {
 }
 
 impl From<Reconnect> for Backoff {
-    fn from(waits: Reconnect) -> Self {
-        Self::new(waits.min, waits.max, waits.jitter)
+    fn from(settings: Reconnect) -> Self {
+        Self::new(settings.min, settings.max, settings.jitter)
     }
 }
 
@@ -99,7 +102,7 @@ impl Default for Backoff {
     }
 }
 
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 #[cfg(test)]
 mod tests {
@@ -109,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reconciled_r16_steps_double_from_200_ms_to_30_s() {
+    fn steps_double_from_200_ms_to_30_s() {
         let mut backoff = Backoff::new(Backoff::BASE, Backoff::CAP, 0.0);
         let mut rng = StdRng::seed_from_u64(1);
         let steps: Vec<_> = (0..10)
@@ -126,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn reconciled_r16_jitter_takes_off_up_to_half() {
+    fn jitter_subtracts_up_to_half() {
         let mut rng = StdRng::seed_from_u64(7);
         let delays: Vec<_> = (0..1000)
             .map(|_| Backoff::default().next(&mut rng))
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn it_never_ends_and_never_passes_the_cap() {
+    fn delays_never_exceed_the_cap() {
         let mut backoff = Backoff::default();
         let mut rng = StdRng::seed_from_u64(3);
         for _ in 0..100_000 {
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_settings_become_usable_ones() {
+    fn out_of_range_settings_are_clamped() {
         let mut rng = StdRng::seed_from_u64(2);
         let mut backoff = Backoff::new(Duration::ZERO, Duration::ZERO, f64::NAN);
         assert!(backoff.next(&mut rng) > Duration::ZERO);

@@ -1,10 +1,12 @@
-//! Payloads that pass piece by piece and are never here as a whole (`docs/decisions/0045-streamed-bodies.md`).
+//! Streamed payloads, which are forwarded chunk by chunk and never held in memory as a whole. See
+//! `docs/decisions/0045-streamed-bodies.md`.
 //!
 //! ```text
-//!  Streaming ──place()──> Place ──body(source)──> Body, in the envelope ──take()──> Pieces, at the destination
+//! Streaming --try_acquire()--> StreamPermit --body(source)--> Body --take()--> Chunks
 //! ```
 //!
-//! Nothing is buffered here: the destination asks, and only then is the source read.
+//! The [`Body`] travels in the envelope, and the sink reads the [`Chunks`]. Nothing is buffered:
+//! the source is read only when the sink polls.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -22,71 +24,75 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::envelope::Envelope;
 use crate::outcome::DropCause;
 
-/// How long a source may keep its destination waiting over each [`PACE_BYTES`]; then its body ends as `expired`.
-pub const PACE_TIME: Duration = Duration::from_secs(30);
-/// See [`PACE_TIME`]. A bound on each single wait would let a byte now and then hold a destination for ever.
-pub const PACE_BYTES: usize = 1 << 20;
+/// The total time that a sink waits for each [`PROGRESS_BYTES`] of a body. If the source is slower,
+/// the body fails as `expired`.
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The amount of data after which [`PROGRESS_TIMEOUT`] restarts. A per-chunk timeout would let a
+/// source occupy a sink forever by sending one byte at a time.
+pub const PROGRESS_BYTES: usize = 1 << 20;
 
-type Source = Pin<Box<dyn Stream<Item = Result<Bytes, DropCause>> + Send>>;
+type ChunkStream = Pin<Box<dyn Stream<Item = Result<Bytes, DropCause>> + Send>>;
 
-/// The bytes of a route's streamed bodies, which are not known when a message is admitted.
+/// Byte counters for a route's streamed bodies, whose size is unknown at admission.
 #[derive(Debug, Default)]
 pub(crate) struct StreamedBytes {
     pub(crate) received: AtomicU64,
     pub(crate) delivered: AtomicU64,
 }
 
-/// That a route takes bodies piece by piece, and how many at once.
+/// A route's limits for streamed bodies.
 #[derive(Debug, Clone)]
 pub struct Streaming {
     above_bytes: usize,
-    places: Arc<Semaphore>,
-    max_places: usize,
+    permits: Arc<Semaphore>,
+    max_streams: usize,
     bytes: Arc<StreamedBytes>,
 }
 
 impl Streaming {
-    /// Allows `places` bodies at once, and counts their bytes in `bytes` as they pass.
-    pub(crate) fn new(above_bytes: usize, places: usize, bytes: Arc<StreamedBytes>) -> Self {
+    /// Allows `max_streams` concurrent bodies, and counts their bytes in `bytes`.
+    pub(crate) fn new(above_bytes: usize, max_streams: usize, bytes: Arc<StreamedBytes>) -> Self {
         Self {
             above_bytes,
-            places: Arc::new(Semaphore::new(places)),
-            max_places: places,
+            permits: Arc::new(Semaphore::new(max_streams)),
+            max_streams,
             bytes,
         }
     }
 
-    /// Messages up to this size are held whole.
+    /// Returns the size up to which messages are buffered instead of streamed.
     #[must_use]
     pub const fn above_bytes(&self) -> usize {
         self.above_bytes
     }
 
-    /// How many bodies are on their way.
+    /// Returns the number of bodies that are being streamed.
     #[must_use]
-    pub fn under_way(&self) -> usize {
-        self.max_places - self.places.available_permits()
+    pub fn active_streams(&self) -> usize {
+        self.max_streams - self.permits.available_permits()
     }
 
-    /// A place for one body. Nobody waits for one: without it the message is held whole, like any other.
+    /// Acquires a permit for one body without waiting. If none is free, the caller buffers the
+    /// message as usual.
     #[must_use]
-    pub fn place(&self) -> Option<Place> {
-        Some(Place {
-            _permit: Arc::clone(&self.places).try_acquire_owned().ok()?,
+    pub fn try_acquire(&self) -> Option<StreamPermit> {
+        Some(StreamPermit {
+            _permit: Arc::clone(&self.permits).try_acquire_owned().ok()?,
             bytes: Arc::clone(&self.bytes),
         })
     }
 }
 
-/// Leave to stream one body through a route.
+/// A permit to stream one body through a route.
 #[derive(Debug)]
-pub struct Place {
+pub struct StreamPermit {
     _permit: OwnedSemaphorePermit,
     bytes: Arc<StreamedBytes>,
 }
 
-impl Place {
-    /// The body that `source` yields; an error of it says why it broke off.
+impl StreamPermit {
+    /// Creates a body that yields the chunks of `source`. An error from `source` aborts the body
+    /// with that cause.
     #[must_use]
     pub fn body(
         self,
@@ -96,76 +102,77 @@ impl Place {
         Body(Arc::new(Shared {
             source: Mutex::new(Some(Box::pin(source))),
             length,
-            passed: AtomicUsize::new(0),
-            place: self,
+            bytes_read: AtomicUsize::new(0),
+            permit: self,
         }))
     }
 }
 
-/// What is known of the bytes of a body before they come.
+/// The declared size of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Length {
-    /// Its source says so; any other number ends it as `bad_payload`.
+    /// The exact size in bytes. Any other size fails the body as `bad_payload`.
     Exactly(usize),
-    /// More ends it as `too_large`.
+    /// The maximum size in bytes. A larger body fails as `too_large`.
     AtMost(usize),
 }
 
-/// A payload that is still coming. Clones are the same one, and it can be read once.
+/// A payload that is still arriving. Clones share one stream, which can be read once.
 #[derive(Clone)]
 pub struct Body(Arc<Shared>);
 
 struct Shared {
-    source: Mutex<Option<Source>>,
+    source: Mutex<Option<ChunkStream>>,
     length: Length,
-    passed: AtomicUsize,
-    place: Place,
+    bytes_read: AtomicUsize,
+    permit: StreamPermit,
 }
 
 impl Body {
-    /// Becomes the payload of this message. No route can try such a one again or keep it: that is left to its source.
+    /// Makes this body the payload of `envelope`. The message becomes at-most-once, because a route
+    /// can neither retry nor spool it. Redelivery is up to the source.
     pub fn into_envelope(self, envelope: &mut Envelope) {
         envelope.payload = Bytes::new();
         envelope.at_most_once = true;
         envelope.body = Some(self);
     }
 
-    /// What is known of its size.
+    /// Returns the declared size.
     #[must_use]
     pub fn length(&self) -> Length {
         self.0.length
     }
 
-    /// Its pieces, for the first who asks.
+    /// Returns the reader for the body, or `None` if it was already taken.
     #[must_use]
-    pub fn take(&self) -> Option<Pieces> {
-        Some(Pieces {
+    pub fn take(&self) -> Option<Chunks> {
+        Some(Chunks {
             source: self.source().take()?,
             body: self.clone(),
-            patience: PACE_TIME,
-            waits: None,
+            remaining: PROGRESS_TIMEOUT,
+            timer: None,
         })
     }
 
-    /// Whether somebody began with it, so that nobody else can.
+    /// Returns whether the reader has been taken.
     #[must_use]
     pub fn is_taken(&self) -> bool {
         self.source().is_none()
     }
 
-    /// How much of it was handed on.
+    /// Returns the number of bytes read so far.
     #[must_use]
-    pub fn passed_bytes(&self) -> usize {
-        self.0.passed.load(Relaxed)
+    pub fn bytes_read(&self) -> usize {
+        self.0.bytes_read.load(Relaxed)
     }
 
-    /// Counts its bytes as delivered. The message itself is counted where every other one is.
+    /// Counts the bytes read as delivered. The engine counts the message itself.
     pub(crate) fn count_delivered(&self) {
-        let delivered = &self.0.place.bytes.delivered;
-        delivered.fetch_add(self.passed_bytes() as u64, Relaxed);
+        let delivered = &self.0.permit.bytes.delivered;
+        delivered.fetch_add(self.bytes_read() as u64, Relaxed);
     }
 
-    fn source(&self) -> MutexGuard<'_, Option<Source>> {
+    fn source(&self) -> MutexGuard<'_, Option<ChunkStream>> {
         self.0.source.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -174,62 +181,69 @@ impl fmt::Debug for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Body")
             .field("length", &self.length())
-            .field("bytes_read", &self.passed_bytes())
+            .field("bytes_read", &self.bytes_read())
             .finish()
     }
 }
 
-/// The pieces of one body. Dropping it before the end tells the source that the rest is not wanted.
-pub struct Pieces {
-    source: Source,
+/// The reader of a streamed body. Dropping it before the end cancels the rest at the source.
+pub struct Chunks {
+    source: ChunkStream,
     body: Body,
-    /// What is left of [`PACE_TIME`].
-    patience: Duration,
-    waits: Option<Pin<Box<Sleep>>>,
+    /// The remainder of [`PROGRESS_TIMEOUT`].
+    remaining: Duration,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Pieces {
-    /// The next piece; `None` when the body is whole. Not to be asked again after that, or after an error.
+impl Chunks {
+    /// Returns the next chunk, or `None` at the end of the body. Do not call it again after `None`
+    /// or an error.
     ///
     /// # Errors
-    /// Why it broke off. What came before is no message then.
+    /// Returns the cause if the body was aborted. The caller must discard the earlier chunks.
     ///
     /// # Cancel safety
-    /// Safe.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, DropCause> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Polls for [`next`](Self::next).
+    /// Polls for the next chunk. See [`next`](Self::next).
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, DropCause>> {
-        let Poll::Ready(piece) = self.source.as_mut().poll_next(cx) else {
-            let patience = self.patience;
-            let waits = self.waits.get_or_insert_with(|| Box::pin(sleep(patience)));
-            ready!(waits.as_mut().poll(cx));
+        let Poll::Ready(chunk) = self.source.as_mut().poll_next(cx) else {
+            let remaining = self.remaining;
+            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(remaining)));
+            ready!(timer.as_mut().poll(cx));
             return Poll::Ready(Err(DropCause::Expired));
         };
-        if let Some(waited) = self.waits.take() {
-            self.patience = waited.deadline().saturating_duration_since(Instant::now());
+        if let Some(timer) = self.timer.take() {
+            self.remaining = timer.deadline().saturating_duration_since(Instant::now());
         }
-        let (piece, shared) = (piece.transpose()?, &self.body.0);
-        let bytes = piece.as_ref().map_or(0, Bytes::len);
-        shared.place.bytes.received.fetch_add(bytes as u64, Relaxed);
-        let before = shared.passed.fetch_add(bytes, Relaxed);
-        let passed = before + bytes;
-        if passed / PACE_BYTES > before / PACE_BYTES {
-            self.patience = PACE_TIME;
+        let (chunk, shared) = (chunk.transpose()?, &self.body.0);
+        let bytes = chunk.as_ref().map_or(0, Bytes::len);
+        shared
+            .permit
+            .bytes
+            .received
+            .fetch_add(bytes as u64, Relaxed);
+        let before = shared.bytes_read.fetch_add(bytes, Relaxed);
+        let total = before + bytes;
+        if total / PROGRESS_BYTES > before / PROGRESS_BYTES {
+            self.remaining = PROGRESS_TIMEOUT;
         }
         Poll::Ready(match shared.length {
-            Length::AtMost(most) if passed > most => Err(DropCause::TooLarge),
-            Length::Exactly(all) if passed > all || (piece.is_none() && passed < all) => {
+            Length::AtMost(max) if total > max => Err(DropCause::TooLarge),
+            Length::Exactly(expected)
+                if total > expected || (chunk.is_none() && total < expected) =>
+            {
                 Err(DropCause::BadPayload)
             }
-            Length::AtMost(_) | Length::Exactly(_) => Ok(piece),
+            Length::AtMost(_) | Length::Exactly(_) => Ok(chunk),
         })
     }
 }
 
-impl fmt::Debug for Pieces {
+impl fmt::Debug for Chunks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Chunks").field(&self.body).finish()
     }

@@ -5,7 +5,7 @@
 //! timers and its store. `docs/delivery.md` specifies the behaviour.
 //!
 //! An engine outlives configurations. A reload calls [`Engine::prepare`], gives the new handles to
-//! the adapters, and then calls [`Ends::activate`]. Messages in the route are not touched.
+//! the adapters, and then calls [`RouteEnds::activate`]. Messages in the route are not touched.
 
 mod breaker;
 mod counters;
@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
-pub use self::counters::{Causes, Counters};
+pub use self::counters::{CauseCounts, Counters};
 pub use self::rate::RateLimiter;
 use self::request::RequestService;
 pub use self::settings::{
@@ -110,7 +110,7 @@ pub(crate) struct Shared {
     /// Whether the route was paused for a reload, and not by an operator.
     is_paused_for_reload: bool,
     sources: Vec<Option<Waker>>,
-    /// The sink's task, and whether it wants messages.
+    /// The sink's waker, and whether the sink can accept messages.
     sink: Option<(Waker, bool)>,
     /// The task of a sink whose configuration is not active yet.
     next_sink: Option<Waker>,
@@ -150,8 +150,8 @@ impl Shared {
             wakers.extend(self.sources.get_mut(id).and_then(Option::take));
         }
         let core = &self.core;
-        let has_work = |(_, wants): &mut (Waker, bool)| {
-            core.is_closed() || (*wants && core.has_deliveries(now))
+        let has_work = |(_, can_accept): &mut (Waker, bool)| {
+            core.is_closed() || (*can_accept && core.has_deliveries(now))
         };
         wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
         if self.driver.is_some() {
@@ -200,13 +200,14 @@ impl Engine {
 
     /// Creates the ends for a configuration. Nothing changes until they are activated.
     #[must_use]
-    pub fn prepare(&self, settings: RouteSettings) -> Ends {
+    pub fn prepare(&self, settings: RouteSettings) -> RouteEnds {
         let streamed = Arc::clone(&self.0.streamed);
         let streaming = settings.streaming;
-        Ends(Arc::new(Epoch {
+        RouteEnds(Arc::new(Epoch {
             engine: self.clone(),
             number: self.0.epochs.fetch_add(1, Atomic::Relaxed) + 1,
-            streaming: streaming.map(|(above, places)| Streaming::new(above, places, streamed)),
+            streaming: streaming
+                .map(|(above, max_streams)| Streaming::new(above, max_streams, streamed)),
             settings,
             sink_taken: AtomicBool::new(false),
             reported: AtomicBool::new(false),
@@ -249,7 +250,7 @@ impl Engine {
                 shared.driver = Some(cx.waker().clone());
                 (shared.armed, shared.core.is_store_idle())
             });
-            let mut again = !requests.is_empty();
+            let mut poll_again = !requests.is_empty();
             let requests = requests.into_iter();
             calls.extend(requests.filter_map(|request| Some(request.run(store?))));
             match step {
@@ -258,12 +259,12 @@ impl Engine {
                     if timer.deadline() != at {
                         timer.as_mut().reset(at);
                     }
-                    again |= timer.as_mut().poll(cx).is_ready();
+                    poll_again |= timer.as_mut().poll(cx).is_ready();
                 }
                 Some((None, _)) => {}
-                None => again = true,
+                None => poll_again = true,
             }
-            if again {
+            if poll_again {
                 cx.waker().wake_by_ref();
             }
             Poll::Pending
@@ -441,7 +442,7 @@ impl fmt::Debug for Engine {
 
 /// The source and sink of one configuration of a route. Clones refer to the same ends.
 #[derive(Debug, Clone)]
-pub struct Ends(Arc<Epoch>);
+pub struct RouteEnds(Arc<Epoch>);
 
 #[derive(Debug)]
 struct Epoch {
@@ -451,20 +452,21 @@ struct Epoch {
     streaming: Option<Streaming>,
     sink_taken: AtomicBool,
     reported: AtomicBool,
-    /// What the adapters have reported. It counts only while this configuration is active.
+    /// The connection states that the adapters reported. They apply only while this configuration
+    /// is active.
     states: Mutex<(ConnectionState, SinkState)>,
 }
 
 /// One end of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// Where messages come from.
+    /// The end that produces messages.
     Source,
-    /// Where messages go.
+    /// The end that consumes messages.
     Sink,
 }
 
-impl Ends {
+impl RouteEnds {
     /// Returns the route's engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {

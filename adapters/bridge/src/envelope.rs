@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weida_core::PeerIdentity;
 
 use crate::body::Body;
-pub use crate::headers::{Meta, MetaError};
+pub use crate::headers::{Headers, HeadersError};
 use crate::limits;
 use crate::message_id::MessageId;
 use crate::outcome::DropCause;
@@ -36,18 +36,18 @@ pub struct Envelope {
     /// Messages with the same key keep their order. Defaults to the topic.
     pub ordering_key: Option<Bytes>,
     /// The headers, and the properties that only one protocol has.
-    pub meta: Meta,
+    pub headers: Headers,
     /// The client that sent the message, for display and logs.
     pub session: Option<Arc<SessionRef>>,
     /// The weida peer that sent the message.
     pub peer: Option<PeerIdentity>,
-    /// The text form of `peer` for a message read from the store. A file proves nothing, so this is
-    /// not an identity.
-    pub peer_was: Option<Box<str>>,
+    /// The text form of `peer` for a message read from the store. Stored data is not authenticated,
+    /// so this is not an identity.
+    pub stored_peer_id: Option<Box<str>>,
     /// The routes that the message has passed.
     pub via: Via,
-    /// Why the message was dead-lettered, if it is on its way to a dead-letter destination.
-    pub given_up: Option<Box<GivenUp>>,
+    /// Dead-letter details, if the message is being sent to a dead-letter destination.
+    pub dead_letter: Option<Box<DeadLetterInfo>>,
     /// Whether the sender asked for at-most-once delivery, as with MQTT QoS 0. Such a message is
     /// never resent or dead-lettered, whatever the route guarantees for others.
     pub at_most_once: bool,
@@ -71,12 +71,12 @@ impl Envelope {
             trace: None,
             expires_at: None,
             ordering_key: None,
-            meta: Meta::new(),
+            headers: Headers::new(),
             session: None,
             peer: None,
-            peer_was: None,
+            stored_peer_id: None,
             via: Via::new(),
-            given_up: None,
+            dead_letter: None,
             at_most_once: false,
             redeliverable: false,
             id: MessageId::next(),
@@ -84,39 +84,42 @@ impl Envelope {
         }
     }
 
-    /// The login of whoever brought it, where its adapter asked for one; none from a weida peer.
+    /// Returns the user name of the sending client, if it logged in with one. Weida peers have
+    /// none.
     #[must_use]
     pub fn login(&self) -> Option<&str> {
         self.session.as_ref()?.principal.as_ref()?.user_name()
     }
 
-    /// How the peer that proved its key is written in headers; [`None`] of one that proved nothing.
+    /// Returns the sending peer's identity as it appears in headers, or `None` if the peer is not
+    /// authenticated.
     #[must_use]
     pub fn peer_text(&self) -> Option<Cow<'_, str>> {
-        let proved = self.peer.map(|peer| Cow::Owned(peer.to_string()));
-        proved.or_else(|| self.peer_was.as_deref().map(Cow::Borrowed))
+        let authenticated = self.peer.map(|peer| Cow::Owned(peer.to_string()));
+        authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
     }
 
-    /// True when its own lifetime ended at `now` or before.
+    /// Returns whether the message has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: Instant) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
     }
 }
 
-/// Why a route gave a message up [reconciled R10].
+/// The reason why a route dead-lettered a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GivenUp {
-    /// What ended it.
+pub struct DeadLetterInfo {
+    /// The cause of the failure.
     pub reason: DropCause,
-    /// How often it was tried.
+    /// The number of delivery attempts.
     pub attempts: u32,
-    /// The route that it was on.
+    /// The route that dead-lettered the message.
     pub route: RouteId,
 }
 
-impl GivenUp {
-    /// Its headers for one protocol: `reason`, `attempts`, `route` behind the `prefix` of names that only a gateway writes there.
+impl DeadLetterInfo {
+    /// Returns the headers `reason`, `attempts` and `route`, each prefixed with the protocol's
+    /// reserved `prefix`.
     pub fn headers(&self, prefix: &str) -> impl Iterator<Item = (String, String)> {
         let values = [
             ("reason", self.reason.as_str().to_owned()),
@@ -128,7 +131,7 @@ impl GivenUp {
     }
 }
 
-/// Trace context in its W3C text form; adapters hand it on unread.
+/// A W3C trace context in text form. Adapters forward it without parsing it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trace {
     /// `traceparent`.
@@ -137,18 +140,18 @@ pub struct Trace {
     pub state: Option<String>,
 }
 
-/// Who brought a message: a claim of the foreign side to display and log. Nothing is decided on it.
+/// The client that sent a message. It is used for display and logs only, never for authorization.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct SessionRef {
-    /// The adapter that wrote this.
+    /// The name of the adapter that received the message.
     pub adapter: &'static str,
     /// The configured listener or broker.
     pub listener: Arc<str>,
-    /// Who the adapter's authentication accepted.
+    /// The authenticated principal.
     pub principal: Option<Principal>,
-    /// What the foreign side calls itself; quoted wherever it is printed.
-    pub foreign: Arc<str>,
-    /// Its network address.
+    /// The ID that the client sent. It is not authenticated, and is always printed quoted.
+    pub client_id: Arc<str>,
+    /// The client's network address.
     pub address: Option<String>,
 }
 
@@ -157,26 +160,27 @@ impl fmt::Display for SessionRef {
         write!(
             f,
             "{}/{} claims {:?}",
-            self.adapter, self.listener, self.foreign
+            self.adapter, self.listener, self.client_id
         )
     }
 }
 
-/// Who an adapter's own authentication accepted. Not a weida identity, and nothing converts it into one.
+/// A client identity that an adapter has authenticated. It is never converted to a weida identity.
 ///
-/// Spelled `user:NAME`, `cert:SHA256`, `anonymous` or `uid:N`, as grants spell it; a protocol that proves keys of its own
-/// has a class for them.
+/// Its text form is the one that ACL rules use: `user:NAME`, `cert:SHA256`, `uid:N`, `anonymous`,
+/// or a protocol's own key class such as `curve-key:Z85`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Principal(Arc<str>);
 
 impl Principal {
-    /// A login that gave the right secret.
+    /// Creates the principal of a user who logged in with a password.
     #[must_use]
     pub fn user(name: &str) -> Self {
         Self(format!("user:{name}").into())
     }
 
-    /// A client certificate, by the SHA-256 of its key or of itself, as the listener is configured.
+    /// Creates the principal of a client certificate from the SHA-256 of its key or of the whole
+    /// certificate, depending on the listener's configuration.
     #[must_use]
     pub fn certificate(sha256: &[u8; 32]) -> Self {
         let mut text = String::with_capacity(5 + 64);
@@ -185,37 +189,39 @@ impl Principal {
         Self(text.into())
     }
 
-    /// Whoever proved a key by the protocol's own means: the word that grants have for such keys, and the key as text.
+    /// Creates the principal of a key that the protocol has authenticated. `class` is the prefix
+    /// that ACL rules use for such keys.
     #[must_use]
     pub fn key(class: &'static str, key: &str) -> Self {
         Self(format!("{class}:{key}").into())
     }
 
-    /// Nobody in particular; exists only where the configuration spells anonymous access out.
+    /// Creates the principal of an unauthenticated client, for listeners that explicitly allow
+    /// anonymous access.
     #[must_use]
     pub fn anonymous() -> Self {
         Self(Arc::from("anonymous"))
     }
 
-    /// A local user, proved by the kernel.
+    /// Creates the principal of a local user whose ID the kernel reported.
     #[must_use]
     pub fn uid(uid: u32) -> Self {
         Self(format!("uid:{uid}").into())
     }
 
-    /// The spelling of grants and logs.
+    /// Returns the text form used in ACL rules and logs.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The login, for a principal that has one.
+    /// Returns the user name of a `user:` principal.
     #[must_use]
     pub fn user_name(&self) -> Option<&str> {
         self.0.strip_prefix("user:")
     }
 
-    /// True for [`Principal::anonymous`].
+    /// Returns whether this is [`Principal::anonymous`].
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
         &*self.0 == "anonymous"
@@ -234,9 +240,7 @@ impl fmt::Debug for Principal {
     }
 }
 
-// === impl Via ===
-
-/// Id of a gateway in the loop mark: the first 8 bytes of its fingerprint.
+/// The ID of a gateway for loop detection: the first 8 bytes of its fingerprint.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GatewayId(pub [u8; 8]);
 
@@ -258,32 +262,34 @@ impl fmt::Debug for GatewayId {
     }
 }
 
-/// The gateways a message went through, oldest first [gateway 8.2]; no allocation while empty.
+/// The gateways that a message has passed, oldest first. It is used for loop detection.
 ///
-/// Its text form is a comma list of 16 lower-case hex digits each.
+/// The text form is a comma-separated list of IDs, each with 16 lower-case hex digits.
 ///
-/// # Limits
-/// [`limits::MAX_VIA`] ids. Of a list that arrives longer one id more is kept, so that [`Via::push`] refuses it.
+/// The list holds at most [`limits::MAX_VIA`] IDs. A longer received list is truncated to one more
+/// than that, so that [`Via::push`] rejects it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Via(SmallVec<[GatewayId; 2]>);
 
 impl Via {
-    /// Went through nobody yet.
+    /// Creates an empty list without allocating.
     #[must_use]
     pub fn new() -> Self {
         Self(SmallVec::new())
     }
 
-    /// The list a message brought along, however long: what is past the bound stays out, and [`Via::push`] refuses it.
+    /// Creates a list from the IDs in a received message. An overlong list is truncated, and
+    /// [`Via::push`] then rejects it.
     #[must_use]
-    pub fn claimed(ids: impl IntoIterator<Item = GatewayId>) -> Self {
+    pub fn from_received(ids: impl IntoIterator<Item = GatewayId>) -> Self {
         Self(ids.into_iter().take(limits::MAX_VIA + 1).collect())
     }
 
-    /// Reads the text form as [`Via::claimed`] does; spaces around commas are allowed, upper-case digits are not.
+    /// Parses the text form, truncating it like [`Via::from_received`]. Spaces around commas are
+    /// allowed, but upper-case digits are not.
     ///
     /// # Errors
-    /// [`ViaError::Malformed`] for anything that is not such a list.
+    /// Returns [`ViaError::Malformed`] if `text` is not such a list.
     pub fn parse(text: &str) -> Result<Self, ViaError> {
         let mut via = Self::new();
         for item in text.split(',').map(|item| item.trim_matches(' ')) {
@@ -298,10 +304,10 @@ impl Via {
         Ok(via)
     }
 
-    /// Appends the newest gateway.
+    /// Appends a gateway.
     ///
     /// # Errors
-    /// [`ViaError::TooLong`] when the list is full; the message is a loop then.
+    /// Returns [`ViaError::TooLong`] if the list is full. The caller treats the message as looping.
     pub fn push(&mut self, id: impl Into<GatewayId>) -> Result<(), ViaError> {
         if self.0.len() >= limits::MAX_VIA {
             return Err(ViaError::TooLong {
@@ -312,31 +318,31 @@ impl Via {
         Ok(())
     }
 
-    /// True when that gateway saw the message before.
+    /// Returns whether the message has passed this gateway.
     #[must_use]
     pub fn contains(&self, id: impl Into<GatewayId>) -> bool {
         let id = id.into();
         self.0.contains(&id)
     }
 
-    /// Removes the marks for which `keep` returns false.
+    /// Removes the IDs for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(GatewayId) -> bool) {
         self.0.retain(|id| keep(*id));
     }
 
-    /// The ids, oldest first.
+    /// Returns the IDs, oldest first.
     #[must_use]
     pub fn as_slice(&self) -> &[GatewayId] {
         &self.0
     }
 
-    /// How many gateways it went through: the hop count.
+    /// Returns the hop count.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// True before the first gateway.
+    /// Returns whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -345,8 +351,8 @@ impl Via {
 
 impl fmt::Display for Via {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, id) in self.0.iter().enumerate() {
-            if at > 0 {
+        for (index, id) in self.0.iter().enumerate() {
+            if index > 0 {
                 f.write_str(",")?;
             }
             write!(f, "{id}")?;
@@ -355,17 +361,17 @@ impl fmt::Display for Via {
     }
 }
 
-/// A loop mark that cannot be used.
+/// The error for an invalid or overlong [`Via`] list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ViaError {
-    /// Not a comma list of 16 lower-case hex digits each.
+    /// The text is not a comma-separated list of 16-digit lower-case hex IDs.
     #[error("invalid list of gateway IDs")]
     Malformed,
-    /// More gateways than any message may pass.
+    /// The message has passed too many gateways.
     #[error("the message passed through more than {max} gateways")]
     TooLong {
-        /// The bound.
+        /// The maximum number of gateways.
         max: usize,
     },
 }
@@ -383,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_8_2_via_text_maps_both_ways() {
+    fn via_text_round_trips() {
         let text = "00000000000000ff,0123456789abcdef";
         let via = Via::parse(text).unwrap();
         assert_eq!(via.to_string(), text);
@@ -418,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn principals_spell_themselves_as_grants_do() {
+    fn principals_use_the_acl_syntax() {
         assert_eq!(Principal::user("ann").as_str(), "user:ann");
         assert_eq!(Principal::user("ann").user_name(), Some("ann"));
         assert_eq!(Principal::uid(1000).as_str(), "uid:1000");
@@ -428,14 +434,13 @@ mod tests {
         assert_eq!(cert.as_str(), format!("cert:{}", "ab".repeat(32)));
     }
 
-    /// Everything the foreign side chose is printed quoted and escaped.
     #[test]
-    fn a_claim_is_printed_quoted() {
+    fn client_id_is_printed_quoted() {
         let session = SessionRef {
             adapter: "x",
             listener: "edge".into(),
             principal: None,
-            foreign: "a\n\"b".into(),
+            client_id: "a\n\"b".into(),
             address: None,
         };
         assert_eq!(session.to_string(), r#"x/edge claims "a\n\"b""#);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::limits::MAX_META_BYTES;
+use crate::limits::MAX_HEADERS_BYTES;
 
 /// The bytes that each header counts toward the limit besides its name and value.
 const OVERHEAD: usize = 16;
@@ -35,10 +35,10 @@ impl HeaderType {
 /// The headers of a message, in order and with repeats.
 ///
 /// Properties that only one protocol has are headers with that protocol's prefix, such as
-/// `mqtt.response-topic`. The total size is limited to [`MAX_META_BYTES`]. Clones share their
+/// `mqtt.response-topic`. The total size is limited to [`MAX_HEADERS_BYTES`]. Clones share their
 /// storage until one of them changes, so a source can reuse the headers of its previous message.
 #[derive(Debug, Clone, Default)]
-pub struct Meta(Option<Arc<Table>>);
+pub struct Headers(Option<Arc<Table>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Table {
@@ -54,7 +54,7 @@ struct Entry {
     value_type: HeaderType,
 }
 
-impl Meta {
+impl Headers {
     /// Creates an empty list without allocating.
     #[must_use]
     pub const fn new() -> Self {
@@ -65,7 +65,11 @@ impl Meta {
     ///
     /// # Errors
     /// Fails, and changes nothing, if the headers would exceed the limit.
-    pub fn push(&mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Result<(), MetaError> {
+    pub fn push(
+        &mut self,
+        name: impl AsRef<str>,
+        value: impl AsRef<str>,
+    ) -> Result<(), HeadersError> {
         self.push_typed(name, value, HeaderType::TEXT)
     }
 
@@ -78,13 +82,13 @@ impl Meta {
         name: impl AsRef<str>,
         value: impl AsRef<str>,
         value_type: HeaderType,
-    ) -> Result<(), MetaError> {
+    ) -> Result<(), HeadersError> {
         let (name, value) = (name.as_ref(), value.as_ref());
         let got_bytes = self.bytes() + name.len() + value.len() + (self.len() + 1) * OVERHEAD;
-        if got_bytes > MAX_META_BYTES {
-            return Err(MetaError::TooLarge {
+        if got_bytes > MAX_HEADERS_BYTES {
+            return Err(HeadersError::TooLarge {
                 got_bytes,
-                max_bytes: MAX_META_BYTES,
+                max_bytes: MAX_HEADERS_BYTES,
             });
         }
         self.append(name, value, value_type);
@@ -168,19 +172,19 @@ impl Meta {
     }
 }
 
-impl PartialEq for Meta {
+impl PartialEq for Headers {
     fn eq(&self, other: &Self) -> bool {
         // `Arc` compares pointers first when the contents are `Eq`.
         self.0 == other.0
     }
 }
 
-impl Eq for Meta {}
+impl Eq for Headers {}
 
 /// The error for headers that exceed the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum MetaError {
+pub enum HeadersError {
     /// The headers are too large in total.
     #[error("the message has {got_bytes} bytes of headers; the limit is {max_bytes}")]
     TooLarge {
@@ -197,28 +201,32 @@ mod tests {
 
     #[test]
     fn headers_are_limited_by_size_and_not_by_count() {
-        let mut meta = Meta::new();
-        while meta.push("", "").is_ok() {}
-        assert_eq!(meta.len(), MAX_META_BYTES / OVERHEAD);
+        let mut headers = Headers::new();
+        while headers.push("", "").is_ok() {}
+        assert_eq!(headers.len(), MAX_HEADERS_BYTES / OVERHEAD);
 
-        let mut meta = Meta::new();
-        assert!(meta.push("k", "v".repeat(MAX_META_BYTES)).is_err());
-        assert!(meta.is_empty());
+        let mut headers = Headers::new();
+        assert!(headers.push("k", "v".repeat(MAX_HEADERS_BYTES)).is_err());
+        assert!(headers.is_empty());
     }
 
     #[test]
     fn order_repeats_and_types_survive_edits_of_a_clone() {
         let number = HeaderType::from_code(b'i');
-        let mut meta = Meta::new();
-        meta.push("site", "1").unwrap();
-        meta.push_typed("x", "2", number).unwrap();
-        meta.push("site", "3").unwrap();
+        let mut headers = Headers::new();
+        headers.push("site", "1").unwrap();
+        headers.push_typed("x", "2", number).unwrap();
+        headers.push("site", "3").unwrap();
 
-        let mut edited = meta.clone();
+        let mut edited = headers.clone();
         edited.push("site", "4").unwrap();
         assert_eq!(edited.retain(|name, _| name != "site"), 3);
         assert!(edited.iter_typed().eq([("x", "2", number)]));
-        assert!(meta.iter().eq([("site", "1"), ("x", "2"), ("site", "3")]));
-        assert_eq!(meta.get("site"), Some("1"));
+        assert!(
+            headers
+                .iter()
+                .eq([("site", "1"), ("x", "2"), ("site", "3")])
+        );
+        assert_eq!(headers.get("site"), Some("1"));
     }
 }

@@ -1,10 +1,10 @@
 //! The route engine of the weida gateway, and its interface to protocol adapters.
 //!
-//! A route moves messages from a source to a sink. The source's adapter converts each message to
-//! an [`Envelope`] and pushes it into a [`SourceHandle`]. The sink's adapter receives it from a
+//! A route moves messages from a source to a sink. The source's adapter converts each message to an
+//! [`Envelope`] and pushes it into a [`SourceHandle`]. The sink's adapter receives it from a
 //! [`SinkHandle`] and reports an [`Outcome`]. The [`engine`] in between orders, retries, spools and
-//! dead-letters messages, and tells the source when to acknowledge. `docs/delivery.md` specifies
-//! its behaviour.
+//! dead-letters messages, and notifies the source when a message can be acknowledged.
+//! `docs/delivery.md` specifies its behaviour.
 //!
 //! This crate contains no protocol code and opens no sockets.
 //!
@@ -13,10 +13,10 @@
 //! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |
 //! | Routes | [`route`], [`engine`], [`source`], [`sink`] |
 //! | Topic mapping and templates | [`names`] |
-//! | Delivery results | [`outcome`], [`no_answer`] |
+//! | Delivery results | [`outcome`], [`request_failure`] |
 //! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`status`]; `memory` for tests |
 //! | Sessions and persistence | [`session`], [`store`] |
-//! | Resource limits | [`limits`], [`pressure`], [`newcomers`] |
+//! | Resource limits | [`limits`], [`pressure`], [`handshake`] |
 //! | Tasks and reconnects | [`scope`], [`backoff`] |
 //! | Metric names | [`metrics`](mod@metrics) |
 //!
@@ -36,7 +36,7 @@
 //! let topic = Topic::new(&WEIDA, "plant.7.temp");
 //! source.push(Some(1), Envelope::new(topic, "21.5".into(), Instant::now()));
 //! let (mut acks, mut deliveries) = (Vec::new(), Vec::new());
-//! source.acks(&mut acks).await; // Returns when the route has admitted the message.
+//! source.acks(&mut acks).await; // ReturnTracker when the route has admitted the message.
 //!
 //! sink.recv_many(&mut deliveries, 64).await;
 //! sink.complete(deliveries.iter().map(|delivery| (delivery.id, Outcome::Accepted)));
@@ -50,11 +50,11 @@ pub mod adapter;
 pub mod auth;
 pub mod backoff;
 pub mod body;
-pub mod claim;
+pub mod clients;
 pub mod config;
 pub mod engine;
 pub mod envelope;
-pub mod fabric;
+pub mod handshake;
 pub mod headers;
 pub mod limits;
 #[cfg(any(test, feature = "test-util"))]
@@ -62,14 +62,13 @@ pub mod memory;
 pub mod message_id;
 pub mod metrics;
 pub mod names;
-pub mod newcomers;
-pub mod no_answer;
 pub mod outcome;
 pub mod pressure;
-pub mod refused;
+pub mod rejection;
+pub mod request_failure;
 pub mod reserved;
-pub mod roster;
 pub mod route;
+pub mod route_table;
 pub mod scope;
 pub mod session;
 pub mod sink;
@@ -77,36 +76,39 @@ pub mod source;
 pub mod status;
 pub mod store;
 pub mod topic;
+pub mod untrusted;
 
 pub use adapter::{Adapter, Component, ComponentContext};
 pub use backoff::{Backoff, Reconnect};
-pub use claim::Claim;
 pub use engine::{ConnectionState, Counters, Engine};
 pub use envelope::{
-    Envelope, GatewayId, GivenUp, Meta, MetaError, Principal, SessionRef, Trace, Via, ViaError,
+    DeadLetterInfo, Envelope, GatewayId, Headers, HeadersError, Principal, SessionRef, Trace, Via,
+    ViaError,
 };
-pub use fabric::{BoxFuture, Fabric, FabricError};
 pub use headers::HeaderType;
 #[cfg(feature = "test-util")]
-pub use memory::MemoryFabric;
+pub use memory::MemoryRouteTable;
 pub use message_id::MessageId;
 pub use names::{
-    Captures, NameError, ReservedNameError, ReservedNames, Space, Template, TemplateError, WEIDA,
+    Captures, NameError, ReservedNameError, ReservedNames, Template, TemplateError, TopicSyntax,
+    WEIDA,
 };
-pub use no_answer::NoAnswer;
 pub use outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 pub use pressure::Pressure;
-pub use refused::TurnedAway;
+pub use rejection::Rejection;
+pub use request_failure::RequestFailure;
 pub use route::{
-    AckOn, DeliveryClass, MetaNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route,
+    AckOn, DeliveryClass, HeaderNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route,
     RouteId, TopicMapping,
 };
-pub use scope::{Finished, Scope};
+pub use route_table::{BoxFuture, RouteTable, RouteTableError};
+pub use scope::{ShutdownSummary, TaskScope};
 pub use session::SessionKey;
 pub use sink::{Completer, Delivery, DeliveryId, SinkHandle};
 pub use source::{Ack, AckAction, AckTag, REMOVED_FILTER, SourceHandle};
 pub use store::{CommitToken, MemoryStore, Store, StoreError};
 pub use topic::Topic;
+pub use untrusted::Untrusted;
 
 /// The examples of the README run as tests.
 #[cfg(doctest)]

@@ -1,13 +1,12 @@
-//! Bounds that the two sides of a route have to agree on; everything else is a key of a listener or route
-//! [gateway 10] [reconciled R16].
+//! Fixed limits that both ends of a route must agree on. All other limits are configurable.
 
-/// Bytes of headers on one message, counting 16 bytes of overhead for each.
-pub const MAX_META_BYTES: usize = 256 * KIB;
+/// The maximum size of a message's headers in bytes, counting 16 bytes of overhead for each.
+pub const MAX_HEADERS_BYTES: usize = 256 * KIB;
 
-/// Gateways in a loop mark; one more is a loop. Fixed by weida extension key 65. [gateway 8.3]
+/// The maximum number of gateways that a message may pass. Fixed by weida's extension key 65.
 pub const MAX_VIA: usize = 16;
 
-/// Bytes of a content type. Fixed by the wire. [wire 8]
+/// The maximum length of a content type in bytes. Fixed by the weida wire protocol.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 256;
 
 const KIB: usize = 1024;

@@ -1,4 +1,5 @@
-//! A [`Fabric`] for tests of adapters, with scripted ends on real engines.
+//! An in-memory route table for adapter tests. It runs real engines, and test probes drive the end
+//! that the adapter does not hold.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, ready};
@@ -15,20 +16,20 @@ use weida_core::Filter;
 
 use crate::adapter::{ComponentContext, Process};
 use crate::engine::{
-    ConnectionState, Counters, DeadLetter, DeadLetterTarget, End, Ends, Engine, RouteSettings,
+    ConnectionState, Counters, DeadLetter, DeadLetterTarget, End, Engine, RouteEnds, RouteSettings,
     RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
 use crate::envelope::Envelope;
-use crate::fabric::{BoxFuture, Fabric, FabricError};
 use crate::metrics::MetricsScope;
 use crate::outcome::{DropCause, Outcome, Refusal};
 use crate::route::RouteId;
+use crate::route_table::{BoxFuture, RouteTable, RouteTableError};
 use crate::sink::{Completer, DeliveryId, SinkHandle};
 use crate::source::SourceHandle;
 
-/// A fabric for tests. Clones refer to the same fabric. Adding a route needs a tokio runtime.
+/// A route table for tests. Clones share their routes. Adding a route needs a tokio runtime.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryFabric {
+pub struct MemoryRouteTable {
     routes: Arc<Mutex<Routes>>,
     store: Arc<MemoryRouteStore>,
     process: Arc<Process>,
@@ -37,26 +38,26 @@ pub struct MemoryFabric {
 
 #[derive(Debug, Default)]
 struct Routes {
-    /// Each route's ends, and the end that the adapter under test has.
-    ends: BTreeMap<RouteId, (Ends, End)>,
+    /// Each route's ends, and the end that belongs to the adapter under test.
+    ends: BTreeMap<RouteId, (RouteEnds, End)>,
     tasks: JoinSet<()>,
     dead_letter: Option<DeadLetterTarget>,
-    wants: BTreeMap<RouteId, Vec<Filter>>,
-    unwanted: Vec<RouteId>,
-    takes_no_subscriptions: bool,
+    demanded_filters: BTreeMap<RouteId, Vec<Filter>>,
+    without_demand: Vec<RouteId>,
+    rejects_subscriptions: bool,
 }
 
-impl MemoryFabric {
-    /// The most messages that a probe keeps. It forgets the oldest first.
-    pub const MAX_KEPT: usize = 65_536;
+impl MemoryRouteTable {
+    /// The most messages that a probe buffers. It discards the oldest first.
+    pub const MAX_BUFFERED: usize = 65_536;
 
-    /// Creates a fabric without routes.
+    /// Creates a table without routes.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns a context with these routes. All contexts of one fabric share their metrics, memory
+    /// Returns a context with these routes. All contexts of one table share their metrics, memory
     /// pressure and client registry.
     #[must_use]
     pub fn context(&self) -> ComponentContext {
@@ -72,16 +73,16 @@ impl MemoryFabric {
         self.add(route, settings, End::Sink).engine().clone()
     }
 
-    /// Adds a route from the adapter to a probe, which answers with `outcome`. Every outcome of the
-    /// probe is reported to the source, without a retry.
+    /// Adds a route from the adapter to a probe, which completes each message with `outcome`. Every
+    /// outcome is reported to the source, without a retry.
     pub fn add_ingress(&self, route: &str, outcome: Outcome) -> IngressProbe {
         let ends = self.add(route, self.pass_through(usize::MAX / 2), End::Source);
         let mut sink = SinkHandle::new(ends.clone());
         let probe = IngressProbe(Arc::new(Probe {
             state: Mutex::new(ProbeState {
-                always: outcome,
+                default_outcome: outcome,
                 script: VecDeque::new(),
-                kept: VecDeque::new(),
+                received: VecDeque::new(),
                 seen: 0,
                 holds: false,
                 releases: 0,
@@ -119,9 +120,9 @@ impl MemoryFabric {
         }
     }
 
-    fn add(&self, route: &str, settings: RouteSettings, end: End) -> Ends {
+    fn add(&self, route: &str, settings: RouteSettings, end: End) -> RouteEnds {
         let store = MemoryRouteStore {
-            letters: Arc::clone(&self.store.letters),
+            dead_letters: Arc::clone(&self.store.dead_letters),
             ..MemoryRouteStore::default()
         };
         let engine = Engine::new(route.into(), Some(Arc::new(store)));
@@ -166,33 +167,35 @@ impl MemoryFabric {
         ends.has_reported().then(|| ends.state(end))
     }
 
-    /// Returns the filters that the sink last asked for with [`Fabric::want`].
+    /// Returns the filters that the sink last passed to [`RouteTable::subscribe_on_demand`].
     #[must_use]
-    pub fn wants_of(&self, route: &str) -> Option<Vec<String>> {
+    pub fn demanded_filters(&self, route: &str) -> Option<Vec<String>> {
         let routes = self.lock();
-        let filters = routes.wants.get(&route.into())?.iter();
+        let filters = routes.demanded_filters.get(&route.into())?.iter();
         Some(filters.map(|filter| filter.as_str().to_owned()).collect())
     }
 
-    /// Sets the result of [`Fabric::is_wanted`], which is true at first.
-    pub fn set_wanted(&self, route: &str, wanted: bool) {
+    /// Sets the result of [`RouteTable::has_demand`], which is true at first.
+    pub fn set_demand(&self, route: &str, has_demand: bool) {
         let mut routes = self.lock();
-        routes.unwanted.retain(|id| id.as_str() != route);
-        routes.unwanted.extend((!wanted).then(|| route.into()));
+        routes.without_demand.retain(|id| id.as_str() != route);
+        routes
+            .without_demand
+            .extend((!has_demand).then(|| route.into()));
     }
 
-    /// Sets whether [`Fabric::want`] succeeds.
-    pub fn take_subscriptions(&self, takes: bool) {
-        self.lock().takes_no_subscriptions = !takes;
+    /// Sets whether [`RouteTable::subscribe_on_demand`] succeeds.
+    pub fn accept_subscriptions(&self, accepts: bool) {
+        self.lock().rejects_subscriptions = !accepts;
     }
 
     /// Makes all routes, including later ones, store dead letters.
-    pub fn keep_letters(&self) {
+    pub fn store_dead_letters(&self) {
         self.set_dead_letter(DeadLetterTarget::Store);
     }
 
     /// Makes all routes, including later ones, stop at a rejected message.
-    pub fn stop_at_letters(&self) {
+    pub fn stop_on_rejection(&self) {
         self.set_dead_letter(DeadLetterTarget::Stop);
     }
 
@@ -206,7 +209,7 @@ impl MemoryFabric {
     }
 
     /// Resumes the routes that have stopped.
-    pub fn go_on(&self) {
+    pub fn resume_all(&self) {
         for (ends, _) in self.lock().ends.values() {
             ends.engine().resume();
         }
@@ -214,19 +217,19 @@ impl MemoryFabric {
 
     /// Returns the dead letters of all routes.
     #[must_use]
-    pub fn buried(&self) -> Vec<(Envelope, DropCause)> {
-        let letters = self.store.dead_letters().into_iter();
+    pub fn dead_letters(&self) -> Vec<(Envelope, DropCause)> {
+        let dead_letters = self.store.dead_letters().into_iter();
         let parts = |letter: DeadLetter| (Envelope::clone(&letter.envelope), letter.cause);
-        letters.map(parts).collect()
+        dead_letters.map(parts).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Routes> {
         lock(&self.routes)
     }
 
-    fn ends(&self, route: &RouteId) -> Result<Ends, FabricError> {
+    fn ends(&self, route: &RouteId) -> Result<RouteEnds, RouteTableError> {
         let ends = self.lock().ends.get(route).map(|(ends, _)| ends.clone());
-        ends.ok_or(FabricError::UnknownRoute)
+        ends.ok_or(RouteTableError::UnknownRoute)
     }
 }
 
@@ -234,25 +237,27 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Fabric for MemoryFabric {
-    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+impl RouteTable for MemoryRouteTable {
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, RouteTableError> {
         Ok(self.ends(route)?.source())
     }
 
-    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
-        self.ends(route)?.sink().ok_or(FabricError::SinkTaken)
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, RouteTableError> {
+        self.ends(route)?.sink().ok_or(RouteTableError::SinkTaken)
     }
 
-    fn is_wanted(&self, route: &RouteId) -> bool {
-        !self.lock().unwanted.contains(route)
+    fn has_demand(&self, route: &RouteId) -> bool {
+        !self.lock().without_demand.contains(route)
     }
 
-    fn want(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
+    fn subscribe_on_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
         let mut routes = self.lock();
-        if routes.takes_no_subscriptions && !filters.is_empty() {
+        if routes.rejects_subscriptions && !filters.is_empty() {
             return Err(Refusal::LimitExceeded(None));
         }
-        routes.wants.insert(route.clone(), filters.to_vec());
+        routes
+            .demanded_filters
+            .insert(route.clone(), filters.to_vec());
         Ok(())
     }
 }
@@ -261,7 +266,7 @@ impl Fabric for MemoryFabric {
 #[derive(Debug, Default)]
 pub struct MemoryRouteStore {
     rows: Mutex<BTreeMap<u64, Arc<Envelope>>>,
-    letters: Arc<Mutex<Vec<DeadLetter>>>,
+    dead_letters: Arc<Mutex<Vec<DeadLetter>>>,
     is_full: AtomicBool,
 }
 
@@ -269,7 +274,7 @@ impl MemoryRouteStore {
     /// Returns the dead letters.
     #[must_use]
     pub fn dead_letters(&self) -> Vec<DeadLetter> {
-        lock(&self.letters).clone()
+        lock(&self.dead_letters).clone()
     }
 
     /// Makes writes fail, or succeed again.
@@ -278,8 +283,8 @@ impl MemoryRouteStore {
     }
 
     fn write(&self, write: impl FnOnce()) -> StoreFuture<'_, ()> {
-        let has_room = !self.is_full.load(Ordering::Relaxed);
-        Box::pin(ready(has_room.then(write).ok_or(StoreUnavailable)))
+        let has_space = !self.is_full.load(Ordering::Relaxed);
+        Box::pin(ready(has_space.then(write).ok_or(StoreUnavailable)))
     }
 }
 
@@ -298,9 +303,9 @@ impl RouteStore for MemoryRouteStore {
         self.write(|| lock(&self.rows).extend(rows))
     }
 
-    fn read(&self, wanted: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
+    fn read(&self, selection: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
         let rows = lock(&self.rows);
-        let found: Vec<_> = match wanted {
+        let found: Vec<_> = match selection {
             Rows::Range(range, limit) => rows.range(range).take(limit).collect(),
             Rows::List(seqs) => seqs
                 .iter()
@@ -323,10 +328,10 @@ impl RouteStore for MemoryRouteStore {
     }
 
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
-        self.write(|| lock(&self.letters).push(letter))
+        self.write(|| lock(&self.dead_letters).push(letter))
     }
 
-    fn remember(&self, _: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
+    fn append_history(&self, _: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 }
@@ -340,14 +345,14 @@ struct Probe {
     state: Mutex<ProbeState>,
     arrived: Notify,
     completer: Completer,
-    ends: Ends,
+    ends: RouteEnds,
 }
 
 #[derive(Debug)]
 struct ProbeState {
-    always: Outcome,
+    default_outcome: Outcome,
     script: VecDeque<Outcome>,
-    kept: VecDeque<Envelope>,
+    received: VecDeque<Envelope>,
     seen: u64,
     holds: bool,
     /// Releases that no held message has used yet.
@@ -357,8 +362,8 @@ struct ProbeState {
 
 impl IngressProbe {
     /// Sets the outcome for messages after the scripted ones.
-    pub fn answer(&self, outcome: Outcome) {
-        self.lock().always = outcome;
+    pub fn set_outcome(&self, outcome: Outcome) {
+        self.lock().default_outcome = outcome;
     }
 
     /// Scripts the outcome of one more message.
@@ -382,12 +387,12 @@ impl IngressProbe {
         self.route().set_paused(paused);
     }
 
-    /// Receives messages without answering them until they are released.
+    /// Holds received messages without completing them until they are released.
     pub fn hold(&self) {
         self.lock().holds = true;
     }
 
-    /// Answers the next `messages` held messages, including ones that have not arrived yet.
+    /// Completes the next `messages` held messages, including ones that have not arrived yet.
     pub fn release(&self, messages: usize) {
         let mut state = self.lock();
         state.releases += messages;
@@ -396,7 +401,7 @@ impl IngressProbe {
         self.0.completer.complete(state.held.drain(..count));
     }
 
-    /// Answers all held messages and holds no more.
+    /// Completes all held messages and stops holding new ones.
     pub fn release_all(&self) {
         let mut state = self.lock();
         state.holds = false;
@@ -426,7 +431,7 @@ impl IngressProbe {
     /// Returns the next message, if one has arrived.
     #[must_use]
     pub fn try_next(&self) -> Option<Envelope> {
-        self.lock().kept.pop_front()
+        self.lock().received.pop_front()
     }
 
     /// Returns the number of messages that have arrived.
@@ -458,12 +463,12 @@ impl IngressProbe {
     fn receive(&self, id: DeliveryId, envelope: Envelope) {
         let mut state = self.lock();
         state.seen += 1;
-        if state.kept.len() >= MemoryFabric::MAX_KEPT {
-            state.kept.pop_front();
+        if state.received.len() >= MemoryRouteTable::MAX_BUFFERED {
+            state.received.pop_front();
         }
-        state.kept.push_back(envelope);
+        state.received.push_back(envelope);
         let outcome = state.script.pop_front();
-        let outcome = outcome.unwrap_or_else(|| state.always.clone());
+        let outcome = outcome.unwrap_or_else(|| state.default_outcome.clone());
         if state.holds {
             state.held.push_back((id, outcome));
             drop(state);
@@ -477,7 +482,7 @@ impl IngressProbe {
 
 /// The scripted source of a route.
 #[derive(Debug, Clone)]
-pub struct EgressProbe(Ends);
+pub struct EgressProbe(RouteEnds);
 
 impl EgressProbe {
     /// Sends a message at once, and returns a future for its outcome.

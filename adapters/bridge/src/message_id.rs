@@ -1,12 +1,12 @@
-//! By what a destination tells a repeated message from a new one.
+//! Message IDs, which let a destination detect duplicates.
 
 use std::fmt;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A number that one message keeps for its life in gateways: at every attempt, and when it is read back from the disk.
+/// An ID that a message keeps across retries, restarts and gateways.
 ///
-/// It says nothing about who sent the message, and nobody outside of this process chose it.
+/// The gateway generates it. It does not identify the sender, and clients cannot choose it.
 ///
 /// ```
 /// use weida_bridge::MessageId;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// let (process, number) = id.into_parts();
 /// assert_eq!(MessageId::from_parts(process, number), id);
 /// assert_eq!(MessageId::from_parts(1, 255).to_string(), "0000000000000001-ff");
-/// assert!(MessageId::anew().is_anew() && !id.is_anew());
+/// assert!(MessageId::next_replay().is_replay() && !id.is_replay());
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MessageId {
@@ -24,14 +24,14 @@ pub struct MessageId {
     number: u64,
 }
 
-/// No process counts that far.
-const ANEW: u64 = 1 << 63;
+/// Marks the ID of a replayed message. The counter never reaches this bit.
+const REPLAY_BIT: u64 = 1 << 63;
 
 impl MessageId {
-    /// One that no other message has.
+    /// Returns a new unique ID.
     #[must_use]
     pub fn next() -> Self {
-        // Another process begins at 0 too.
+        // Every process counts from 0, so a random prefix makes the IDs unique.
         static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Self {
@@ -40,27 +40,28 @@ impl MessageId {
         }
     }
 
-    /// One for a message that was delivered before and is sent once more on purpose: nobody may take it for a repetition.
+    /// Returns a new ID for a delivered message that is deliberately sent again, so that
+    /// destinations do not discard it as a duplicate.
     #[must_use]
-    pub fn anew() -> Self {
+    pub fn next_replay() -> Self {
         let mut id = Self::next();
-        id.number |= ANEW;
+        id.number |= REPLAY_BIT;
         id
     }
 
-    /// Whether its message was delivered before, under another id.
+    /// Returns whether the message was delivered before under another ID.
     #[must_use]
-    pub const fn is_anew(self) -> bool {
-        self.number & ANEW != 0
+    pub const fn is_replay(self) -> bool {
+        self.number & REPLAY_BIT != 0
     }
 
-    /// The id that was written down.
+    /// Restores an ID from its stored parts.
     #[must_use]
     pub const fn from_parts(process: u64, number: u64) -> Self {
         Self { process, number }
     }
 
-    /// What there is to write down.
+    /// Returns the parts to store: the process prefix and the number.
     #[must_use]
     pub const fn into_parts(self) -> (u64, u64) {
         (self.process, self.number)

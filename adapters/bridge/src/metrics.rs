@@ -249,13 +249,13 @@ values! {
     /// The message is too large.
     TooLarge = "too_large",
     /// The headers are too large.
-    MetaTooLarge = "meta_too_large",
+    HeadersTooLarge = "meta_too_large",
     /// A limit was reached.
     Limit = "limit",
     /// The client exceeded its rate.
     RateLimited = "rate_limited",
     /// The client ID belongs to another principal.
-    LabelInUse = "label_in_use",
+    ClientIdInUse = "label_in_use",
     /// The client is banned.
     Banned = "banned",
     /// The gateway is shutting down.
@@ -274,7 +274,7 @@ values! {
     /// Too many reports are waiting.
     Full = "full",
     /// The pusher disconnected, cancelled the report, or did not read it in time.
-    NotTaken = "not_taken",
+    NotRead = "not_taken",
 }
 
 values! {
@@ -323,7 +323,7 @@ values! {
 }
 
 values! {
-    /// Why a single copy of a fan-out was dropped.
+    /// The reason why a single copy of a fan-out was dropped.
     CopyDropCause:
     /// The subscriber's memory budget is exhausted.
     SubscriberBudget = "subscriber_budget",

@@ -1,17 +1,19 @@
-//! Name spaces and the bijection between two of them [mqtt 10] [gateway 2.4].
+//! Topic syntaxes, and the reversible mapping between them.
 //!
-//! A name is a list of segments. Each space spells a segment in its own way, and spelling ([`Space::encode`]) and reading
-//! ([`Space::decode`]) are inverse to each other, so a name crosses into another space and back unchanged:
+//! A name is a list of segments, and each syntax escapes segments in its own way.
+//! [`TopicSyntax::encode`] and [`TopicSyntax::decode`] are inverses, so a name that is mapped to
+//! another syntax and back is unchanged:
 //!
 //! ```text
-//!   name ──split at separator──> segments ──decode (source)──> meaning ──encode (target)──> join ──> name
+//! name --split--> segments --decode (source)--> text --encode (target)--> join --> name
 //! ```
 //!
-//! A *run* is `%`, then `25` k times, then the upper-case hex of a reserved byte. Spelling adds one `25` to each run and
-//! writes each reserved byte as `%HH`; reading takes one `25` away, or gives the byte. All else stays as it is, so `100%`
-//! and `%41` are ordinary text.
+//! An *escape sequence* is `%`, then `25` zero or more times, then the upper-case hex code of a
+//! reserved byte. Encoding writes each reserved byte as `%HH`, and adds one `25` to each existing
+//! escape sequence. Decoding removes one `25`, or yields the byte if there is none. All other text
+//! is unchanged, so `100%` and `%41` are ordinary text.
 //!
-//! [`syntax`] has the spaces of the built-in adapters.
+//! [`syntax`] defines the syntaxes of the built-in adapters.
 
 use std::fmt;
 
@@ -22,25 +24,27 @@ mod reserved;
 pub mod syntax;
 mod template;
 
-pub use cover::{Cover, Obligation};
+pub use cover::{MappedFilter, PostFilter};
 pub use reserved::{ReservedNameError, ReservedNames};
 pub use template::{Captures, Template, TemplateError};
 
-/// How weida topics are written: segments at `.`, wildcards `*` and final `#`, at most 256 bytes [wire 12].
-pub const WEIDA: Space = Space::new('.')
-    .one("*")
-    .rest("#")
+/// The syntax of weida topics: the separator `.`, the wildcards `*` and a final `#`, and at most
+/// 256 bytes. See `docs/wire-protocol.md#topics-and-filters`.
+pub const WEIDA: TopicSyntax = TopicSyntax::new('.')
+    .single_level("*")
+    .multi_level("#")
     .reserve_whole(&["*", "#"])
     .empty_filter_is_all()
     .wildcards_alone()
     .max_bytes(256);
 
-/// A name space: separator, wildcards and reserved bytes, as data.
+/// A protocol's topic syntax: its separator, wildcards, reserved bytes and length limit.
 ///
 /// ```
-/// use weida_bridge::names::{Space, WEIDA};
+/// use weida_bridge::names::{TopicSyntax, WEIDA};
 ///
-/// let slashes = Space::new('/').one("+").rest("#").reserve("+#\0").refuse_empty();
+/// let slashes = TopicSyntax::new('/').single_level("+").multi_level("#");
+/// let slashes = slashes.reserve("+#\0").refuse_empty();
 /// assert_eq!(slashes.name_to(&WEIDA, "plant/7/temp")?, "plant.7.temp");
 /// assert_eq!(slashes.name_to(&WEIDA, "v1.0/x")?, "v1%2E0.x");
 /// assert_eq!(WEIDA.name_to(&slashes, "v1%2E0.x")?, "v1.0/x");
@@ -48,28 +52,28 @@ pub const WEIDA: Space = Space::new('.')
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Space {
+pub struct TopicSyntax {
     separator: u8,
-    one: Option<&'static str>,
-    rest: Option<&'static str>,
-    rest_takes_none: bool,
-    /// Bit n: byte n is reserved wherever it stands in a segment.
-    anywhere: u128,
-    /// Bit n: byte n is reserved when it is the whole segment.
-    whole: u128,
+    single_level: Option<&'static str>,
+    multi_level: Option<&'static str>,
+    multi_level_matches_parent: bool,
+    /// Bit n is set if byte n is reserved anywhere in a segment.
+    reserved: u128,
+    /// Bit n is set if byte n is reserved when it is the whole segment.
+    reserved_whole: u128,
     refuse_empty: bool,
-    spell_empty: bool,
+    escape_empty: bool,
     empty_filter_is_all: bool,
     wildcards_alone: bool,
     wildcards_skip_dollar: bool,
     max_bytes: usize,
 }
 
-impl Space {
-    /// A space whose segments stand between `separator`s, which no segment can hold raw.
+impl TopicSyntax {
+    /// Creates a syntax with this separator, which is escaped inside a segment.
     ///
     /// # Panics
-    /// At compile time in a constant: when the separator is not ASCII, or is `%`.
+    /// Panics if the separator is `%` or is not ASCII.
     #[must_use]
     pub const fn new(separator: char) -> Self {
         assert!(
@@ -78,13 +82,13 @@ impl Space {
         );
         Self {
             separator: separator as u8,
-            one: None,
-            rest: None,
-            rest_takes_none: true,
-            anywhere: 1 << (separator as u8),
-            whole: 0,
+            single_level: None,
+            multi_level: None,
+            multi_level_matches_parent: true,
+            reserved: 1 << (separator as u8),
+            reserved_whole: 0,
             refuse_empty: false,
-            spell_empty: false,
+            escape_empty: false,
             empty_filter_is_all: false,
             wildcards_alone: false,
             wildcards_skip_dollar: false,
@@ -92,17 +96,17 @@ impl Space {
         }
     }
 
-    /// The filter segment that stands for exactly one segment.
+    /// Sets the wildcard that matches exactly one segment.
     #[must_use]
-    pub const fn one(mut self, wildcard: &'static str) -> Self {
-        self.one = Some(wildcard);
+    pub const fn single_level(mut self, wildcard: &'static str) -> Self {
+        self.single_level = Some(wildcard);
         self
     }
 
-    /// The last filter segment that stands for all that follow, none included.
+    /// Sets the final wildcard that matches zero or more remaining segments.
     #[must_use]
-    pub const fn rest(mut self, wildcard: &'static str) -> Self {
-        self.rest = Some(wildcard);
+    pub const fn multi_level(mut self, wildcard: &'static str) -> Self {
+        self.multi_level = Some(wildcard);
         self
     }
 
@@ -123,32 +127,32 @@ impl Space {
         !is_hidden && self.matches(filter, name)
     }
 
-    /// The rest wildcard of this space wants at least one segment.
+    /// Makes the multi-level wildcard require at least one segment.
     #[must_use]
-    pub const fn rest_needs_one(mut self) -> Self {
-        self.rest_takes_none = false;
+    pub const fn multi_level_needs_segment(mut self) -> Self {
+        self.multi_level_matches_parent = false;
         self
     }
 
-    /// Bytes that no segment can hold raw, beside the separator.
+    /// Reserves bytes that must be escaped in a segment, in addition to the separator.
     ///
     /// # Panics
-    /// At compile time in a constant: when a byte is not ASCII, or is `%`, a digit or an upper-case hex letter.
+    /// Panics if a byte is not ASCII, or is `%`, a digit or an upper-case hex letter.
     #[must_use]
     pub const fn reserve(mut self, bytes: &'static str) -> Self {
         let bytes = bytes.as_bytes();
         let mut at = 0;
         while at < bytes.len() {
-            self.anywhere |= reservable(bytes[at]);
+            self.reserved |= reservable(bytes[at]);
             at += 1;
         }
         self
     }
 
-    /// One-byte segments that cannot be written raw, though the byte may stand among others.
+    /// Reserves bytes that must be escaped only when they are a whole segment.
     ///
     /// # Panics
-    /// At compile time in a constant: when one is not a single byte that [`reserve`](Self::reserve) would take.
+    /// Panics if an entry is not a single byte that [`reserve`](Self::reserve) accepts.
     #[must_use]
     pub const fn reserve_whole(mut self, segments: &'static [&'static str]) -> Self {
         let mut at = 0;
@@ -158,41 +162,41 @@ impl Space {
                 segment.len() == 1,
                 "a reserved segment must be one byte long"
             );
-            self.whole |= reservable(segment[0]);
+            self.reserved_whole |= reservable(segment[0]);
             at += 1;
         }
         self
     }
 
-    /// The empty name does not exist here.
+    /// Makes the empty name invalid.
     #[must_use]
     pub const fn refuse_empty(mut self) -> Self {
         self.refuse_empty = true;
         self
     }
 
-    /// An empty segment cannot be written as nothing; it is spelled `%%`.
+    /// Encodes an empty segment as `%%`, for protocols that do not allow empty segments.
     #[must_use]
-    pub const fn spell_empty(mut self) -> Self {
-        self.spell_empty = true;
+    pub const fn escape_empty(mut self) -> Self {
+        self.escape_empty = true;
         self
     }
 
-    /// The empty filter matches every name instead of the empty one.
+    /// Makes the empty filter match every name, instead of only the empty name.
     #[must_use]
     pub const fn empty_filter_is_all(mut self) -> Self {
         self.empty_filter_is_all = true;
         self
     }
 
-    /// A filter segment that holds a wildcard among other bytes is malformed, though a name may hold them.
+    /// Rejects filter segments that mix a wildcard with other bytes. Names may still contain them.
     #[must_use]
     pub const fn wildcards_alone(mut self) -> Self {
         self.wildcards_alone = true;
         self
     }
 
-    /// Longest name and filter, in bytes.
+    /// Sets the maximum length of names and filters, in bytes.
     #[must_use]
     pub const fn max_bytes(mut self, bytes: usize) -> Self {
         self.max_bytes = bytes;
@@ -205,11 +209,12 @@ impl Space {
         self.max_bytes(usize::MAX)
     }
 
-    /// Spells a name of this space in `target`.
+    /// Maps a name from this syntax to `target`.
     ///
     /// # Errors
-    /// [`NameError::Empty`] when either side has no empty name, [`NameError::Reserved`] for a byte this space cannot hold,
-    /// [`NameError::TooLong`] when a side's bound is passed.
+    /// Returns [`NameError::Empty`] if the name is empty and either syntax forbids that,
+    /// [`NameError::Reserved`] for an unescaped reserved byte, and [`NameError::TooLong`] if either
+    /// length limit is exceeded.
     pub fn name_to(&self, target: &Self, name: &str) -> Result<String, NameError> {
         self.check_name(name)?;
         let mut out = String::with_capacity(name.len() + 8);
@@ -217,37 +222,41 @@ impl Space {
             if at > 0 {
                 out.push(char::from(target.separator));
             }
-            self.cross(target, segment, &mut out);
+            self.map_segment(target, segment, &mut out);
         }
         target.check_result(&out)?;
         Ok(out)
     }
 
-    /// Spells a filter of this space in `target`: wildcards become wildcards, the rest goes the way of names.
+    /// Maps a filter from this syntax to `target`. Wildcards are translated, and literal segments
+    /// are mapped like names.
     ///
-    /// The result may match more than the filter does; [`Space::cover`] says what is left to do then.
+    /// The result may match more names than the original. [`TopicSyntax::cover`] also returns the
+    /// check that the subscriber then has to apply.
     ///
     /// # Errors
-    /// As [`name_to`](Self::name_to), and [`NameError::NoWildcard`] when the target has no such wildcard,
-    /// [`NameError::RestNotLast`] when the rest wildcard is not the last segment.
+    /// Fails like [`name_to`](Self::name_to). Also returns [`NameError::NoWildcard`] if the target
+    /// lacks a wildcard, and [`NameError::MultiLevelNotLast`] if the multi-level wildcard is not
+    /// the last segment.
     pub fn filter_to(&self, target: &Self, filter: &str) -> Result<String, NameError> {
         self.cover(target, filter).map(|cover| cover.filter)
     }
 
-    /// True when the name is spelled as the bijection would spell it; one that is not comes back respelled.
+    /// Returns whether `name` is in encoded form. Other names change when they are mapped to
+    /// another syntax and back.
     #[must_use]
     pub fn is_canonical(&self, name: &str) -> bool {
         self.split(name).all(|segment| {
-            let raw_empty = self.spell_empty && segment.is_empty();
+            let raw_empty = self.escape_empty && segment.is_empty();
             let raw_whole = segment.len() == 1 && self.is_reserved_whole(segment.as_bytes()[0]);
             let raw_byte = segment.bytes().any(|byte| self.is_reserved(byte));
             !raw_empty && !raw_whole && !raw_byte
         })
     }
 
-    /// Appends the spelling of one segment.
+    /// Appends the encoded form of one segment to `out`.
     pub fn encode(&self, segment: &str, out: &mut String) {
-        if self.spell_empty {
+        if self.escape_empty {
             if segment.is_empty() {
                 return out.push_str("%%");
             }
@@ -259,7 +268,7 @@ impl Space {
         if let [byte] = segment.as_bytes()
             && self.is_reserved_whole(*byte)
         {
-            return push_code(*byte, out);
+            return push_escaped(*byte, out);
         }
         let bytes = segment.as_bytes();
         let mut copied = 0;
@@ -267,16 +276,16 @@ impl Space {
         while at < bytes.len() {
             let byte = bytes[at];
             if byte == b'%' {
-                if let Some(run) = self.run(bytes, at) {
+                if let Some(escape) = self.escape_at(bytes, at) {
                     out.push_str(&segment[copied..=at]);
                     out.push_str("25");
                     copied = at + 1;
-                    at = run.end;
+                    at = escape.end;
                     continue;
                 }
             } else if self.is_reserved(byte) {
                 out.push_str(&segment[copied..at]);
-                push_code(byte, out);
+                push_escaped(byte, out);
                 copied = at + 1;
             }
             at += 1;
@@ -284,9 +293,9 @@ impl Space {
         out.push_str(&segment[copied..]);
     }
 
-    /// Appends what one spelled segment means.
+    /// Appends the decoded text of one segment to `out`.
     pub fn decode(&self, segment: &str, out: &mut String) {
-        if self.spell_empty
+        if self.escape_empty
             && let Some(nested) = nested_empty(segment)
         {
             if nested > 0 {
@@ -298,36 +307,37 @@ impl Space {
         self.decode_part(segment, true, out);
     }
 
-    /// Reads text that is a segment (`whole`) or only a part of one, where whole-segment rules do not hold.
+    /// Decodes a whole segment or a part of one. The rules for whole segments apply only if `whole`
+    /// is set.
     fn decode_part(&self, segment: &str, whole: bool, out: &mut String) {
         let bytes = segment.as_bytes();
         let mut copied = 0;
         let mut at = 0;
-        while let Some(found) = memchr_percent(&bytes[at..]) {
+        while let Some(found) = find_percent(&bytes[at..]) {
             at += found;
-            let Some(run) = self
-                .run(bytes, at)
+            let Some(escape) = self
+                .escape_at(bytes, at)
                 .filter(|run| whole || self.is_reserved(run.byte))
             else {
                 at += 1;
                 continue;
             };
-            if run.nested == 0 {
+            if escape.nested == 0 {
                 out.push_str(&segment[copied..at]);
-                out.push(char::from(run.byte));
-                copied = run.end;
+                out.push(char::from(escape.byte));
+                copied = escape.end;
             } else {
                 out.push_str(&segment[copied..=at]);
                 copied = at + 3;
             }
-            at = run.end;
+            at = escape.end;
         }
         out.push_str(&segment[copied..]);
     }
 
-    /// True when `filter` of this space matches `name` of this space.
+    /// Returns whether `filter` matches `name`, both in this syntax.
     ///
-    /// A filter whose rest wildcard is not last matches as if that segment were literal text.
+    /// A multi-level wildcard that is not the last segment is treated as literal text.
     #[must_use]
     pub fn matches(&self, filter: &str, name: &str) -> bool {
         if filter.is_empty() && self.empty_filter_is_all {
@@ -335,46 +345,46 @@ impl Space {
         }
         let mut filters = self.split(filter).peekable();
         let mut segments = self.split(name);
-        while let Some(wanted) = filters.next() {
-            if filters.peek().is_none() && self.rest == Some(wanted) {
-                return self.rest_takes_none || segments.next().is_some();
+        while let Some(pattern) = filters.next() {
+            if filters.peek().is_none() && self.multi_level == Some(pattern) {
+                return self.multi_level_matches_parent || segments.next().is_some();
             }
             let Some(segment) = segments.next() else {
                 return false;
             };
-            if self.one != Some(wanted) && wanted != segment {
+            if self.single_level != Some(pattern) && pattern != segment {
                 return false;
             }
         }
         segments.next().is_none()
     }
 
-    /// The segments of a name or filter; the empty name has one, empty.
+    /// Splits a name or filter into segments. The empty name has one empty segment.
     pub fn split<'a>(&self, name: &'a str) -> std::str::Split<'a, char> {
         name.split(char::from(self.separator))
     }
 
-    /// The wildcard for one segment, and the one for the rest; `None` where a space has none.
+    /// Returns the single-level and the multi-level wildcard, if the syntax has them.
     #[must_use]
     pub const fn wildcards(&self) -> [Option<&'static str>; 2] {
-        [self.one, self.rest]
+        [self.single_level, self.multi_level]
     }
 
-    /// The character between segments.
+    /// Returns the character between segments.
     #[must_use]
     pub const fn separator(&self) -> char {
         self.separator as char
     }
 
-    /// Longest name and filter, in bytes.
+    /// Returns the maximum length of names and filters, in bytes.
     #[must_use]
-    pub const fn longest(&self) -> usize {
+    pub const fn max_len(&self) -> usize {
         self.max_bytes
     }
 
-    fn cross(&self, target: &Self, segment: &str, out: &mut String) {
-        // Most segments of most names mean the same in every space and are copied in one piece.
-        let special = self.anywhere | target.anywhere | (1 << b'%');
+    fn map_segment(&self, target: &Self, segment: &str, out: &mut String) {
+        // Most segments need no escaping in either syntax and can be copied directly.
+        let special = self.reserved | target.reserved | (1 << b'%');
         let plain = segment.len() > 1
             && segment
                 .bytes()
@@ -382,9 +392,9 @@ impl Space {
         if plain {
             return out.push_str(segment);
         }
-        let mut meaning = String::with_capacity(segment.len());
-        self.decode(segment, &mut meaning);
-        target.encode(&meaning, out);
+        let mut decoded = String::with_capacity(segment.len());
+        self.decode(segment, &mut decoded);
+        target.encode(&decoded, out);
     }
 
     fn check_name(&self, name: &str) -> Result<(), NameError> {
@@ -392,7 +402,7 @@ impl Space {
         let separator = 1u128 << self.separator;
         match name
             .bytes()
-            .find(|byte| *byte < 128 && (self.anywhere & !separator) & (1 << *byte) != 0)
+            .find(|byte| *byte < 128 && (self.reserved & !separator) & (1 << *byte) != 0)
         {
             Some(byte) => Err(NameError::Reserved { byte }),
             None => Ok(()),
@@ -413,15 +423,15 @@ impl Space {
     }
 
     const fn is_reserved(&self, byte: u8) -> bool {
-        byte < 128 && self.anywhere & (1 << byte) != 0
+        byte < 128 && self.reserved & (1 << byte) != 0
     }
 
     const fn is_reserved_whole(&self, byte: u8) -> bool {
-        byte < 128 && self.whole & (1 << byte) != 0
+        byte < 128 && self.reserved_whole & (1 << byte) != 0
     }
 
-    /// The run that starts at `at`, where a `%` stands.
-    fn run(&self, segment: &[u8], at: usize) -> Option<Run> {
+    /// Parses the escape sequence that starts at the `%` at offset `at`.
+    fn escape_at(&self, segment: &[u8], at: usize) -> Option<EscapeSequence> {
         let mut hex = at + 1;
         let mut nested = 0;
         while segment.get(hex..hex + 2) == Some(b"25") {
@@ -434,64 +444,61 @@ impl Space {
         let byte = upper_hex(high)? << 4 | upper_hex(low)?;
         let end = hex + 2;
         let whole = at == 0 && end == segment.len();
-        (self.is_reserved(byte) || (whole && self.is_reserved_whole(byte))).then_some(Run {
-            nested,
-            byte,
-            end,
-        })
+        (self.is_reserved(byte) || (whole && self.is_reserved_whole(byte)))
+            .then_some(EscapeSequence { nested, byte, end })
     }
 }
 
-impl fmt::Debug for Space {
+impl fmt::Debug for TopicSyntax {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TopicSyntax")
             .field("separator", &char::from(self.separator))
-            .field("single_level", &self.one)
-            .field("multi_level", &self.rest)
+            .field("single_level", &self.single_level)
+            .field("multi_level", &self.multi_level)
             .finish_non_exhaustive()
     }
 }
 
-/// A name that cannot be carried into the other space.
+/// The error for a name or filter that cannot be mapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NameError {
-    /// The empty name where there is none.
+    /// The name is empty, and the syntax does not allow that.
     #[error("the name is empty")]
     Empty,
-    /// Longer than the space takes.
+    /// The name exceeds the length limit.
     #[error("the name is {got_bytes} bytes long; the limit is {max_bytes}")]
     TooLong {
-        /// What it has.
+        /// The length of the name.
         got_bytes: usize,
-        /// The bound of the space.
+        /// The limit of the syntax.
         max_bytes: usize,
     },
-    /// A raw byte that no name of its own space can hold.
+    /// The name contains an unescaped reserved byte.
     #[error("byte {byte:#04x} is not allowed in a name")]
     Reserved {
         /// The byte.
         byte: u8,
     },
-    /// The target space cannot express this wildcard.
+    /// The target syntax cannot express a wildcard.
     #[error("the target protocol has no equivalent for this wildcard")]
     NoWildcard,
-    /// The wildcard for all that follows, with something after it.
+    /// The multi-level wildcard is not the last segment.
     #[error("a multi-level wildcard must be the last segment")]
-    RestNotLast,
-    /// A filter segment that holds a wildcard among other bytes.
+    MultiLevelNotLast,
+    /// A filter segment mixes a wildcard with other bytes.
     #[error("a wildcard must be a whole segment")]
     WildcardInSegment,
-    /// A template asks for something that this message does not have.
-    #[error("the template uses {{{what}}}, but the message has no value for it")]
+    /// The message has no value for a placeholder of the template.
+    #[error("the template uses {{{placeholder}}}, but the message has no value for it")]
     Missing {
         /// The placeholder, without braces; `meta` for any header.
-        what: &'static str,
+        placeholder: &'static str,
     },
 }
 
 impl NameError {
-    /// The cause under which the message is counted.
+    /// Returns the cause under which the message is counted.
     #[must_use]
     pub const fn cause(&self) -> DropCause {
         match self {
@@ -499,7 +506,7 @@ impl NameError {
             Self::Empty
             | Self::Reserved { .. }
             | Self::NoWildcard
-            | Self::RestNotLast
+            | Self::MultiLevelNotLast
             | Self::WildcardInSegment
             | Self::Missing { .. } => DropCause::BadName,
         }
@@ -507,13 +514,14 @@ impl NameError {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Run {
+struct EscapeSequence {
     nested: usize,
     byte: u8,
     end: usize,
 }
 
-/// `%`, `25` k times, `%`, and nothing else: k. How the empty segment nests where it has to be spelled.
+/// Returns k if `segment` is `%`, then `25` k times, then `%`. This is the escape sequence for an
+/// empty segment, at nesting depth k.
 fn nested_empty(segment: &str) -> Option<usize> {
     let inner = segment.strip_prefix('%')?.strip_suffix('%')?;
     (inner.len() % 2 == 0 && inner.as_bytes().chunks(2).all(|pair| pair == b"25"))
@@ -536,14 +544,14 @@ const fn upper_hex(digit: u8) -> Option<u8> {
     }
 }
 
-fn push_code(byte: u8, out: &mut String) {
+fn push_escaped(byte: u8, out: &mut String) {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     out.push('%');
     out.push(char::from(HEX[usize::from(byte >> 4)]));
     out.push(char::from(HEX[usize::from(byte & 15)]));
 }
 
-fn memchr_percent(bytes: &[u8]) -> Option<usize> {
+fn find_percent(bytes: &[u8]) -> Option<usize> {
     bytes.iter().position(|byte| *byte == b'%')
 }
 

@@ -1,44 +1,46 @@
-//! What became of one message, and when its source may be settled [reconciled 3, 4].
+//! The outcome of a delivery, and the acknowledgement levels that it can reach.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 use weida_core::PeerIdentity;
 
-use crate::envelope::Meta;
+use crate::envelope::Headers;
 use crate::route::AckOn;
 
-/// What became of one message.
+/// The result of delivering one message.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    /// The peer's transport holds every byte.
+    /// The peer's transport has received every byte.
     Receipt,
-    /// The next hop took responsibility in memory, and said so itself.
+    /// The next hop confirmed that it holds the message in memory.
     Accepted,
-    /// It is on stable storage: the next hop said so, or our own store synced it.
+    /// The message is on stable storage, at the next hop or in the gateway's store.
     Stored,
-    /// The consumer settled it.
+    /// The consumer acknowledged the message after processing it.
     Processed,
-    /// The answer of a request.
+    /// The reply to a request.
     Reply(Box<Reply>),
-    /// Handed to the queues of a fan-out; a push that awaits no receipt is one copy.
-    Fanned {
-        /// Copies handed on.
+    /// The message was queued for the subscribers of a fan-out. A push without a receipt counts as
+    /// one copy.
+    Published {
+        /// The number of copies that were queued.
         copies: usize,
-        /// Copies that a full queue or a policy dropped, each counted by cause where it happened.
+        /// The number of copies that a full queue or a policy dropped. Each is counted by cause
+        /// where it was dropped.
         dropped: usize,
     },
-    /// A definite no from the destination or from policy.
+    /// The destination or a policy rejected the message.
     Refused(Refusal),
-    /// Lost here, and counted.
+    /// The gateway dropped the message.
     Dropped(DropCause),
-    /// Kept aside for an operator, and counted.
+    /// The message was dead-lettered.
     DeadLettered(DropCause),
-    /// The route's condition did not hold.
+    /// The message did not match the route's conditions.
     Filtered,
-    /// Its own lifetime ended before it was delivered.
+    /// The message expired before it was delivered.
     Expired,
-    /// The destination cannot take the message now, and does not have it.
+    /// The destination cannot accept the message now, and does not have it.
     Unavailable,
     /// The connection ended with the message in flight, so it may or may not have arrived.
     Indeterminate,
@@ -48,10 +50,10 @@ pub enum Outcome {
 pub type Reason = Cow<'static, str>;
 
 impl Outcome {
-    /// The level reached, if any.
+    /// Returns the acknowledgement level that the message reached, if any.
     ///
-    /// A reply implies `Receipt` and reaches what its sender stated in `achieved`. A fan-out reaches `Sent` when at
-    /// least one copy was handed on; one that reached nobody reached nothing.
+    /// A reply reaches at least `Receipt`, or the level in [`Reply::achieved`] if that is higher. A
+    /// fan-out reaches `Sent` if it queued at least one copy.
     #[must_use]
     pub fn reached(&self) -> Option<Level> {
         match self {
@@ -64,8 +66,8 @@ impl Outcome {
                     .achieved
                     .map_or(Level::Receipt, |level| level.max(Level::Receipt)),
             ),
-            Self::Fanned { copies: 0, .. } => None,
-            Self::Fanned { .. } => Some(Level::Sent),
+            Self::Published { copies: 0, .. } => None,
+            Self::Published { .. } => Some(Level::Sent),
             Self::Refused(_)
             | Self::Dropped(_)
             | Self::DeadLettered(_)
@@ -76,24 +78,25 @@ impl Outcome {
         }
     }
 
-    /// True when the source may be told "done" for a route that settles at `ack` [reconciled R5].
+    /// Returns whether the outcome meets the `ack_on` setting `ack`.
     ///
-    /// A reached level satisfies every lower one; `AckOn::Reply` is satisfied by a reply alone. False does not mean
-    /// "not acknowledged": what a source is told then is the table of [reconciled 3], which each adapter spells.
+    /// A level satisfies all lower levels. Only a reply satisfies `AckOn::Reply`. The source may
+    /// still be acknowledged if this returns false, for example after dead-lettering; see
+    /// `docs/delivery.md`.
     #[must_use]
     pub fn satisfies(&self, ack: AckOn) -> bool {
         match ack.level() {
-            Some(wanted) => self.reached().is_some_and(|reached| reached >= wanted),
+            Some(required) => self.reached().is_some_and(|reached| reached >= required),
             None => matches!(self, Self::Reply(_)),
         }
     }
 
-    /// True when a fan-out found nobody to hand a copy to, and no copy was dropped on the way.
+    /// Returns whether a fan-out had no subscribers. This is false if it dropped a copy.
     #[must_use]
-    pub const fn reached_nobody(&self) -> bool {
+    pub const fn had_no_subscribers(&self) -> bool {
         matches!(
             self,
-            Self::Fanned {
+            Self::Published {
                 copies: 0,
                 dropped: 0
             } | Self::Dropped(DropCause::NoSubscriber)
@@ -101,38 +104,38 @@ impl Outcome {
     }
 }
 
-/// The answer of a request.
+/// The reply to a request.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Reply {
-    /// Opaque bytes of the answer.
+    /// The payload.
     pub payload: Bytes,
-    /// Media type, as the replier stated it.
+    /// The media type that the responder set.
     pub content_type: Option<Box<str>>,
-    /// Headers of the answer.
-    pub meta: Meta,
-    /// The level the replier says it reached with the request.
+    /// The headers.
+    pub headers: Headers,
+    /// The level that the responder reported for the request.
     pub achieved: Option<Level>,
-    /// The proved peer that answered; `None` when the answer came from the foreign side.
+    /// The authenticated weida peer that replied. `None` for other protocols.
     pub peer: Option<PeerIdentity>,
 }
 
-/// How far a message got; ordered.
+/// An acknowledgement level, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Level {
-    /// Handed to the transport or to the queues of a fan-out.
+    /// The message was passed to the transport, or to the queues of a fan-out.
     Sent,
-    /// The next transport or server answered for the bytes.
+    /// The next transport or server confirmed receipt.
     Receipt,
-    /// The next hop took responsibility in memory.
+    /// The next hop holds the message in memory.
     Accepted,
-    /// The next hop survives power loss with it.
+    /// The next hop has the message on stable storage.
     Stored,
-    /// The consumer settled it.
+    /// The consumer has processed the message.
     Processed,
 }
 
 impl Level {
-    /// The word of configuration, logs and metadata.
+    /// Returns the name used in configuration, logs and headers.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -145,31 +148,31 @@ impl Level {
     }
 }
 
-/// Why a message was refused.
+/// The reason why a message was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// The destination's application or policy said no.
+    /// The destination's application or policy rejected it.
     Rejected,
-    /// Nothing serves the destination's path or name.
+    /// The destination has no such path or name.
     UnknownEndpoint,
-    /// The destination cannot do what the message asks.
+    /// The destination does not support the operation.
     Unsupported,
-    /// A bound of the destination, with the phrase it gave.
+    /// A limit of the destination was exceeded. Contains the destination's error text, if any.
     LimitExceeded(Option<String>),
-    /// Our own grants say no; never used for somebody else's refusal.
+    /// The gateway's own ACL denies it. This is never used for a destination's ACL.
     NotAuthorized,
-    /// A bound here is full and the route says reject.
+    /// The route is full and its overflow policy is `reject`.
     QueueFull,
-    /// Larger than the route or its destination takes.
+    /// The message exceeds the size limit of the route or the destination.
     TooLarge,
-    /// The name cannot be carried.
+    /// The name cannot be mapped to the destination.
     BadName,
-    /// Faster than a grant or route allows.
+    /// The rate limit of an ACL rule or a route was exceeded.
     RateLimited,
 }
 
 impl Refusal {
-    /// The cause under which a refused message is counted [reconciled 3].
+    /// Returns the cause under which the message is counted.
     #[must_use]
     pub const fn cause(&self) -> DropCause {
         match self {
@@ -184,20 +187,20 @@ impl Refusal {
     }
 }
 
-/// Declares the closed list once: variants, labels and their order cannot drift apart.
+/// Declares [`DropCause`] together with its labels, so that the two cannot diverge.
 macro_rules! drop_causes {
     ($($(#[$doc:meta])* $variant:ident = $label:literal),+ $(,)?) => {
-        /// Why a message was dropped or dead-lettered: the closed list of [gateway 6].
+        /// The reason why a message was dropped or dead-lettered.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
         pub enum DropCause {
             $($(#[$doc])* $variant),+
         }
 
         impl DropCause {
-            /// Every cause, in label order of the list; `ALL[cause.index()] == cause`.
+            /// All causes, such that `ALL[cause.index()] == cause`.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// The value of the metric label `cause`.
+            /// Returns the value of the metric label `cause`.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -209,46 +212,47 @@ macro_rules! drop_causes {
 }
 
 drop_causes! {
-    /// A bounded queue was full and its policy drops.
+    /// A queue was full, and its overflow policy drops messages.
     QueueFull = "queue_full",
-    /// Faster than a rate allows.
+    /// A rate limit was exceeded.
     RateLimited = "rate_limited",
-    /// Larger than the route, or the destination, takes.
+    /// The message exceeds the size limit of the route or the destination.
     TooLarge = "too_large",
-    /// A name that cannot be carried: empty, not text, or with wildcards.
+    /// The name is empty, is not text, or contains wildcards.
     BadName = "bad_name",
-    /// A name longer than the destination takes.
+    /// The name is too long for the destination.
     NameTooLong = "name_too_long",
-    /// Content that cannot be carried or decoded.
+    /// The payload cannot be decoded or converted.
     BadPayload = "bad_payload",
-    /// The destination has nowhere to put it.
+    /// The destination has no matching path, queue or stream.
     Unroutable = "unroutable",
-    /// The destination said no for good.
+    /// The destination rejected the message permanently.
     RefusedByDestination = "refused_by_destination",
-    /// A grant, ours or theirs, says no.
+    /// The ACL of the gateway or of the destination denies the message.
     NotAuthorized = "not_authorized",
-    /// The route's own timeout ended it. A message whose own lifetime ended is no drop.
+    /// The route's timeout elapsed. A message that reaches its own expiry time is not counted as
+    /// dropped.
     Expired = "expired",
-    /// The last attempt the route allows did not settle it.
+    /// The route's last allowed attempt failed.
     AttemptsExhausted = "attempts_exhausted",
-    /// It has been here before, or went through too many gateways.
+    /// The message has passed this gateway before, or has passed too many gateways.
     Loop = "loop",
-    /// A fan-out found nobody.
+    /// A fan-out had no subscribers.
     NoSubscriber = "no_subscriber",
-    /// Its session was away and the message was not one to keep.
+    /// A QoS 0 message was addressed to a disconnected session.
     Qos0Disconnected = "qos0_disconnected",
-    /// More metadata than crosses a route.
-    MetaTooLarge = "meta_too_large",
+    /// The headers exceed the size limit.
+    HeadersTooLarge = "meta_too_large",
     /// The store is full.
     StoreFull = "store_full",
-    /// The process ended before it could be settled.
+    /// The process stopped before the message was delivered.
     Shutdown = "shutdown",
-    /// A fault of ours.
+    /// An internal error occurred.
     Internal = "internal",
 }
 
 impl DropCause {
-    /// Position in [`DropCause::ALL`], for tables of counters.
+    /// Returns the position in [`DropCause::ALL`], for indexing counters.
     #[must_use]
     pub const fn index(self) -> usize {
         self as usize

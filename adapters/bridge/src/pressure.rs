@@ -1,58 +1,59 @@
-//! How short the process is of memory, told by the gateway and obeyed by adapters [gateway 9].
+//! The memory pressure of the process. The gateway sets it, and adapters apply it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// What has to be saved.
+/// The severity of memory pressure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Level {
-    /// Nothing.
+pub enum PressureLevel {
+    /// Memory is sufficient.
     #[default]
     None = 0,
-    /// No new sessions, and less waits in routes.
+    /// Listeners reject new sessions, and routes shrink their buffers.
     High = 1,
-    /// Nothing more is read that would have to be kept; acknowledgements are.
+    /// Adapters also stop reading new messages. They still read acknowledgements.
     Full = 2,
 }
 
-/// The level of one process. Clones are one level; the default one never rises.
+/// A shared handle to the memory pressure of the process. It starts at [`PressureLevel::None`].
 ///
 /// ```
-/// use weida_bridge::pressure::{Level, Pressure};
+/// use weida_bridge::pressure::{Pressure, PressureLevel};
 ///
-/// let (gateway, adapter) = { let one = Pressure::default(); (one.clone(), one) };
-/// gateway.set(Level::High);
+/// let gateway = Pressure::default();
+/// let adapter = gateway.clone();
+/// gateway.set(PressureLevel::High);
 /// assert!(adapter.refuses_sessions() && !adapter.stops_reading());
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct Pressure(Arc<AtomicU8>);
 
 impl Pressure {
-    /// Tells everybody.
-    pub fn set(&self, level: Level) {
+    /// Sets the level for all clones.
+    pub fn set(&self, level: PressureLevel) {
         self.0.store(level as u8, Ordering::Relaxed);
     }
 
-    /// The level now.
+    /// Returns the current level.
     #[must_use]
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> PressureLevel {
         match self.0.load(Ordering::Relaxed) {
-            0 => Level::None,
-            1 => Level::High,
-            _ => Level::Full,
+            0 => PressureLevel::None,
+            1 => PressureLevel::High,
+            _ => PressureLevel::Full,
         }
     }
 
-    /// Whether a session that does not exist yet is refused, as a limit that is reached.
+    /// Returns whether listeners must reject new sessions, as if a limit had been reached.
     #[must_use]
     pub fn refuses_sessions(&self) -> bool {
-        self.level() >= Level::High
+        self.level() >= PressureLevel::High
     }
 
-    /// Whether nothing more may be read that would be kept.
+    /// Returns whether adapters must stop reading new messages.
     #[must_use]
     pub fn stops_reading(&self) -> bool {
-        self.level() == Level::Full
+        self.level() == PressureLevel::Full
     }
 }

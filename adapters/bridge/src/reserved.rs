@@ -1,48 +1,51 @@
-//! Header names that nobody may bring along: what carries one was written by a gateway [gateway 8.3].
+//! Header names that only a gateway may set. They are removed from incoming messages.
 //!
-//! Compared without case; a name is reserved by its prefix.
+//! Names are matched by prefix, ignoring case.
 //!
-//! | Prefix | Written by | From a foreign side | From a weida peer |
+//! | Prefix | Content | From other protocols | From a weida peer |
 //! | --- | --- | --- | --- |
-//! | `weida-`, `x-weida-` | gateways, toward a foreign side: the proved peer, the mark, an error | reserved | reserved |
-//! | `gateway.` | gateways, toward weida: labels | reserved | reserved |
-//! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | adapters, toward weida: fields that one protocol has | reserved | crosses to its own protocol |
+//! | `weida-`, `x-weida-` | peer identity, loop marker, errors | removed | removed |
+//! | `gateway.` | client details for weida peers | removed | removed |
+//! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
 //!
-//! The mark of passed gateways is read on every input, since it can only suppress. Each adapter takes it off before it asks
-//! here.
+//! The loop marker is accepted from every source, because it can only suppress a message. Adapters
+//! extract it before they call [`is_reserved`].
 
-/// Which way a message goes.
+/// The direction in which a message travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Toward {
-    /// From a foreign side.
+    /// From another protocol toward weida.
     Weida,
-    /// From a weida peer.
-    Foreign,
+    /// From a weida peer toward another protocol.
+    External,
 }
 
-/// Prefixes that are reserved whoever sends them.
-const ALWAYS: [&str; 3] = ["weida-", "x-weida-", "gateway."];
-/// Prefixes of fields that one protocol has.
-const PROTOCOLS: [&str; 4] = ["mqtt.", "amqp.", "nats.", "zmq."];
+/// Prefixes that are reserved in both directions.
+const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
+/// Prefixes of protocol-specific fields.
+const PROTOCOL_PREFIXES: [&str; 4] = ["mqtt.", "amqp.", "nats.", "zmq."];
 
-/// Whether a message on its way `toward` that side may not carry a header of this name: it is removed and counted.
+/// Returns whether a header of this name must be removed from a message that travels in the given
+/// direction.
 ///
 /// ```
 /// use weida_bridge::reserved::{Toward, is_reserved};
 ///
-/// assert!(is_reserved("gateway.principal", Toward::Foreign));
+/// assert!(is_reserved("gateway.principal", Toward::External));
 /// assert!(is_reserved("mqtt.retain", Toward::Weida));
-/// assert!(!is_reserved("mqtt.retain", Toward::Foreign));
+/// assert!(!is_reserved("mqtt.retain", Toward::External));
 /// ```
 #[must_use]
 pub fn is_reserved(name: &str, toward: Toward) -> bool {
-    starts_with_one_of(name, &ALWAYS) || (toward == Toward::Weida && is_of_one_protocol(name))
+    starts_with_one_of(name, &GATEWAY_PREFIXES)
+        || (toward == Toward::Weida && is_protocol_field(name))
 }
 
-/// Whether this names a field that only one protocol has, and that its adapter alone writes back.
+/// Returns whether `name` is a protocol-specific field, which only that protocol's adapter
+/// restores.
 #[must_use]
-pub fn is_of_one_protocol(name: &str) -> bool {
-    starts_with_one_of(name, &PROTOCOLS)
+pub fn is_protocol_field(name: &str) -> bool {
+    starts_with_one_of(name, &PROTOCOL_PREFIXES)
 }
 
 fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {
@@ -56,9 +59,8 @@ fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {
 mod tests {
     use super::*;
 
-    /// The whole table, in any case, and the names beside it.
     #[test]
-    fn gateway_8_3_reserved_names_by_direction() {
+    fn reserved_names_by_direction() {
         for name in [
             "weida-peer",
             "Weida-Peer",
@@ -68,11 +70,11 @@ mod tests {
             "GATEWAY.x",
         ] {
             assert!(is_reserved(name, Toward::Weida), "{name}");
-            assert!(is_reserved(name, Toward::Foreign), "{name}");
+            assert!(is_reserved(name, Toward::External), "{name}");
         }
         for name in ["mqtt.retain", "AMQP.x", "nats.y", "Zmq.routing-id"] {
             assert!(is_reserved(name, Toward::Weida), "{name}");
-            assert!(!is_reserved(name, Toward::Foreign), "{name}");
+            assert!(!is_reserved(name, Toward::External), "{name}");
         }
         for name in [
             "site",
@@ -85,7 +87,7 @@ mod tests {
             "traceparent",
         ] {
             assert!(!is_reserved(name, Toward::Weida), "{name}");
-            assert!(!is_reserved(name, Toward::Foreign), "{name}");
+            assert!(!is_reserved(name, Toward::External), "{name}");
         }
     }
 }

@@ -11,22 +11,24 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::envelope::Envelope;
-use crate::names::{Captures, NameError, ReservedNameError, ReservedNames, Space, Template, WEIDA};
+use crate::names::{
+    Captures, NameError, ReservedNameError, ReservedNames, Template, TopicSyntax, WEIDA,
+};
 use crate::outcome::{DropCause, Level};
 use crate::topic::Topic;
 
-/// Name of a configured route; cloning is a reference count.
+/// The name of a configured route. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RouteId(Arc<str>);
 
 impl RouteId {
-    /// Takes the name as the configuration spells it.
+    /// Creates an ID from the configured name.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self(Arc::from(name))
     }
 
-    /// The name as configured; safe as a metric label, because it comes from the configuration.
+    /// Returns the name. It comes from the configuration, so it is safe as a metric label.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -63,7 +65,7 @@ pub struct Route {
     /// The level that the destination must reach before the source is acknowledged.
     pub ack_on: AckOn,
     /// The topic syntax of the source.
-    pub source_syntax: &'static Space,
+    pub source_syntax: &'static TopicSyntax,
     /// The source's filters, in its syntax. `{1}` and `{rest}` refer to the wildcards of the first
     /// one that matches a message.
     pub filters: Vec<String>,
@@ -74,14 +76,14 @@ pub struct Route {
     /// How MQTT topics map to the other end's names.
     pub topic_mapping: TopicMapping,
     /// Whether the sender's login and client ID travel as headers.
-    pub labels: bool,
-    /// What happens to a retained message.
+    pub add_client_headers: bool,
+    /// The handling of retained messages.
     pub retain: RetainPolicy,
     /// The largest payload, in bytes.
     pub max_message_bytes: usize,
     /// How long a message may take. Always set on a request route.
     pub timeout: Option<Duration>,
-    /// What the route can lose by its configuration, for display.
+    /// The ways in which this configuration can lose messages, for display.
     pub loss: Vec<NamedLoss>,
 }
 
@@ -102,7 +104,7 @@ pub enum TopicMapping {
 pub struct NameRejected {
     /// The cause to reject the message with.
     pub cause: DropCause,
-    /// What is wrong with the name.
+    /// A description of the problem.
     pub reason: String,
 }
 
@@ -120,7 +122,7 @@ impl Route {
             topic,
             tenant: None,
             topic_mapping: TopicMapping::Reversible,
-            labels: false,
+            add_client_headers: false,
             retain: RetainPolicy::default(),
             max_message_bytes: 1 << 20,
             timeout: None,
@@ -133,8 +135,8 @@ impl Route {
     /// A weida topic may come out longer than the 256 bytes that a frame header holds.
     ///
     /// # Errors
-    /// Fails if the template cannot be rendered, or if the name is in a `reserved` space that the
-    /// route does not spell out.
+    /// Fails if the template cannot be rendered, or if the name is in a `reserved` namespace that
+    /// the route does not name.
     pub fn destination_name(
         &self,
         envelope: &Envelope,
@@ -142,7 +144,7 @@ impl Route {
     ) -> Result<String, NameRejected> {
         let identity;
         let template = if envelope.topic.is_mapped() {
-            identity = Template::identity(self.topic.space());
+            identity = Template::identity(self.topic.syntax());
             &identity
         } else {
             &self.topic
@@ -214,7 +216,7 @@ impl Route {
         let filter = filter.unwrap_or(last);
         let syntax = syntax.unbounded();
         let captures = Captures::new(&syntax, &filter, &name)
-            .meta(&envelope.meta)
+            .headers(&envelope.headers)
             .user(envelope.login())
             .tenant(self.tenant.as_deref());
         render(&captures)
@@ -229,9 +231,9 @@ impl Route {
 }
 
 /// Translates a topic to weida syntax with the mapping of nats-server's MQTT listener, where `/`
-/// stands for an empty level and `//` for a dot. The mapping is applied to topics from MQTT and
-/// reversed for all others.
-fn nats_server_name(topic: &Topic, source: &Space) -> Result<String, NameError> {
+/// encodes an empty level and `//` a dot. The mapping is applied to topics from MQTT and reversed
+/// for all others.
+fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameError> {
     let from_mqtt = source.separator() == '/';
     let name = topic.to_syntax(&WEIDA.unbounded())?;
     if from_mqtt && topic.syntax() != source {
@@ -257,92 +259,95 @@ fn nats_server_name(topic: &Topic, source: &Space) -> Result<String, NameError> 
     Ok(out)
 }
 
-/// Names of headers; one that ends in `*` stands for every name with that beginning. Cloning is a reference count.
+/// A set of header names. A trailing `*` matches any suffix. Cloning is cheap.
 ///
 /// ```
-/// use weida_bridge::MetaNames;
+/// use weida_bridge::HeaderNames;
 ///
-/// let names: MetaNames = ["x-internal-*", "site"].into_iter().collect();
+/// let names: HeaderNames = ["x-internal-*", "site"].into_iter().collect();
 /// assert!(names.contains("x-internal-id") && names.contains("site"));
 /// assert!(!names.contains("sites"));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct MetaNames(Arc<[Box<str>]>);
+pub struct HeaderNames(Arc<[Box<str>]>);
 
-impl MetaNames {
-    /// Whether this name is among them.
+impl HeaderNames {
+    /// Returns whether `name` matches an entry.
     #[must_use]
     pub fn contains(&self, name: &str) -> bool {
-        self.0.iter().any(|listed| match listed.strip_suffix('*') {
-            Some(beginning) => name.starts_with(beginning),
-            None => **listed == *name,
-        })
+        self.0
+            .iter()
+            .any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => name.starts_with(prefix),
+                None => **pattern == *name,
+            })
     }
 
-    /// True when no name is.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-impl<'a> FromIterator<&'a str> for MetaNames {
+impl<'a> FromIterator<&'a str> for HeaderNames {
     fn from_iter<T: IntoIterator<Item = &'a str>>(names: T) -> Self {
         Self(names.into_iter().map(Box::from).collect())
     }
 }
 
-/// The weida side of a route. The first three are destinations, the last three sources.
+/// The messaging pattern of a route's weida end. The first three are destinations, and the last
+/// three are sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Pattern {
-    /// To the subscribers of a path bound here.
+    /// Publishes to the subscribers of a local path.
     Publish,
-    /// To one puller at a dialled address.
+    /// Pushes to a remote puller.
     Push,
-    /// To a replier at a dialled address; its reply goes back to the source.
+    /// Sends requests to a remote replier, and returns the replies to the source.
     Request,
-    /// From a publisher at a dialled address.
+    /// Subscribes to a remote publisher.
     Subscribe,
-    /// From pushers that dial a path bound here.
+    /// Receives from pushers that connect to a local path.
     Pull,
-    /// From requesters that dial a path bound here; the foreign answer is their reply.
+    /// Receives requests at a local path, and returns the destination's replies.
     Reply,
 }
 
-/// What a route promises when something breaks.
+/// The delivery guarantee of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeliveryClass {
-    /// A message may be lost, never repeated by us.
+    /// A message may be lost, but the gateway never resends it.
     AtMostOnce,
-    /// A message that was settled was delivered; it may come twice.
+    /// An acknowledged message is delivered, possibly more than once.
     AtLeastOnce,
 }
 
-/// The level at which the source of a message is settled [gateway 8].
+/// The level at which the source of a message is acknowledged.
 ///
-/// The five levels are ordered as [`Level`] is; `Reply` stands beside them and implies `Receipt` only, so this type
-/// has no order of its own. [`Outcome::satisfies`](crate::Outcome::satisfies) is the comparison.
+/// The first five variants correspond to [`Level`]. `Reply` implies only `Receipt`, so this type is
+/// not ordered. Use [`Outcome::satisfies`](crate::Outcome::satisfies) to compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AckOn {
-    /// Bytes were handed to the transport, or a fan-out to its queues.
+    /// The message was passed to the transport, or to the queues of a fan-out.
     Sent,
-    /// The next transport or server answered for the bytes.
+    /// The next transport or server confirmed receipt.
     Receipt,
-    /// The next hop took responsibility in memory.
+    /// The next hop holds the message in memory.
     Accepted,
-    /// The next hop, or our own store, survives power loss with it.
+    /// The message is on stable storage, at the next hop or in the gateway's store.
     Stored,
-    /// The consumer settled it.
+    /// The consumer has processed the message.
     Processed,
-    /// The answer of a request route arrived.
+    /// The reply to the request has arrived.
     Reply,
 }
 
 impl AckOn {
-    /// The level that has to be reached; `None` for `Reply`, which no level alone gives.
+    /// Returns the required level, or `None` for `Reply`.
     #[must_use]
     pub const fn level(self) -> Option<Level> {
         match self {
@@ -356,30 +361,31 @@ impl AckOn {
     }
 }
 
-/// What a route does with a message that its source marked as retained.
+/// The handling of a message that its source marked as retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum RetainPolicy {
-    /// The mark crosses.
+    /// The message is forwarded with its retain flag.
     #[default]
     AsPublished,
-    /// The message crosses without its mark.
+    /// The message is forwarded without its retain flag.
     Strip,
-    /// The message does not cross and counts as filtered.
+    /// The message is not forwarded, and counts as filtered.
     NeverForward,
 }
 
-/// One thing that a route loses because of how it is configured; shown to operators, never acted on.
+/// One way in which a route's configuration can lose messages or metadata. It is only displayed to
+/// operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedLoss {
-    /// Short name, as the protocol's page lists it.
+    /// A short name, as listed in the protocol's documentation.
     pub name: &'static str,
-    /// What exactly is lost here and why, one phrase.
+    /// A phrase that describes the loss and its cause.
     pub detail: String,
 }
 
 impl NamedLoss {
-    /// Names a loss.
+    /// Creates a description of a loss.
     #[must_use]
     pub fn new(name: &'static str, detail: impl Into<String>) -> Self {
         Self {
@@ -395,31 +401,31 @@ impl fmt::Display for NamedLoss {
     }
 }
 
-/// A configuration word that stands for nothing here.
+/// The error for a string that names no variant of a configuration enum.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{got:?} is not one of {expected}")]
-pub struct UnknownWord {
-    /// What was written.
+pub struct UnknownValue {
+    /// The string.
     pub got: String,
-    /// The words there are, comma separated.
+    /// The valid values, separated by commas.
     pub expected: &'static str,
 }
 
-/// Gives a closed enum its configuration spelling, both ways.
+/// Implements `FromStr` and `Display` for a configuration enum.
 macro_rules! words {
     ($type:ident: $($variant:ident = $word:literal),+; $expected:literal) => {
         impl $type {
-            /// Every value, in the order of the declaration.
+            /// All values, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
         }
 
         impl FromStr for $type {
-            type Err = UnknownWord;
+            type Err = UnknownValue;
 
-            fn from_str(word: &str) -> Result<Self, UnknownWord> {
+            fn from_str(word: &str) -> Result<Self, UnknownValue> {
                 match word {
                     $($word => Ok(Self::$variant),)+
-                    _ => Err(UnknownWord { got: word.to_owned(), expected: $expected }),
+                    _ => Err(UnknownValue { got: word.to_owned(), expected: $expected }),
                 }
             }
         }
@@ -447,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configuration_words_map_both_ways() {
+    fn configuration_values_round_trip() {
         for pattern in Pattern::ALL {
             assert_eq!(pattern.to_string().parse::<Pattern>().unwrap(), *pattern);
         }
@@ -463,16 +469,19 @@ mod tests {
     }
 
     #[test]
-    fn reconciled_r4_old_words_are_refused_with_the_list() {
+    fn unknown_value_error_lists_the_valid_ones() {
         assert!("at-least-once".parse::<DeliveryClass>().is_ok());
-        let refused = "best_effort".parse::<DeliveryClass>().unwrap_err();
+        let error = "best_effort".parse::<DeliveryClass>().unwrap_err();
         assert_eq!(
-            refused.to_string(),
+            error.to_string(),
             "\"best_effort\" is not one of at-most-once, at-least-once"
         );
     }
 
-    const MQTT: Space = Space::new('/').one("+").rest("#").reserve("+#\0");
+    const MQTT: TopicSyntax = TopicSyntax::new('/')
+        .single_level("+")
+        .multi_level("#")
+        .reserve("+#\0");
 
     fn name(route: &Route, topic: Topic) -> String {
         let envelope = Envelope::new(topic, bytes::Bytes::new(), tokio::time::Instant::now());
@@ -481,7 +490,7 @@ mod tests {
             .unwrap()
     }
 
-    fn route(from: &'static Space, filter: &str, template: &str, to: &Space) -> Route {
+    fn route(from: &'static TopicSyntax, filter: &str, template: &str, to: &TopicSyntax) -> Route {
         Route {
             source_syntax: from,
             filters: vec![filter.to_owned()],
@@ -495,8 +504,8 @@ mod tests {
         let to_mqtt = route(&MQTT, "#", "{topic}", &MQTT);
         assert_eq!(name(&to_mqtt, Topic::new(&MQTT, long.as_str())), long);
         let to_weida = route(&MQTT, "#", "{topic}", &WEIDA);
-        let crossed = name(&to_weida, Topic::new(&MQTT, long.as_str()));
-        assert_eq!(name(&to_mqtt, Topic::new(&WEIDA, crossed)), long);
+        let mapped = name(&to_weida, Topic::new(&MQTT, long.as_str()));
+        assert_eq!(name(&to_mqtt, Topic::new(&WEIDA, mapped)), long);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! How adapters run tasks: owned, told to stop, joined, and cut at a deadline.
+//! Owned groups of tasks with graceful shutdown.
 
 use std::future::Future;
 use std::time::Duration;
@@ -7,27 +7,27 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Tasks with one owner and one end.
+/// A group of tasks that are shut down together.
 ///
-/// Dropping a scope cuts its tasks at their next `.await`. [`Scope::finish`] is the polite way: the token tells every task
-/// to end, the deadline cuts those that do not.
+/// [`TaskScope::finish`] cancels the scope's token, waits for the tasks until a deadline, and
+/// aborts the rest. Dropping the scope aborts all tasks immediately.
 ///
 /// ```
 /// use std::time::Duration;
 /// use tokio_util::sync::CancellationToken;
-/// use weida_bridge::Scope;
+/// use weida_bridge::TaskScope;
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
 /// let process = CancellationToken::new();
-/// let mut scope = Scope::new(&process, Duration::from_secs(8));
+/// let mut scope = TaskScope::new(&process, Duration::from_secs(8));
 /// let stop = scope.token().clone();
 /// scope.spawn(async move { stop.cancelled().await });
 /// process.cancel();
-/// assert_eq!(scope.finish().await.cut, 0);
+/// assert_eq!(scope.finish().await.aborted, 0);
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct Scope {
+pub struct TaskScope {
     tasks: JoinSet<()>,
     token: CancellationToken,
     drain: Duration,
@@ -35,9 +35,9 @@ pub struct Scope {
     ended: usize,
 }
 
-impl Scope {
-    /// A scope below `parent`: cancelling the parent tells this scope's tasks to end. They have `drain` from the call of
-    /// [`finish`](Self::finish) on.
+impl TaskScope {
+    /// Creates a scope whose token is a child of `parent`. [`finish`](Self::finish) waits up to
+    /// `drain` for the tasks.
     #[must_use]
     pub fn new(parent: &CancellationToken, drain: Duration) -> Self {
         Self {
@@ -49,47 +49,47 @@ impl Scope {
         }
     }
 
-    /// The token that tells this scope's tasks to end politely.
+    /// Returns the token that signals shutdown to the scope's tasks.
     #[must_use]
     pub const fn token(&self) -> &CancellationToken {
         &self.token
     }
 
-    /// Starts a task of this scope.
+    /// Spawns a task in this scope.
     ///
-    /// # Limits
-    /// The caller bounds the number of tasks with [`running`](Self::running), by not accepting more work.
+    /// The scope does not limit the number of tasks. Use [`running`](Self::running) to do that.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         self.tasks.spawn(task)
     }
 
-    /// How many tasks have not been joined yet.
+    /// Returns the number of tasks that have not been joined.
     #[must_use]
     pub fn running(&self) -> usize {
         self.tasks.len()
     }
 
-    /// Waits until one task ends; `None` when there is none. Polling it in the owner's loop keeps the scope small.
+    /// Waits for one task to finish, or returns `None` if the scope is empty. Call it regularly to
+    /// release finished tasks.
     ///
     /// # Cancel safety
-    /// Safe: a task that ended is reported by a later call.
+    /// This method is cancel safe.
     pub async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
         let joined = self.tasks.join_next().await?;
-        self.note(&joined);
+        self.record_exit(&joined);
         Some(joined)
     }
 
-    /// Tells every task to end, waits until the deadline, cuts the rest, and says how it went.
+    /// Cancels the token, waits for the tasks until the deadline, and aborts the rest.
     ///
     /// # Cancel safety
-    /// Dropped before it is done, the remaining tasks are cut.
-    pub async fn finish(self) -> Finished {
+    /// Dropping the future aborts the remaining tasks.
+    pub async fn finish(self) -> ShutdownSummary {
         let deadline = Instant::now() + self.drain;
         self.finish_by(deadline).await
     }
 
-    /// As [`finish`](Self::finish) with a deadline that several scopes share.
-    pub async fn finish_by(mut self, deadline: Instant) -> Finished {
+    /// Like [`finish`](Self::finish), but with a deadline that several scopes can share.
+    pub async fn finish_by(mut self, deadline: Instant) -> ShutdownSummary {
         self.token.cancel();
         let drained = timeout_at(deadline, async {
             while let Some(joined) = self.tasks.join_next().await {
@@ -99,42 +99,42 @@ impl Scope {
         })
         .await;
         if drained.is_ok() {
-            return Finished {
+            return ShutdownSummary {
                 ended: self.ended,
-                cut: 0,
+                aborted: 0,
                 panicked: self.panicked,
             };
         }
-        let mut cut = 0;
+        let mut aborted = 0;
         self.tasks.abort_all();
         while let Some(joined) = self.tasks.join_next().await {
             match joined {
-                Err(error) if error.is_cancelled() => cut += 1,
-                joined => self.note(&joined),
+                Err(error) if error.is_cancelled() => aborted += 1,
+                joined => self.record_exit(&joined),
             }
         }
-        Finished {
+        ShutdownSummary {
             ended: self.ended,
-            cut,
+            aborted,
             panicked: self.panicked,
         }
     }
 
-    fn note(&mut self, joined: &Result<(), JoinError>) {
+    fn record_exit(&mut self, joined: &Result<(), JoinError>) {
         self.ended += 1;
         self.panicked += usize::from(joined.as_ref().is_err_and(JoinError::is_panic));
     }
 }
 
-/// How a scope ended.
+/// The result of shutting down a scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "aborted or panicked tasks should be logged"]
-pub struct Finished {
-    /// Tasks that ended by themselves over the scope's life, those that panicked included.
+pub struct ShutdownSummary {
+    /// The number of tasks that finished or panicked during the scope's lifetime.
     pub ended: usize,
-    /// Tasks that the deadline cut.
-    pub cut: usize,
-    /// Tasks that panicked.
+    /// The number of tasks that were aborted at the deadline.
+    pub aborted: usize,
+    /// The number of tasks that panicked.
     pub panicked: usize,
 }
 
@@ -145,14 +145,14 @@ mod tests {
 
     use super::*;
 
-    fn scope() -> (CancellationToken, Scope) {
+    fn scope() -> (CancellationToken, TaskScope) {
         let parent = CancellationToken::new();
-        let scope = Scope::new(&parent, Duration::from_secs(8));
+        let scope = TaskScope::new(&parent, Duration::from_secs(8));
         (parent, scope)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn polite_tasks_end_and_stubborn_ones_are_cut_at_the_deadline() {
+    async fn tasks_that_ignore_the_token_are_aborted_at_the_deadline() {
         let (_parent, mut scope) = scope();
         for _ in 0..3 {
             let stop = scope.token().clone();
@@ -161,57 +161,57 @@ mod tests {
         for _ in 0..2 {
             scope.spawn(pending());
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         let finished = scope.finish().await;
         assert_eq!(
             finished,
-            Finished {
+            ShutdownSummary {
                 ended: 3,
-                cut: 2,
+                aborted: 2,
                 panicked: 0
             }
         );
-        assert_eq!(begun.elapsed(), Duration::from_secs(8));
+        assert_eq!(start.elapsed(), Duration::from_secs(8));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_scope_of_polite_tasks_ends_at_once() {
+    async fn finish_returns_immediately_if_all_tasks_stop() {
         let (parent, mut scope) = scope();
         let stop = scope.token().clone();
         scope.spawn(async move { stop.cancelled().await });
         parent.cancel();
         assert!(scope.join_next().await.unwrap().is_ok());
-        let begun = Instant::now();
+        let start = Instant::now();
         assert_eq!(
             scope.finish().await,
-            Finished {
+            ShutdownSummary {
                 ended: 1,
-                cut: 0,
+                aborted: 0,
                 panicked: 0
             }
         );
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(start.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test]
-    async fn dropping_a_scope_cuts_its_tasks() {
+    async fn dropping_a_scope_aborts_its_tasks() {
         let (_parent, mut scope) = scope();
-        let held = Arc::new(());
-        let inside = Arc::clone(&held);
+        let marker = Arc::new(());
+        let task_marker = Arc::clone(&marker);
         scope.spawn(async move {
             pending::<()>().await;
-            drop(inside);
+            drop(task_marker);
         });
         tokio::task::yield_now().await;
-        assert_eq!(Arc::strong_count(&held), 2);
+        assert_eq!(Arc::strong_count(&marker), 2);
         drop(scope);
-        while Arc::strong_count(&held) > 1 {
+        while Arc::strong_count(&marker) > 1 {
             tokio::task::yield_now().await;
         }
     }
 
     #[tokio::test]
-    async fn a_panic_is_reported_and_takes_nobody_along() {
+    async fn panic_is_reported_and_does_not_affect_other_tasks() {
         let (_parent, mut scope) = scope();
         scope.spawn(async { panic!("on purpose") });
         let stop = scope.token().clone();
@@ -220,9 +220,9 @@ mod tests {
         assert_eq!(scope.running(), 1);
         assert_eq!(
             scope.finish().await,
-            Finished {
+            ShutdownSummary {
                 ended: 2,
-                cut: 0,
+                aborted: 0,
                 panicked: 1
             }
         );

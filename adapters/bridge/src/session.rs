@@ -1,36 +1,36 @@
-//! The key under which foreign session state is kept.
+//! The key of a client's session state.
 
 use std::fmt;
 use std::sync::Arc;
 
 use crate::envelope::Principal;
 
-/// What a foreign session is known by: never the foreign id alone.
+/// The identity of a client session.
 ///
-/// Two strangers with one foreign id meet only if they proved the same principal at the same listener, so a claim
-/// cannot take over what somebody else proved.
+/// A client ID is not authenticated, so the key also includes the listener and the principal. A
+/// client therefore cannot take over another principal's session by sending its client ID.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionKey {
-    /// The configured listener, or the group of listeners that share sessions; each belongs to one adapter.
+    /// The listener, or the group of listeners that share sessions. It belongs to one adapter.
     pub listener: Arc<str>,
-    /// Who the adapter's authentication accepted.
+    /// The authenticated principal.
     pub principal: Principal,
-    /// What the foreign side calls itself: a claim.
-    pub foreign_id: Arc<str>,
+    /// The ID that the client sent.
+    pub client_id: Arc<str>,
 }
 
 impl SessionKey {
-    /// Puts the three together.
+    /// Creates a key.
     #[must_use]
     pub fn new(
         listener: impl Into<Arc<str>>,
         principal: Principal,
-        foreign_id: impl Into<Arc<str>>,
+        client_id: impl Into<Arc<str>>,
     ) -> Self {
         Self {
             listener: listener.into(),
             principal,
-            foreign_id: foreign_id.into(),
+            client_id: client_id.into(),
         }
     }
 }
@@ -40,7 +40,7 @@ impl fmt::Debug for SessionKey {
         write!(
             f,
             "SessionKey({}, {}, claimed {:?})",
-            self.listener, self.principal, self.foreign_id
+            self.listener, self.principal, self.client_id
         )
     }
 }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_foreign_id_of_two_principals_is_two_sessions() {
+    fn same_client_id_with_different_principals_is_two_sessions() {
         let ann = SessionKey::new("edge", Principal::user("ann"), "sensor-7");
         let bob = SessionKey::new("edge", Principal::user("bob"), "sensor-7");
         let elsewhere = SessionKey::new("lab", Principal::user("ann"), "sensor-7");
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_quotes_the_claim() {
+    fn debug_quotes_the_client_id() {
         let key = SessionKey::new("edge", Principal::anonymous(), "x\n");
         assert_eq!(
             format!("{key:?}"),

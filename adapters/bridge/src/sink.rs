@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::time::Instant;
 
-use crate::engine::{ConnectionState, End, Ends};
+use crate::engine::{ConnectionState, End, RouteEnds};
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
 
@@ -36,16 +36,16 @@ pub struct Delivery {
 ///
 /// | Outcome | The route |
 /// | --- | --- |
-/// | a level, a reply, `Fanned` with copies | acknowledges the source |
-/// | `Unavailable`, or `Refused` for a limit | retries with backoff, for as long as it takes |
+/// | a level, a reply, `Published` with copies | acknowledges the source |
+/// | `Unavailable`, or `Refused` for a limit | retries with backoff, without a limit |
 /// | no subscriber, unknown endpoint | follows `on_unroutable` |
 /// | any other `Refused` or `Dropped` | dead-letters the message |
 /// | `Indeterminate` | resends it, and dead-letters it if it keeps ending connections |
 ///
 /// The route sends several messages of one key at once. To keep them in order, a sink sends them as
-/// received, and when it turns one back it also turns back the later ones of that key that it has
-/// not sent. The route does not time out a delivery, so it never sends a second copy while the sink
-/// holds the first.
+/// received, and when it fails one it also fails the later ones of that key that it has not sent.
+/// The route does not time out a delivery, so it never sends a second copy while the sink holds the
+/// first.
 ///
 /// Dropping the handle makes all outstanding deliveries indeterminate.
 #[derive(Debug)]
@@ -56,11 +56,11 @@ pub struct SinkHandle {
 /// Completes deliveries from any task.
 #[derive(Debug, Clone)]
 pub struct Completer {
-    ends: Ends,
+    ends: RouteEnds,
 }
 
 impl SinkHandle {
-    pub(crate) const fn new(ends: Ends) -> Self {
+    pub(crate) const fn new(ends: RouteEnds) -> Self {
         Self {
             completer: Completer { ends },
         }
@@ -147,7 +147,8 @@ impl Completer {
         self.ends.engine().lock().core.count_attempt(id);
     }
 
-    /// Moves deliveries that a stalled consumer holds out of the way of all other messages.
+    /// Sets aside deliveries that a stalled consumer holds, so that they do not block other
+    /// messages.
     ///
     /// They stay pending, but no longer count toward the route's limits, and later messages of
     /// their keys may overtake them. The route spools them if it can, which acknowledges their
@@ -167,7 +168,8 @@ impl Completer {
         self.ends.set_state(End::Sink, state);
     }
 
-    /// Ends the backoff of all waiting messages, because a subscriber or room has appeared.
+    /// Ends the backoff of all waiting messages, because a subscriber has appeared or capacity is
+    /// free.
     pub fn retry_now(&self) {
         let engine = self.ends.engine();
         engine.update(|shared, now| shared.core.retry_now(now));

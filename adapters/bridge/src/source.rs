@@ -9,8 +9,8 @@ use std::task::{Context, Poll};
 
 use crate::body::Streaming;
 use crate::engine::request::OpenRequests;
-use crate::engine::state::{Offer, SourceId, SourceOptions};
-use crate::engine::{ConnectionState, End, Ends, RouteFilter};
+use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
+use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter};
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
 
@@ -26,18 +26,18 @@ pub const REMOVED_FILTER: &str = "was queued for a filter that no route has any 
 pub struct Ack {
     /// The tag that the message was pushed with.
     pub tag: AckTag,
-    /// What the source must do.
+    /// The action that the source must take.
     pub action: AckAction,
     /// The outcome, for a reason code or a reply.
     pub outcome: Outcome,
 }
 
-/// What a source does with a message that its route has finished with.
+/// The action that a source takes for a message that its route has finished with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckAction {
     /// Acknowledge it. It was delivered, stored, dead-lettered, or removed by a configured rule.
     Acknowledge,
-    /// Tell the sender that it was refused. A queue's own dead-lettering applies.
+    /// Reject it to the sender. A queue's own dead-lettering applies.
     Reject,
     /// Do not acknowledge it. The sender still owns it and should send it again.
     Requeue,
@@ -49,10 +49,10 @@ pub enum AckAction {
 /// backlog, and [`poll_acks`](Self::poll_acks) hands them to the route. A route that is full leaves
 /// them in the backlog, which the caller must bound with its protocol's window or by not reading.
 ///
-/// Dropping the handle gives up the backlog and cancels open requests. Messages that the route has
+/// Dropping the handle discards the backlog and cancels open requests. Messages that the route has
 /// admitted are still delivered.
 pub struct SourceHandle {
-    ends: Ends,
+    ends: RouteEnds,
     /// Allocated on first use, because most sessions use few of their listener's routes.
     active: Option<Box<Active>>,
     options: SourceOptions,
@@ -63,7 +63,7 @@ struct Active {
     id: SourceId,
     filter: (u64, Option<Arc<dyn RouteFilter>>),
     /// Messages pushed since the last call into the route.
-    pushed: VecDeque<Offer>,
+    pushed: VecDeque<PendingMessage>,
     /// Counts and payload bytes of `pushed` and of the backlog inside the route.
     backlog: (usize, usize),
     outstanding: usize,
@@ -71,7 +71,7 @@ struct Active {
 }
 
 impl SourceHandle {
-    pub(crate) const fn new(ends: Ends, options: SourceOptions) -> Self {
+    pub(crate) const fn new(ends: RouteEnds, options: SourceOptions) -> Self {
         Self {
             ends,
             active: None,
@@ -101,7 +101,8 @@ impl SourceHandle {
         cause: DropCause,
         reason: impl Into<Reason>,
     ) {
-        // The filter cannot rule out a message that could not be read, or is meant for another route.
+        // The filter cannot rule out a message that could not be read, or is meant for another
+        // route.
         let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
             && !remains.payload.is_empty();
         let mut offer = self.filter(tag, remains);
@@ -252,11 +253,11 @@ impl SourceHandle {
     }
 
     /// Runs the route's filter, in the caller's task and outside the route's lock.
-    pub(crate) fn filter(&mut self, tag: Option<AckTag>, mut envelope: Envelope) -> Offer {
+    pub(crate) fn filter(&mut self, tag: Option<AckTag>, mut envelope: Envelope) -> PendingMessage {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         engine.refresh_filter(&mut active.filter);
         let Some(filter) = &active.filter.1 else {
-            return Offer::new(tag, envelope);
+            return PendingMessage::new(tag, envelope);
         };
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let span = filter.start_span(&mut envelope);
@@ -269,13 +270,13 @@ impl SourceHandle {
             let outcome = Outcome::Dropped(DropCause::Internal);
             (None, Err((outcome, "the route's filter panicked".into())))
         });
-        let mut offer = Offer::new(tag, envelope);
+        let mut offer = PendingMessage::new(tag, envelope);
         offer.verdict = verdict.err().map(Box::new);
         offer.span = span;
         offer
     }
 
-    pub(crate) fn enqueue(&mut self, offer: Offer) {
+    pub(crate) fn enqueue(&mut self, offer: PendingMessage) {
         let (_, active) = Self::activate(&self.ends, &mut self.active, self.options);
         active.outstanding += usize::from(offer.tag.is_some());
         active.backlog.0 += 1;
@@ -284,7 +285,7 @@ impl SourceHandle {
     }
 
     fn activate<'a>(
-        ends: &'a Ends,
+        ends: &'a RouteEnds,
         active: &'a mut Option<Box<Active>>,
         options: SourceOptions,
     ) -> (&'a crate::Engine, &'a mut Active) {

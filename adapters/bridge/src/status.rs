@@ -51,7 +51,7 @@ impl BrokerState {
 pub struct BrokerSnapshot {
     /// The state.
     pub state: BrokerState,
-    /// Why the broker is not running, or a warning about a running broker.
+    /// The reason why the broker is not running, or a warning about a running broker.
     pub reason: Option<Reason>,
     /// When the state last changed.
     pub since: Instant,
@@ -234,7 +234,7 @@ impl Connections {
             let has_reason = entry
                 .reason
                 .as_ref()
-                .is_some_and(|why| *why != NOT_CONNECTED);
+                .is_some_and(|reason| *reason != NOT_CONNECTED);
             (entry.state, has_reason)
         })
     }

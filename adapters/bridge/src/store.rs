@@ -1,7 +1,8 @@
-//! What is kept: one ordered key space that an embedded file and a shared bucket can both be [reconciled 5].
+//! An ordered key-value store for state that outlives connections.
 //!
-//! A write is visible to later reads when its future resolves, and safe when its [`CommitToken`] resolves: one sync
-//! serves all writes that wait for it. Whoever acknowledges something does it after the token.
+//! A write is visible to reads when its future resolves, and durable when its [`CommitToken`]
+//! resolves. One sync serves all writes that wait for it. Acknowledge a message only after its
+//! token has resolved.
 
 use std::fmt;
 use std::future::Future;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
-use crate::fabric::BoxFuture;
+use crate::route_table::BoxFuture;
 
 mod batch;
 #[cfg(feature = "test-util")]
@@ -24,13 +25,14 @@ pub mod record;
 pub use batch::{Batch, KeyRange, Write};
 pub use memory::MemoryStore;
 
-/// Ordered keys and values, shared by everything that outlives a connection. Object safe; every method takes `&self`.
+/// An ordered key-value store.
 ///
-/// The module `contract` (feature `test-util`) is the suite that every engine passes.
+/// The `contract` module (feature `test-util`) has the tests that every implementation must pass.
 ///
-/// Futures own what they need: a future that is dropped before it resolves may have written or not, never half.
+/// # Cancel safety
+/// A write whose future is dropped takes effect either completely or not at all.
 pub trait Store: Send + Sync + fmt::Debug + 'static {
-    /// The value of a key.
+    /// Returns the value of a key.
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>>;
 
     /// Writes one value.
@@ -38,60 +40,61 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
         self.batch(Batch::new().put(key, value))
     }
 
-    /// Removes one key; a key that is not there is no error.
+    /// Removes one key. A missing key is not an error.
     fn delete(&self, key: Bytes) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
         self.batch(Batch::new().delete(key))
     }
 
-    /// Writes `new` (`None` removes) if the value is `expected` (`None`: absent) at that moment.
+    /// Atomically writes `new` if the current value is `expected`. `None` means an absent key in
+    /// both.
     fn compare_and_set(
         &self,
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<Swap, StoreError>>;
+    ) -> BoxFuture<'_, Result<SwapResult, StoreError>>;
 
-    /// Keys of the range in byte order with their values, at most `limit` of them.
+    /// Returns up to `limit` entries of `range` in byte order, from one consistent snapshot.
     ///
-    /// To go on, scan again from [`KeyRange::after`] the last key. Each call is a view of one moment.
+    /// To continue, scan again from [`KeyRange::after`] the last key.
     fn scan(
         &self,
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>>;
 
-    /// Writes all of a batch or nothing of it, in its order: a later write to a key wins.
+    /// Writes a batch atomically and in order, so a later write to a key wins.
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>>;
 
-    /// A token for everything written before this call.
+    /// Returns a token that covers all earlier writes.
     fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>>;
 
-    /// Rows and bytes held now.
+    /// Returns the current number of entries and their size.
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>>;
 }
 
-/// What a compare-and-set found.
+/// The result of a compare-and-set.
 #[derive(Debug)]
 #[must_use = "the swap may have failed"]
-pub enum Swap {
-    /// The value was as expected and is the new one now.
+pub enum SwapResult {
+    /// The value matched and was replaced.
     Done(CommitToken),
-    /// The value was another one; nothing was written.
-    Differs(Option<Bytes>),
+    /// The value did not match, and nothing was written. Contains the current value.
+    Mismatch(Option<Bytes>),
 }
 
-/// How much a store holds.
+/// The size of a store's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreStats {
-    /// Keys.
+    /// The number of keys.
     pub entries: u64,
-    /// Bytes of keys and values.
+    /// The total size of keys and values in bytes.
     pub bytes: u64,
 }
 
-/// Resolves when a write is as safe as the store makes it: for a file, after the sync of its group.
+/// A future that resolves when a write is durable. For a file store, that is after the next sync.
 ///
-/// Dropping it changes nothing: the write is synced all the same.
+/// Dropping the token does not cancel the write or its sync.
 #[derive(Debug)]
 #[must_use = "a write is not durable until its token resolves"]
 pub struct CommitToken(Token);
@@ -102,17 +105,18 @@ enum Token {
     Waiting(oneshot::Receiver<Result<(), StoreError>>),
 }
 
-/// The store's end of a [`CommitToken`]. Dropping it resolves the token with [`StoreError::Closed`].
+/// The store's end of a [`CommitToken`]. Dropping it resolves the token with
+/// [`StoreError::Closed`].
 #[derive(Debug)]
 pub struct CommitPromise(oneshot::Sender<Result<(), StoreError>>);
 
 impl CommitToken {
-    /// A token that is resolved already, for a store without a sync.
+    /// Returns a resolved token, for a store that does not sync.
     pub const fn ready() -> Self {
         Self(Token::Ready(Some(Ok(()))))
     }
 
-    /// A token and its other end, for a store that syncs later.
+    /// Returns an unresolved token and the promise that resolves it.
     pub fn pending() -> (CommitPromise, Self) {
         let (promise, token) = oneshot::channel();
         (CommitPromise(promise), Self(Token::Waiting(token)))
@@ -120,9 +124,9 @@ impl CommitToken {
 }
 
 impl CommitPromise {
-    /// The sync that covers this write ended so.
+    /// Resolves the token with the result of the sync.
     pub fn resolve(self, result: Result<(), StoreError>) {
-        let _: Result<(), _> = self.0.send(result); // nobody waits: the write is what it is
+        let _: Result<(), _> = self.0.send(result); // The token may have been dropped.
     }
 }
 
@@ -134,73 +138,73 @@ impl Future for CommitToken {
             Token::Ready(result) => Poll::Ready(result.take().unwrap_or(Ok(()))),
             Token::Waiting(waiting) => Pin::new(waiting)
                 .poll(cx)
-                .map(|answer| answer.unwrap_or(Err(StoreError::Closed))),
+                .map(|result| result.unwrap_or(Err(StoreError::Closed))),
         }
     }
 }
 
-/// A store that could not do it; nothing was written then, unless the variant says otherwise.
+/// A store error. Nothing was written, unless the variant documents otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// A bound would be passed.
+    /// The write would exceed a limit.
     #[error("the store is full: {needed} {unit} needed, {bound} allowed")]
     Full {
-        /// What the store would hold afterwards.
+        /// The size that the store would have after the write.
         needed: u64,
-        /// Its bound.
+        /// The limit.
         bound: u64,
-        /// What is counted: `entries` or `bytes`.
+        /// The unit of both numbers: `entries` or `bytes`.
         unit: &'static str,
     },
-    /// A key or value longer than the store takes.
-    #[error("{what} is {got_bytes} bytes long; the limit is {max_bytes}")]
+    /// A key or value is too long.
+    #[error("{part} is {got_bytes} bytes long; the limit is {max_bytes}")]
     TooLarge {
         /// `key` or `value`.
-        what: &'static str,
+        part: &'static str,
         /// Its length.
         got_bytes: usize,
-        /// The bound.
+        /// The limit.
         max_bytes: usize,
     },
-    /// The store ended; a write whose token says so may have happened.
+    /// The store was closed. If a token returns this error, its write may have happened.
     #[error("the store is closed")]
     Closed,
-    /// The medium failed; a write whose token says so may have happened.
+    /// An I/O operation failed. If a token returns this error, its write may have happened.
     #[error("store I/O error")]
     Io(#[source] io::Error),
-    /// The disk is nearly full: what is left is kept for others, removals go on.
+    /// The disk has reached its free-space reserve. Removals still succeed.
     #[error(
         "the disk is almost full: {free_bytes} bytes are free and {min_free_bytes} must stay free (store.min_free_disk)"
     )]
     DiskFull {
-        /// Bytes free now.
+        /// The free space in bytes.
         free_bytes: u64,
-        /// Bytes that stay free.
+        /// The space that must stay free, in bytes.
         min_free_bytes: u64,
     },
-    /// A row that cannot be read.
+    /// A row is damaged.
     #[error("the record with key {key:02x?} is damaged")]
     Corrupt {
         /// The key.
         key: Bytes,
     },
-    /// A row that another release wrote.
+    /// A row has an unsupported format version.
     #[error(
-        "the record with key {key:02x?} has format version {got}, but this release supports version {known}"
+        "the record with key {key:02x?} has format version {got}, but this release supports version {supported}"
     )]
     Version {
         /// The key.
         key: Bytes,
-        /// Its version.
+        /// The version of the row.
         got: u8,
-        /// The version asked for.
-        known: u8,
+        /// The supported version.
+        supported: u8,
     },
 }
 
 impl StoreError {
-    /// The value of the metric label `kind`.
+    /// Returns the value of the metric label `kind`.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -210,9 +214,9 @@ impl StoreError {
         }
     }
 
-    /// The same error for the next one who waited for the same sync.
+    /// Returns a copy of the error, for other waiters of the same sync.
     #[must_use]
-    pub fn again(&self) -> Self {
+    pub fn duplicate(&self) -> Self {
         match self {
             Self::Full {
                 needed,
@@ -224,11 +228,11 @@ impl StoreError {
                 unit,
             },
             Self::TooLarge {
-                what,
+                part,
                 got_bytes,
                 max_bytes,
             } => Self::TooLarge {
-                what,
+                part,
                 got_bytes: *got_bytes,
                 max_bytes: *max_bytes,
             },
@@ -242,23 +246,28 @@ impl StoreError {
             Self::Closed => Self::Closed,
             Self::Io(error) => Self::Io(io::Error::new(error.kind(), error.to_string())),
             Self::Corrupt { key } => Self::Corrupt { key: key.clone() },
-            Self::Version { key, got, known } => Self::Version {
+            Self::Version {
+                key,
+                got,
+                supported,
+            } => Self::Version {
                 key: key.clone(),
                 got: *got,
-                known: *known,
+                supported: *supported,
             },
         }
     }
 }
 
-/// The `H(...)` of the key layout: first 16 bytes of SHA-256 over the fields, each after its u32 length [reconciled 5].
+/// Hashes fields for use in a key: the first 16 bytes of SHA-256 over the fields, each prefixed
+/// with its length as a `u32`.
 ///
-/// The lengths keep `("ab", "c")` and `("a", "bc")` apart.
+/// The lengths distinguish `("ab", "c")` from `("a", "bc")`.
 #[must_use]
 pub fn key_hash(fields: &[&[u8]]) -> [u8; 16] {
     let mut hash = Sha256::new();
     for field in fields {
-        // A field of 4 GiB cannot exist here: every name is bounded far below.
+        // Names are limited to far less than 4 GiB, so the length always fits.
         hash.update(u32::try_from(field.len()).unwrap_or(u32::MAX).to_be_bytes());
         hash.update(field);
     }

@@ -1,9 +1,9 @@
-//! A topic in the syntax of the protocol that it came from.
+//! A topic in the syntax of its source protocol.
 
 use std::fmt;
 use std::sync::Arc;
 
-use crate::names::{NameError, Space, WEIDA};
+use crate::names::{NameError, TopicSyntax, WEIDA};
 
 /// A topic, subject or routing key, exactly as its source named it. Cloning is cheap.
 ///
@@ -11,14 +11,14 @@ use crate::names::{NameError, Space, WEIDA};
 #[derive(Clone)]
 pub struct Topic {
     name: Arc<str>,
-    syntax: &'static Space,
+    syntax: &'static TopicSyntax,
     is_mapped: bool,
 }
 
 impl Topic {
     /// Creates a topic. The name is validated when it is translated.
     #[must_use]
-    pub fn new(syntax: &'static Space, name: impl Into<Arc<str>>) -> Self {
+    pub fn new(syntax: &'static TopicSyntax, name: impl Into<Arc<str>>) -> Self {
         Self {
             name: name.into(),
             syntax,
@@ -44,7 +44,7 @@ impl Topic {
 
     /// Returns the syntax of the name.
     #[must_use]
-    pub const fn syntax(&self) -> &'static Space {
+    pub const fn syntax(&self) -> &'static TopicSyntax {
         self.syntax
     }
 
@@ -57,8 +57,8 @@ impl Topic {
     /// Translates the name to another syntax.
     ///
     /// # Errors
-    /// See [`Space::name_to`].
-    pub fn to_syntax(&self, target: &Space) -> Result<String, NameError> {
+    /// See [`TopicSyntax::name_to`].
+    pub fn to_syntax(&self, target: &TopicSyntax) -> Result<String, NameError> {
         self.syntax.unbounded().name_to(target, &self.name)
     }
 }

@@ -1,4 +1,4 @@
-//! Floor 1: what one PUBLISH of 64 bytes costs to read and to write. Aims: 100 ns and 60 ns.
+//! Time to decode and encode a PUBLISH with a 64-byte payload. Targets: 100 ns and 60 ns.
 
 use std::hint::black_box;
 
@@ -19,7 +19,7 @@ fn publish(qos: QoS) -> Publish {
     }
 }
 
-/// As a server reads: one buffer with many packets in it.
+/// Decodes many packets from one buffer, as a server does.
 fn decode(c: &mut Criterion) {
     let mut group = c.benchmark_group("decode");
     for (name, version, qos) in CASES {
@@ -47,7 +47,7 @@ fn decode(c: &mut Criterion) {
     group.finish();
 }
 
-/// As a writer coalesces: many packets into one buffer.
+/// Encodes many packets into one buffer, as a connection does.
 fn encode(c: &mut Criterion) {
     let mut group = c.benchmark_group("encode");
     for (name, version, qos) in CASES {

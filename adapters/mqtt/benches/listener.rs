@@ -1,6 +1,6 @@
-//! One hop through the listener over loopback: client to client and client to weida, 64 B.
+//! Listener throughput over loopback with 64-byte payloads: client to client and client to route.
 //!
-//! The figures depend on the machine and are only compared within one run. [mqtt 19]
+//! The results depend on the machine and are only comparable within one run.
 
 #![expect(clippy::unwrap_used, reason = "benchmark set-up may panic")]
 
@@ -20,19 +20,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
-    ConnectionState, Fabric, MemoryFabric, Outcome, Route, RouteId, SinkHandle, Template, WEIDA,
+    ConnectionState, MemoryRouteTable, Outcome, Route, RouteId, RouteTable, SinkHandle, Template,
+    WEIDA,
 };
 use weida_mqtt::MqttServer;
 use weida_mqtt::codec::{
     ClientId, Connect, Encoder, Packet, PacketId, Publish, QoS, Subscribe, SubscribeOptions,
     SubscribeProperties, TopicFilter, TopicName, Version,
 };
-use weida_mqtt::config::{AuthMethod, Config, Grant, GrantFilter, IngressRoute, Listener};
+use weida_mqtt::config::{AclFilter, AuthMethod, Config, IngressRoute, Listener, ParsedAclRule};
 
 const MESSAGES: u64 = 20_000;
 const WINDOW: u64 = 60;
 
-/// A destination that takes everything at once.
+/// A sink that acknowledges everything immediately.
 async fn discard(mut sink: SinkHandle) {
     sink.set_state(ConnectionState::Connected);
     let mut batch = Vec::new();
@@ -51,25 +52,25 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
         "127.0.0.1:0".parse().unwrap(),
         AuthMethod::Anonymous,
     );
-    let everything = vec![GrantFilter::parse("#").unwrap()];
-    let grant = Grant {
+    let everything = vec![AclFilter::parse("#").unwrap()];
+    let grant = ParsedAclRule {
         principals: vec!["anonymous".parse().unwrap()],
         publish: everything.clone(),
         subscribe: everything,
-        ..Grant::default()
+        ..ParsedAclRule::default()
     };
     let topic = Template::parse("{topic}", &WEIDA).unwrap();
     let route = Route::new(RouteId::new("in"), topic);
-    let fabric = MemoryFabric::new();
-    fabric.add_route("in", RouteSettings::default());
-    let (sink, stopped) = (fabric.sink(&route.id).unwrap(), stop.clone());
+    let route_table = MemoryRouteTable::new();
+    route_table.add_route("in", RouteSettings::default());
+    let (sink, stopped) = (route_table.sink(&route.id).unwrap(), stop.clone());
     tasks.spawn(async move {
         stopped.run_until_cancelled(discard(sink)).await;
     });
     let filter = TopicFilter::parse("weida/#").unwrap();
     let config = Config {
         listeners: vec![listener],
-        grants: vec![grant],
+        acl: vec![grant],
         ingress: vec![IngressRoute {
             route,
             listener: "mqtt".into(),
@@ -78,7 +79,9 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
         }],
         ..Config::default()
     };
-    let (server, task) = MqttServer::new(&config, &fabric.context()).await.unwrap();
+    let (server, task) = MqttServer::new(&config, &route_table.context())
+        .await
+        .unwrap();
     let addr = server.addresses()[0].1.ip().unwrap();
     let stop = stop.clone();
     tasks.spawn(async move { drop(task.run(stop).await) });
@@ -145,8 +148,9 @@ async fn count(
     }
 }
 
-/// Time for [`MESSAGES`] publishes of one client to be seen by everybody who counts: so many subscribers, or weida.
-async fn exchange(addr: SocketAddr, topic: &str, qos: QoS, subscribers: u64) -> Duration {
+/// Returns the time until [`MESSAGES`] publishes reach all subscribers, or the route if there are
+/// none.
+async fn measure(addr: SocketAddr, topic: &str, qos: QoS, subscribers: u64) -> Duration {
     let mut tasks = JoinSet::new();
     let received = Arc::new(AtomicU64::new(0));
     let acked = Arc::new(AtomicU64::new(0));
@@ -174,17 +178,18 @@ async fn exchange(addr: SocketAddr, topic: &str, qos: QoS, subscribers: u64) -> 
             .await
             .is_ok_and(|count| count > 0)
         {
-            let whole = buffer.len() / 4;
-            drop(buffer.split_to(whole * 4));
-            counted.fetch_add(whole as u64, Ordering::Relaxed);
+            let packets = buffer.len() / 4;
+            drop(buffer.split_to(packets * 4));
+            counted.fetch_add(packets as u64, Ordering::Relaxed);
         }
     });
-    // A PUBACK says that the queue took it, not that the subscriber did: who receives decides.
+    // A PUBACK only confirms queueing, so count received messages if there are subscribers.
     let done = || match subscribers {
         0 => acked.load(Ordering::Relaxed),
         count => received.load(Ordering::Relaxed) / count,
     };
-    // The slowest of many may be that many times further behind, and is dropped nothing.
+    // `done` is an average, so shrink the window to keep the slowest subscriber from dropping
+    // messages.
     let window = match qos {
         QoS::AtMostOnce => 1000 / subscribers.max(1),
         _ => WINDOW,
@@ -194,8 +199,8 @@ async fn exchange(addr: SocketAddr, topic: &str, qos: QoS, subscribers: u64) -> 
     let mut sent = 0;
     let mut batch = BytesMut::new();
     while sent < MESSAGES {
-        let room = window.saturating_sub(sent - done().min(sent));
-        let count = if unlimited { 500 } else { room }.min(MESSAGES - sent);
+        let free = window.saturating_sub(sent - done().min(sent));
+        let count = if unlimited { 500 } else { free }.min(MESSAGES - sent);
         if count == 0 {
             tokio::task::yield_now().await;
             continue;
@@ -207,7 +212,7 @@ async fn exchange(addr: SocketAddr, topic: &str, qos: QoS, subscribers: u64) -> 
         write.write_all(&batch.split()).await.unwrap();
     }
     if unlimited {
-        // A ping behind the last publish: its answer says that all were taken.
+        // The PINGRESP shows that all earlier publishes were processed.
         write.write_all(&[0xc0, 0, 0xc0, 0]).await.unwrap();
         while acked.load(Ordering::Relaxed) < 1 {
             tokio::task::yield_now().await;
@@ -245,7 +250,7 @@ fn listener(criterion: &mut Criterion) {
             bencher.iter_custom(|rounds| {
                 let mut total = Duration::ZERO;
                 for _ in 0..rounds {
-                    total += runtime.block_on(exchange(addr, topic, qos, subscribers));
+                    total += runtime.block_on(measure(addr, topic, qos, subscribers));
                 }
                 total
             });

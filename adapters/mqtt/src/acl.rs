@@ -1,22 +1,21 @@
-//! What one authenticated client may do: the grant that decides, expanded for its connection.
-//! [mqtt 9.2]
+//! Authorization of one authenticated client.
 //!
-//! Default deny. The first grant whose `principals` and `listener` match decides alone; nothing is added
-//! from a later one.
+//! The default is to deny. Only the first ACL rule whose `principals` and `listener` match applies;
+//! later rules add nothing.
 
-mod answers;
+mod response_topics;
 
-pub(crate) use answers::AnswerSpace;
+pub(crate) use response_topics::ResponseTopics;
 
 use weida_bridge::auth::PublishRate;
 
-use crate::auth::Accepted;
+use crate::auth::ClientIdentity;
 use crate::codec::{TopicFilter, TopicName};
-use crate::config::{Grant, GrantFilter, Values};
+use crate::config::{AclFilter, ParsedAclRule, PatternVariables};
 
-/// The rights of one connection.
+/// The permissions of one connection, with the ACL rule's placeholders expanded.
 #[derive(Debug, Default)]
-pub(crate) struct Access {
+pub(crate) struct Permissions {
     publish: Vec<TopicFilter>,
     deny_publish: Vec<TopicFilter>,
     subscribe: Vec<TopicFilter>,
@@ -25,139 +24,158 @@ pub(crate) struct Access {
     will: Option<Vec<TopicFilter>>,
     rate: Option<PublishRate>,
     ordered: bool,
-    /// Where other clients answer this one, when the listener has that.
-    answers: Option<AnswerSpace>,
+    /// The client's private response topics, if the listener offers them.
+    response_topics: Option<ResponseTopics>,
 }
 
-/// Why a CONNECT may not become a session.
+/// The reason why the ACL refuses a CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoAccess {
-    /// No grant speaks about this principal here: 0x87.
-    NoGrant,
-    /// The grant does not allow this ClientID: 0x85.
+pub(crate) enum AccessDenied {
+    /// No ACL rule matches the principal on this listener (0x87).
+    NoRule,
+    /// The ACL rule does not allow this client ID (0x85).
     ClientId,
 }
 
-/// What a requested filter may become.
+/// The authorization result for a topic filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum SubscribeVerdict {
-    /// Every copy is allowed.
+pub(crate) enum SubscribeAccess {
+    /// All matching topics are allowed.
     Granted,
-    /// Allowed, but copies that a deny filter selects are withheld.
+    /// Allowed, but messages that match a deny filter are withheld.
     Filtered,
-    /// Not granted: 0x87.
-    Refused,
+    /// Not authorized (0x87).
+    Denied,
 }
 
-impl Access {
-    /// Finds the deciding grant and expands it.
-    pub(crate) fn decide(
-        grants: &[Grant],
+impl Permissions {
+    /// Finds the first matching ACL rule and expands it for this client.
+    pub(crate) fn resolve(
+        rules: &[ParsedAclRule],
         listener: &str,
         tenant: Option<&str>,
-        accepted: &Accepted,
+        identity: &ClientIdentity,
         client_id: &str,
-    ) -> Result<Self, NoAccess> {
-        let grant = deciding(grants, listener, accepted).ok_or(NoAccess::NoGrant)?;
-        let user = accepted.user.as_deref();
-        let values = Values {
+    ) -> Result<Self, AccessDenied> {
+        let rule = find_rule(rules, listener, identity).ok_or(AccessDenied::NoRule)?;
+        let user = identity.user.as_deref();
+        let values = PatternVariables {
             user,
             client_id: Some(client_id),
             tenant,
         };
-        if let Some(globs) = &grant.client_id {
-            // The ClientID is what is judged here, so it does not vouch for itself.
-            let judged = Values {
+        if let Some(globs) = &rule.client_id {
+            // `{client_id}` is undefined here, because it would match any client ID.
+            let without_client_id = PatternVariables {
                 client_id: None,
                 ..values
             };
-            if !globs.iter().any(|glob| glob.matches(client_id, &judged)) {
-                return Err(NoAccess::ClientId);
+            if !globs
+                .iter()
+                .any(|glob| glob.matches(client_id, &without_client_id))
+            {
+                return Err(AccessDenied::ClientId);
             }
         }
-        let all = |filters: &[GrantFilter]| -> Vec<TopicFilter> {
-            // No more room than that: most grants name one filter, and every connection has its own list.
-            let mut all = Vec::with_capacity(filters.len());
-            all.extend(filters.iter().filter_map(|filter| filter.expand(&values)));
-            all
+        let expand_all = |filters: &[AclFilter]| -> Vec<TopicFilter> {
+            // Allocate exactly, because every connection has its own lists.
+            let mut expanded = Vec::with_capacity(filters.len());
+            expanded.extend(filters.iter().filter_map(|filter| filter.expand(&values)));
+            expanded
         };
         Ok(Self {
-            publish: all(&grant.publish),
-            deny_publish: all(&grant.deny_publish),
-            subscribe: all(&grant.subscribe),
-            deny_subscribe: all(&grant.deny_subscribe),
-            retain: grant.retain.as_deref().map(all),
-            will: grant.will.as_deref().map(all),
-            rate: grant.rate,
-            ordered: grant.ordered,
-            answers: None,
+            publish: expand_all(&rule.publish),
+            deny_publish: expand_all(&rule.deny_publish),
+            subscribe: expand_all(&rule.subscribe),
+            deny_subscribe: expand_all(&rule.deny_subscribe),
+            retain: rule.retain.as_deref().map(expand_all),
+            will: rule.will.as_deref().map(expand_all),
+            rate: rule.rate,
+            ordered: rule.ordered,
+            response_topics: None,
         })
     }
 
-    /// Gives the client topics of its own for answers; publishing there needs a grant like anywhere.
-    pub(crate) fn with_answers(self, answers: Option<AnswerSpace>) -> Self {
-        Self { answers, ..self }
+    /// Sets the client's response topics. Publishing to them still needs an ACL rule.
+    pub(crate) fn with_response_topics(self, response_topics: Option<ResponseTopics>) -> Self {
+        Self {
+            response_topics,
+            ..self
+        }
     }
 
-    /// What CONNACK calls Response Information.
-    pub(crate) fn answers(&self) -> Option<&AnswerSpace> {
-        self.answers.as_ref()
+    /// Returns the topic prefix to send as Response Information.
+    pub(crate) fn response_topics(&self) -> Option<&ResponseTopics> {
+        self.response_topics.as_ref()
     }
 
-    /// Whether the topic is below `$` and no client's: nobody may publish there, whatever is granted. [mqtt 5.2]
-    pub(crate) fn is_closed(&self, topic: &TopicName) -> bool {
-        topic.is_reserved() && !(self.answers.is_some() && AnswerSpace::is_in_one(topic))
+    /// Returns whether publishing to `topic` is forbidden regardless of the ACL. This applies to
+    /// all `$` topics except response topics.
+    pub(crate) fn is_reserved(&self, topic: &TopicName) -> bool {
+        topic.is_reserved()
+            && !(self.response_topics.is_some() && ResponseTopics::is_response_topic(topic))
     }
 
-    /// Whether the gateway may publish answers there for the client: where it could itself, and in its own space.
-    pub(crate) fn may_be_answered(&self, topic: &TopicName) -> bool {
-        let own = self.answers.as_ref().is_some_and(|it| it.contains(topic));
-        own || (!self.is_closed(topic) && self.may_publish(topic))
+    /// Returns whether the gateway may publish a reply for this client to `topic`: one of its
+    /// response topics, or a topic that it may publish to.
+    pub(crate) fn may_reply_to(&self, topic: &TopicName) -> bool {
+        let own = self
+            .response_topics
+            .as_ref()
+            .is_some_and(|topics| topics.contains(topic));
+        own || (!self.is_reserved(topic) && self.may_publish(topic))
     }
 
     pub(crate) fn may_publish(&self, topic: &TopicName) -> bool {
-        any(&self.publish, topic) && !any(&self.deny_publish, topic)
+        matches_any(&self.publish, topic) && !matches_any(&self.deny_publish, topic)
     }
 
-    pub(crate) fn may_will(&self, topic: &TopicName) -> bool {
+    pub(crate) fn may_set_will(&self, topic: &TopicName) -> bool {
         let allow = self.will.as_ref().unwrap_or(&self.publish);
-        any(allow, topic) && !any(&self.deny_publish, topic)
+        matches_any(allow, topic) && !matches_any(&self.deny_publish, topic)
     }
 
-    /// Whether what may be published, or be a will, may be retained too.
+    /// Returns whether an otherwise allowed message or will may be retained.
     pub(crate) fn may_retain(&self, topic: &TopicName) -> bool {
-        self.retain.as_ref().is_none_or(|allow| any(allow, topic))
+        self.retain
+            .as_ref()
+            .is_none_or(|allow| matches_any(allow, topic))
     }
 
-    /// Judges a requested filter by containment; `$share/g/f` is judged as `f`.
-    pub(crate) fn subscribe(&self, filter: &TopicFilter) -> SubscribeVerdict {
+    /// Authorizes a filter, which must be contained in an allowed one. `$share/g/f` is treated as
+    /// `f`.
+    pub(crate) fn authorize_subscribe(&self, filter: &TopicFilter) -> SubscribeAccess {
         let allowed = self.subscribe.iter().any(|allow| allow.contains(filter));
-        let own = self.answers.as_ref();
+        let own = self.response_topics.as_ref();
         let allowed = allowed || own.is_some_and(|own| own.contains_all(filter));
         let denied = self.deny_subscribe.iter().any(|deny| deny.contains(filter));
         if !allowed || denied {
-            return SubscribeVerdict::Refused;
+            return SubscribeAccess::Denied;
         }
-        let touched = |deny: &TopicFilter| intersects(deny.pattern(), filter.pattern());
-        if self.deny_subscribe.iter().any(touched) {
-            SubscribeVerdict::Filtered
+        let overlaps = |deny: &TopicFilter| intersects(deny.pattern(), filter.pattern());
+        if self.deny_subscribe.iter().any(overlaps) {
+            SubscribeAccess::Filtered
         } else {
-            SubscribeVerdict::Granted
+            SubscribeAccess::Granted
         }
     }
 
-    /// Whether a copy of a [`SubscribeVerdict::Filtered`] subscription may be delivered.
+    /// Returns whether a message may be delivered on a [`SubscribeAccess::Filtered`] subscription.
     pub(crate) fn may_receive(&self, topic: &TopicName) -> bool {
-        !any(&self.deny_subscribe, topic)
+        !matches_any(&self.deny_subscribe, topic)
     }
 
-    /// Whether some subscription that is granted could bring the topic: for what was queued under older grants.
-    pub(crate) fn may_be_sent(&self, topic: &TopicName) -> bool {
-        let own = self.answers.as_ref().is_some_and(|it| it.contains(topic));
-        (own || any(&self.subscribe, topic)) && self.may_receive(topic)
+    /// Returns whether any allowed subscription could match `topic`. Used for subscriptions made
+    /// under earlier rules.
+    pub(crate) fn may_deliver(&self, topic: &TopicName) -> bool {
+        let own = self
+            .response_topics
+            .as_ref()
+            .is_some_and(|topics| topics.contains(topic));
+        (own || matches_any(&self.subscribe, topic)) && self.may_receive(topic)
     }
 
-    /// Whether the client gets one message at a time. [mqtt 4.6]
+    /// Returns whether the client receives one message at a time.
     pub(crate) fn is_ordered(&self) -> bool {
         self.ordered
     }
@@ -167,28 +185,27 @@ impl Access {
     }
 }
 
-fn deciding<'a>(grants: &'a [Grant], listener: &str, accepted: &Accepted) -> Option<&'a Grant> {
-    let principal = accepted.principal.as_str();
-    grants.iter().find(|grant| {
-        let here = grant
-            .listener
-            .as_deref()
-            .is_none_or(|name| name == listener);
-        let meant = |spelling: &str| {
-            grant
-                .principals
-                .iter()
-                .any(|pattern| pattern.matches(spelling))
-        };
-        here && (meant(principal) || accepted.also.iter().any(|spelling| meant(spelling)))
+fn find_rule<'a>(
+    rules: &'a [ParsedAclRule],
+    listener: &str,
+    identity: &ClientIdentity,
+) -> Option<&'a ParsedAclRule> {
+    let principal = identity.principal.as_str();
+    rules.iter().find(|rule| {
+        let listener_matches = rule.listener.as_deref().is_none_or(|name| name == listener);
+        let matches_principal =
+            |name: &str| rule.principals.iter().any(|pattern| pattern.matches(name));
+        listener_matches
+            && (matches_principal(principal)
+                || identity.aliases.iter().any(|name| matches_principal(name)))
     })
 }
 
-fn any(filters: &[TopicFilter], topic: &TopicName) -> bool {
+fn matches_any(filters: &[TopicFilter], topic: &TopicName) -> bool {
     filters.iter().any(|filter| filter.matches(topic))
 }
 
-/// Whether some topic is selected by both patterns.
+/// Returns whether any topic matches both patterns.
 pub(crate) fn intersects(a: &[u8], b: &[u8]) -> bool {
     let dollar = |pattern: &[u8]| pattern.first() == Some(&b'$');
     let wild = |pattern: &[u8]| matches!(pattern.first(), Some(b'+' | b'#'));
@@ -211,28 +228,28 @@ pub(crate) fn intersects(a: &[u8], b: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Glob;
+    use crate::config::ClientIdGlob;
     use weida_bridge::Principal;
 
-    fn filters(texts: &[&str]) -> Vec<GrantFilter> {
+    fn filters(texts: &[&str]) -> Vec<AclFilter> {
         texts
             .iter()
-            .map(|text| GrantFilter::parse(text).unwrap())
+            .map(|text| AclFilter::parse(text).unwrap())
             .collect()
     }
 
-    fn ann() -> Accepted {
-        Accepted {
+    fn ann() -> ClientIdentity {
+        ClientIdentity {
             principal: Principal::user("ann"),
-            also: Vec::new(),
+            aliases: Vec::new(),
             user: Some("ann".into()),
         }
     }
 
-    fn grant(who: &str) -> Grant {
-        Grant {
-            principals: vec![who.parse().unwrap()],
-            ..Grant::default()
+    fn rule(principal: &str) -> ParsedAclRule {
+        ParsedAclRule {
+            principals: vec![principal.parse().unwrap()],
+            ..ParsedAclRule::default()
         }
     }
 
@@ -244,96 +261,101 @@ mod tests {
         TopicFilter::parse(text).unwrap()
     }
 
-    fn decide(grants: &[Grant]) -> Result<Access, NoAccess> {
-        Access::decide(grants, "mqtt", None, &ann(), "c1")
+    fn resolve(rules: &[ParsedAclRule]) -> Result<Permissions, AccessDenied> {
+        Permissions::resolve(rules, "mqtt", None, &ann(), "c1")
     }
 
     #[test]
-    fn mqtt_9_2_an_empty_grant_table_denies_everything() {
-        assert_eq!(decide(&[]).unwrap_err(), NoAccess::NoGrant);
-        let elsewhere = Grant {
+    fn empty_acl_denies_everything() {
+        assert_eq!(resolve(&[]).unwrap_err(), AccessDenied::NoRule);
+        let elsewhere = ParsedAclRule {
             listener: Some("other".into()),
-            ..grant("user:ann")
+            ..rule("user:ann")
         };
-        assert_eq!(decide(&[elsewhere]).unwrap_err(), NoAccess::NoGrant);
+        assert_eq!(resolve(&[elsewhere]).unwrap_err(), AccessDenied::NoRule);
     }
 
     #[test]
-    fn mqtt_9_2_the_first_matching_grant_decides_alone() {
-        let narrow = Grant {
+    fn only_the_first_matching_rule_applies() {
+        let narrow = ParsedAclRule {
             publish: filters(&["a/{user}/#"]),
-            ..grant("user:an*")
+            ..rule("user:an*")
         };
-        let wide = Grant {
+        let wide = ParsedAclRule {
             publish: filters(&["#"]),
-            ..grant("user:ann")
+            ..rule("user:ann")
         };
-        let access = decide(&[narrow, wide]).unwrap();
+        let access = resolve(&[narrow, wide]).unwrap();
         assert!(access.may_publish(&topic("a/ann/x")));
         assert!(!access.may_publish(&topic("a/bob/x")));
         assert!(!access.may_publish(&topic("b")));
     }
 
     #[test]
-    fn mqtt_9_2_deny_wins_and_touching_deny_filters_copies() {
-        let grant = Grant {
+    fn deny_wins_and_overlapping_deny_filters_deliveries() {
+        let rule = ParsedAclRule {
             publish: filters(&["s/#"]),
             deny_publish: filters(&["s/+/calibration/#"]),
             subscribe: filters(&["s/#"]),
             deny_subscribe: filters(&["s/secret/#"]),
-            ..grant("user:ann")
+            ..rule("user:ann")
         };
-        let access = decide(&[grant]).unwrap();
+        let access = resolve(&[rule]).unwrap();
         assert!(access.may_publish(&topic("s/1/x")));
         assert!(!access.may_publish(&topic("s/1/calibration")));
         assert_eq!(
-            access.subscribe(&filter("s/1/#")),
-            SubscribeVerdict::Granted
+            access.authorize_subscribe(&filter("s/1/#")),
+            SubscribeAccess::Granted
         );
         assert_eq!(
-            access.subscribe(&filter("s/secret/#")),
-            SubscribeVerdict::Refused
+            access.authorize_subscribe(&filter("s/secret/#")),
+            SubscribeAccess::Denied
         );
         assert_eq!(
-            access.subscribe(&filter("s/secret/x")),
-            SubscribeVerdict::Refused
+            access.authorize_subscribe(&filter("s/secret/x")),
+            SubscribeAccess::Denied
         );
-        assert_eq!(access.subscribe(&filter("s/#")), SubscribeVerdict::Filtered);
-        assert_eq!(access.subscribe(&filter("#")), SubscribeVerdict::Refused);
         assert_eq!(
-            access.subscribe(&filter("$share/g/s/1")),
-            SubscribeVerdict::Granted
+            access.authorize_subscribe(&filter("s/#")),
+            SubscribeAccess::Filtered
+        );
+        assert_eq!(
+            access.authorize_subscribe(&filter("#")),
+            SubscribeAccess::Denied
+        );
+        assert_eq!(
+            access.authorize_subscribe(&filter("$share/g/s/1")),
+            SubscribeAccess::Granted
         );
         assert!(!access.may_receive(&topic("s/secret/x")));
         assert!(access.may_receive(&topic("s/1/x")));
     }
 
-    /// Without a list of its own it follows what may be published.
     #[test]
-    fn mqtt_9_2_retaining_may_be_narrower_than_publishing() {
-        let wide = grant("user:ann");
-        let narrow = Grant {
+    fn retain_permission_can_be_narrower_than_publish() {
+        let wide = rule("user:ann");
+        let narrow = ParsedAclRule {
             retain: Some(filters(&["state/{user}"])),
             ..wide.clone()
         };
-        assert!(decide(&[wide]).unwrap().may_retain(&topic("x")));
-        let access = decide(&[narrow]).unwrap();
+        assert!(resolve(&[wide]).unwrap().may_retain(&topic("x")));
+        let access = resolve(&[narrow]).unwrap();
         assert!(access.may_retain(&topic("state/ann")));
         assert!(!access.may_retain(&topic("state/bob")));
     }
 
     #[test]
-    fn mqtt_9_4_client_id_globs_bind_the_id_to_the_login() {
-        let own = vec![Glob::new("{user}"), Glob::new("{user}-*")];
-        let grants = [Grant {
+    fn client_id_globs_bind_the_id_to_the_login() {
+        let own = vec![ClientIdGlob::new("{user}"), ClientIdGlob::new("{user}-*")];
+        let rules = [ParsedAclRule {
             client_id: Some(own),
-            ..grant("user:ann")
+            ..rule("user:ann")
         }];
-        let decide = |id: &str| Access::decide(&grants, "mqtt", None, &ann(), id);
-        assert!(decide("ann").is_ok());
-        assert!(decide("ann-7").is_ok());
-        assert_eq!(decide("bob").unwrap_err(), NoAccess::ClientId);
-        assert_eq!(decide("annx").unwrap_err(), NoAccess::ClientId);
+        let resolve = |id: &str| Permissions::resolve(&rules, "mqtt", None, &ann(), id);
+        assert!(resolve("ann").is_ok());
+        assert!(resolve("ann-7").is_ok());
+        assert_eq!(resolve("bob").unwrap_err(), AccessDenied::ClientId);
+        assert_eq!(resolve("annx").unwrap_err(), AccessDenied::ClientId);
     }
 
     #[test]

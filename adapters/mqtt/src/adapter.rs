@@ -1,4 +1,4 @@
-//! The gateway's view of MQTT: one adapter for listeners and one for brokers.
+//! The gateway adapters for MQTT: one for listeners and one for brokers.
 
 mod broker;
 mod listener;

@@ -22,15 +22,15 @@ use weida_bridge::auth::CredentialFile;
 use weida_bridge::config::ListenerConfig;
 pub use weida_bridge::config::{AuthMethod, Bind, Limits};
 
-pub(crate) use self::acl::Values;
-pub use self::acl::{Glob, Grant, GrantFilter};
+pub(crate) use self::acl::PatternVariables;
+pub use self::acl::{AclFilter, ClientIdGlob, ParsedAclRule};
 pub use self::broker::*;
 pub use self::listener::*;
 pub use self::route::*;
 pub use self::values::{ProxyProtocol, SessionExpiry};
 pub use crate::codec::TopicFilter;
 
-/// The largest payload that leaves room for a topic and properties in an MQTT packet.
+/// The largest payload that leaves space for a topic and properties in an MQTT packet.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 255 << 20;
 /// The default of a listener's `max_sessions`.
 pub(crate) const DEFAULT_MAX_SESSIONS: usize = 10_000;
@@ -45,12 +45,12 @@ pub struct Config {
     /// The routes that end at a listener.
     pub egress: Vec<EgressRoute>,
     /// The ACL rules, in file order. Without a matching rule, a client may do nothing.
-    pub grants: Vec<Grant>,
+    pub acl: Vec<ParsedAclRule>,
     /// The password files.
     pub credentials: Vec<CredentialFile>,
     /// The limits that all listeners share.
     pub limits: Limits,
-    /// The limits that have no key.
+    /// The limits that cannot be configured.
     pub fixed: FixedLimits,
     /// How long a shutdown waits for messages in flight.
     #[default(Duration::from_secs(8))]
@@ -67,13 +67,14 @@ impl Config {
 /// Limits that the configuration file cannot change. Tests lower them.
 #[derive(Debug, Clone, Copy, SmartDefault)]
 pub struct FixedLimits {
-    /// Whether the per-address limits skip loopback, where a proxy stands for many clients.
+    /// Whether loopback is exempt from the per-address limits, because a local proxy may serve many
+    /// clients.
     #[default(true)]
     pub exempt_loopback: bool,
-    /// The most password checks that wait for a CPU core.
+    /// Maximum number of password checks that wait for a CPU core.
     #[default(256)]
     pub login_queue: usize,
-    /// The bytes that disconnected clients may leave in front of full routes.
+    /// Maximum total size of disconnected clients' messages that wait for full routes.
     #[default(64 << 20)]
     pub max_finishing_bytes: usize,
     /// The messages at each end of a long queue that stay in memory. The store has the rest.
@@ -88,9 +89,9 @@ pub struct Listener {
     pub name: Arc<str>,
     /// The address.
     pub bind: Bind,
-    /// The keys that all listeners have.
+    /// Settings common to listeners of all protocols.
     pub common: ListenerConfig,
-    /// The keys of MQTT listeners.
+    /// MQTT-specific settings.
     pub options: ListenerOptions,
 }
 

@@ -7,10 +7,10 @@ pub enum RunError {
     /// The task of a listener, connection or route panicked.
     #[error("an MQTT adapter task panicked")]
     Panicked,
-    /// The store has failed for good, so sessions can no longer be persisted.
+    /// The store failed permanently, so sessions can no longer be persisted.
     #[error("the session store failed; check the disk, then restart the gateway")]
     Store(#[source] weida_bridge::StoreError),
-    /// A listening socket has failed for good.
+    /// A listening socket failed permanently.
     #[error("listener {listener:?} stopped accepting connections")]
     Accept {
         /// The listener's name.

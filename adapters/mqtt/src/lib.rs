@@ -1,9 +1,9 @@
 //! The MQTT 3.1.1 and 5.0 adapter of the weida gateway.
 //!
 //! [`adapters`] returns the two adapters that the gateway registers. [`MqttListener`] runs an
-//! [`MqttServer`] with persistent sessions, whose clients exchange messages with each other and with
-//! routes. [`MqttBroker`] runs a [`client::MqttClient`] for each existing broker. The README shows
-//! how to run a server without the gateway.
+//! [`MqttServer`] with persistent sessions, whose clients exchange messages with each other and
+//! with routes. [`MqttBroker`] runs a [`client::MqttClient`] for each existing broker. The README
+//! shows how to run a server without the gateway.
 //!
 //! | Module | Contents |
 //! | --- | --- |
@@ -36,9 +36,9 @@ pub use adapter::{MqttBroker, MqttListener, adapters};
 pub use bridge::{MQTT, RESERVED_TOPICS};
 pub use config::Config;
 pub use error::RunError;
-pub use server::{Drained, MqttServer, PreparedConfig, ServerTask};
+pub use server::{DrainReport, MqttServer, PreparedConfig, ServerTask};
 
-/// The examples of the README run as tests.
+/// Runs the README examples as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct ReadmeExamples;

@@ -46,7 +46,7 @@ weida_bridge::metrics! {
     STORE_BATCH_SIZE: Histogram "mqtt_store_batch_size" [] "Rows in a batch of session changes.";
 }
 
-/// Declares a closed label: variants, texts and index cannot drift apart.
+/// Declares an enum of label values, with their texts and indexes.
 macro_rules! labels {
     ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }) => {
         $(#[$doc])*
@@ -54,10 +54,10 @@ macro_rules! labels {
         pub enum $name { $($(#[$each])* $variant),+ }
 
         impl $name {
-            /// Every value.
+            /// All values.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// The label as metrics and logs spell it.
+            /// Returns the label value, as used in metrics and logs.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text),+ }
             }
@@ -70,8 +70,8 @@ macro_rules! labels {
 }
 
 labels! {
-    /// What a client was refused. [gateway 6]
-    Op {
+    /// A client operation that can be rejected.
+    Operation {
         /// CONNECT.
         Connect = "connect",
         /// PUBLISH.
@@ -82,106 +82,107 @@ labels! {
 }
 
 labels! {
-    /// Why a client was refused: the closed list of [gateway 6].
-    Cause {
-        /// Wrong or missing proof.
+    /// The cause of a rejection.
+    RejectionCause {
+        /// Wrong or missing credentials.
         NotAuthenticated = "not_authenticated",
-        /// No grant.
+        /// No ACL rule allows the operation.
         NotAuthorized = "not_authorized",
-        /// A name that cannot be used.
+        /// An invalid topic, filter or client ID.
         BadName = "bad_name",
         /// A name longer than allowed.
         NameTooLong = "name_too_long",
         /// A packet or payload larger than allowed.
         TooLarge = "too_large",
-        /// More user properties than cross.
+        /// The user properties exceed the header size limit.
         MetaTooLarge = "meta_too_large",
-        /// A configured bound is reached.
+        /// A configured limit is reached.
         Limit = "limit",
-        /// Too many at once.
+        /// A rate limit is exceeded.
         RateLimited = "rate_limited",
-        /// The ClientID belongs to another principal.
-        LabelInUse = "label_in_use",
+        /// The client ID belongs to another principal.
+        ClientIdInUse = "label_in_use",
         /// The address is banned.
         Banned = "banned",
-        /// The gateway is stopping.
+        /// The gateway is shutting down.
         Draining = "draining",
-        /// Not in this version, or not in this protocol version.
+        /// The feature is not supported by the gateway or by this protocol version.
         Unsupported = "unsupported",
-        /// Not MQTT, or not legal MQTT.
+        /// The data is not valid MQTT.
         Malformed = "malformed",
-        /// Our own fault.
+        /// An internal error.
         Internal = "internal",
     }
 }
 
 labels! {
-    /// Why a connection ended. [mqtt 16]
-    Closed {
-        /// DISCONNECT of the client.
+    /// The reason for which a connection ended.
+    CloseCause {
+        /// The client sent a normal DISCONNECT.
         Client = "client",
-        /// DISCONNECT 0x04 or an error code of the client.
+        /// The client sent DISCONNECT with 0x04 or an error code.
         ClientWithWill = "client_with_will",
-        /// The network went away.
+        /// The network connection was lost.
         Lost = "lost",
-        /// One and a half keep-alives of silence.
+        /// No packet arrived for one and a half keep-alive intervals.
         KeepAlive = "keep_alive",
         /// Malformed packet.
         Malformed = "malformed",
         /// Protocol error.
         ProtocolError = "protocol_error",
-        /// A packet above our maximum.
+        /// A packet exceeded our Maximum Packet Size.
         TooLarge = "too_large",
-        /// More unacknowledged publishes than announced.
+        /// The client exceeded our Receive Maximum.
         ReceiveMaximum = "receive_maximum",
-        /// A topic alias that is not there.
+        /// An invalid topic alias.
         Alias = "alias",
-        /// QoS or RETAIN that was announced unavailable.
+        /// The client used a QoS or RETAIN flag that CONNACK ruled out.
         Unsupported = "unsupported",
         /// The same principal connected again.
         TakenOver = "taken_over",
-        /// 3.1.1 has no other way to refuse a publish.
+        /// A publish of an MQTT 3.1.1 client was rejected.
         Refused = "refused",
-        /// A grant is missing and the listener disconnects for it.
+        /// The ACL denied an operation, and the listener disconnects for that.
         NotAuthorized = "not_authorized",
         /// The session's queue was full.
         QueueFull = "queue_full",
-        /// All clients together held as much as they may, and it wanted more.
+        /// The client exceeded a rate limit or the shared memory budget.
         Limit = "limit",
-        /// A route never said what became of a publish, which comes again only after a reconnect.
+        /// An acknowledgement was withheld, and the client resends only after a reconnect.
         Unanswered = "unanswered",
         /// The client did not read.
         WriteStall = "write_stall",
         /// An operator ended it.
         Admin = "admin",
-        /// The gateway stops.
+        /// The gateway is shutting down.
         Shutdown = "shutdown",
-        /// It never became a session.
+        /// The handshake did not complete.
         Handshake = "handshake",
-        /// A fault of ours ended its task.
+        /// An internal error ended the connection's task.
         Internal = "internal",
     }
 }
 
 labels! {
-    /// Result of one publish. [mqtt 16]
+    /// The result of one publish.
     PublishResult {
-        /// Taken by a local subscriber or a route, or handed to the client. What becomes of it in a
-        /// route is counted there.
+        /// Accepted by a local subscriber or a route, or sent to the client. Routes count their own
+        /// outcomes.
         Ok = "ok",
-        /// Nobody wanted it.
+        /// No subscriber or route matched.
         NoSubscriber = "no_subscriber",
-        /// Refused by a code or a close.
+        /// Rejected with a reason code or by closing the connection.
         Refused = "refused",
         /// Dropped and counted.
         Dropped = "dropped",
-        /// The end is unknown.
+        /// The outcome is unknown.
         Indeterminate = "indeterminate",
     }
 }
 
-impl Closed {
-    /// Who ended the connection: `client`, which includes its network, or `server`.
+impl CloseCause {
+    /// Returns the side that ended the connection: `client`, which includes its network, or
+    /// `server`.
     pub const fn side(self) -> &'static str {
         match self {
             Self::Client | Self::ClientWithWill | Self::Lost => "client",

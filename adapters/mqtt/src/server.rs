@@ -1,7 +1,7 @@
 //! The MQTT server: all listeners of a gateway, with their sessions and routes.
 
-mod plan;
 mod reload;
+mod state;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,32 +14,33 @@ use tracing::{error, info, warn};
 use weida_bridge::ComponentContext;
 use weida_bridge::adapter::ComponentError;
 
-use self::plan::{Change, Core, Open};
 pub use self::reload::PreparedConfig;
+use self::state::{ListenerHandle, ReloadTasks, ServerState};
 use crate::bridge::{Egress, IngressRoutes};
 use crate::config::{Bind, Config};
 use crate::error::RunError;
-use crate::io::{Listener, Opened, Site, restore};
+use crate::io::{AcceptLoop, BoundSocket, ListenerState, restore};
 use crate::metrics::ListenerMetrics;
-use crate::session::{Ending, InMemory, Journal, Sessions};
-use crate::store::{Bodies, Lease, Writer, lease_listeners};
+use crate::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
+use crate::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
 use crate::sys;
 
 /// The shortest time that the last writes get, even after the drain timeout.
-const LAST_WRITE: Duration = Duration::from_secs(2);
+const MIN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The handle to a set of MQTT listeners.
 #[derive(Debug)]
-pub struct MqttServer(Arc<Core>);
+pub struct MqttServer(Arc<ServerState>);
 
-/// The work of an [`MqttServer`]. Its listeners are bound, but accept nothing until it runs.
+/// The task that runs an [`MqttServer`]. Its listeners are bound, but accept no connections until
+/// it runs.
 #[derive(Debug)]
 pub struct ServerTask {
-    core: Arc<Core>,
-    listeners: Vec<Served>,
+    core: Arc<ServerState>,
+    listeners: Vec<ListenerTask>,
     egress: Vec<Egress>,
-    changes: mpsc::Receiver<Change>,
-    store: Option<(Arc<Writer>, Bodies, Lease)>,
+    changes: mpsc::Receiver<ReloadTasks>,
+    store: Option<(Arc<StoreWriter>, BodyRefCounts, StoreLease)>,
     drain: Duration,
 }
 
@@ -58,21 +59,27 @@ impl MqttServer {
         let stored = lease_listeners(cx).await?;
         let journal: Arc<dyn Journal> = match &stored {
             Some((stored, _)) => Arc::clone(&stored.writer) as Arc<dyn Journal>,
-            None => Arc::new(InMemory),
+            None => Arc::new(NoopJournal),
         };
-        let (core, changes) = Core::new(config, cx, journal);
-        let sites: Vec<_> = core.hosts(config, cx)?.into_iter().map(Site::new).collect();
+        let (core, changes) = ServerState::new(config, cx, journal);
+        let slots: Vec<_> = core
+            .hosts(config, cx)?
+            .into_iter()
+            .map(ListenerState::new)
+            .collect();
         let egress = core.egress(config, cx)?;
-        let hosts: Vec<_> = sites.iter().map(|site| site.now()).collect();
+        let hosts: Vec<_> = slots.iter().map(|slot| slot.current()).collect();
         let mut listeners = Vec::new();
-        for (site, host) in sites.into_iter().zip(&hosts) {
-            let opened = Opened::new(&host.config, cx.sockets.inherited(&host.name))?;
-            let (open, served) = Open::new(site, opened);
-            core.open().push(open);
-            listeners.push(served);
+        for (slot, host) in slots.into_iter().zip(&hosts) {
+            let socket = BoundSocket::new(&host.config, cx.sockets.inherited(&host.name))?;
+            let (handle, listener_task) = ListenerHandle::new(slot, socket);
+            core.listeners().push(handle);
+            listeners.push(listener_task);
         }
         let store = stored.map(|(stored, lease)| {
-            restore(&hosts, stored.left, &|millis| stored.writer.moment(millis));
+            restore(&hosts, stored.loaded, &|millis| {
+                stored.writer.to_instant(millis)
+            });
             (stored.writer, stored.bodies, lease)
         });
         let task = ServerTask {
@@ -96,24 +103,30 @@ impl MqttServer {
 
     /// Returns the name and bound address of each listener.
     pub fn addresses(&self) -> Vec<(Arc<str>, Bind)> {
-        let address = |open: &Open| (Arc::clone(&open.site.now().name), open.at.clone());
-        self.0.open().iter().map(address).collect()
+        let address = |handle: &ListenerHandle| {
+            (
+                Arc::clone(&handle.site.current().name),
+                handle.address.clone(),
+            )
+        };
+        self.0.listeners().iter().map(address).collect()
     }
 
-    pub(crate) fn session_table(&self) -> &Sessions {
+    pub(crate) fn session_table(&self) -> &SessionTable {
         &self.0.sessions
     }
 }
 
-/// A listener, and the word that ends it alone.
+/// A listener to run, and the token that closes only this listener.
 #[derive(Debug)]
-pub(super) struct Served {
-    listener: Listener<IngressRoutes>,
+pub(super) struct ListenerTask {
+    listener: AcceptLoop<IngressRoutes>,
     closing: CancellationToken,
 }
 
-impl Served {
-    /// Whether its address was given up on purpose, and how many connections were cut.
+impl ListenerTask {
+    /// Runs the listener. Returns whether a reload closed it, and the number of aborted
+    /// connections.
     async fn run(
         self,
         stop: CancellationToken,
@@ -124,29 +137,29 @@ impl Served {
     }
 }
 
-/// How a stop went.
+/// The result of a graceful shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Drained {
-    /// Connections that were cut at the deadline.
-    pub cut_connections: usize,
-    /// Publishes whose route outcome was not awaited to the end.
-    pub cut_publishes: usize,
+pub struct DrainReport {
+    /// Connections that were aborted at the drain deadline.
+    pub aborted_connections: usize,
+    /// Publishes that were still waiting for a route at the drain deadline.
+    pub aborted_publishes: usize,
 }
 
 impl ServerTask {
-    /// Serves until `stop`, then says goodbye, drains and reports.
+    /// Serves clients until `stop` is cancelled, then shuts down gracefully.
     ///
-    /// Stop order: no new connections, DISCONNECT 0x8B to every client, routes' answers awaited,
-    /// then whatever is left is cut at the drain deadline.
+    /// Shutdown stops accepting connections, sends DISCONNECT 0x8B to every client, waits for the
+    /// routes' outcomes, and aborts whatever remains at the drain deadline.
     ///
     /// # Errors
     ///
-    /// [`RunError`] when a listener stops by itself; the others are drained first.
+    /// Returns [`RunError`] if a listener, a route or the store fails. The server drains first.
     ///
     /// # Cancel safety
     ///
-    /// Dropped, every connection is cut and every task ends.
-    pub async fn run(self, stop: CancellationToken) -> Result<Drained, RunError> {
+    /// Dropping the future aborts all connections and tasks.
+    pub async fn run(self, stop: CancellationToken) -> Result<DrainReport, RunError> {
         let Self {
             core,
             listeners,
@@ -156,43 +169,43 @@ impl ServerTask {
             drain,
         } = self;
         let (sessions, finisher) = (&core.sessions, &core.finisher);
-        let kept = CancellationToken::new();
+        let stop_writer = CancellationToken::new();
         let mut writing = JoinSet::new();
         if let Some((writer, bodies, lease)) = store {
-            let kept = kept.clone();
-            writing.spawn(async move { lease.write(&writer, bodies, kept).await });
+            let stop_writer = stop_writer.clone();
+            writing.spawn(async move { lease.write(&writer, bodies, stop_writer).await });
         }
-        // What was due while the process was away is over before anybody connects.
+        // Process overdue expiries and wills before any client connects.
         sessions.catch_up();
         let stop = stop.child_token();
         let mut serving = JoinSet::new();
         let mut delivering = JoinSet::new();
-        for served in listeners {
-            serving.spawn(served.run(stop.clone(), drain));
+        for listener_task in listeners {
+            serving.spawn(listener_task.run(stop.clone(), drain));
         }
         for route in egress {
             delivering.spawn(route.run(stop.clone(), drain));
         }
-        let figures = Arc::clone(&core);
-        delivering.spawn(sys::run(move || figures.sys_topics(), stop.clone()));
-        let mut drained = Drained::default();
-        let mut verdict = Ok(());
-        let mut told = false;
+        let sys_core = Arc::clone(&core);
+        delivering.spawn(sys::run(move || sys_core.sys_topics(), stop.clone()));
+        let mut report = DrainReport::default();
+        let mut result = Ok(());
+        let mut stopping = false;
         // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
-        while !(told && serving.is_empty()) {
+        while !(stopping && serving.is_empty()) {
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if !told => {
-                    told = true;
+                () = stop.cancelled(), if !stopping => {
+                    stopping = true;
                     deadline = Instant::now() + drain;
                     info!(sessions = sessions.len(), "stopping");
-                    sessions.end_connections(Ending::Shutdown);
+                    sessions.close_connections(DisconnectRequest::Shutdown);
                 }
-                () = sessions.watch() => {}
-                Some(change) = changes.recv(), if !told => {
-                    for served in change.listeners {
-                        serving.spawn(served.run(stop.clone(), drain));
+                () = sessions.run_deadlines() => {}
+                Some(change) = changes.recv(), if !stopping => {
+                    for listener_task in change.listeners {
+                        serving.spawn(listener_task.run(stop.clone(), drain));
                     }
                     for route in change.egress {
                         delivering.spawn(route.run(stop.clone(), drain));
@@ -200,24 +213,24 @@ impl ServerTask {
                 }
                 Some(ended) = serving.join_next(), if !serving.is_empty() => {
                     if matches!(ended, Ok((true, Ok(_)))) {
-                        // A reload has taken its address away.
+                        // A reload closed this listener.
                         continue;
                     }
-                    // One that stops by itself takes the others with it.
+                    // Any other listener exit stops the server.
                     stop.cancel();
                     match ended {
-                        Ok((_, Ok(cut))) => drained.cut_connections += cut,
-                        Ok((_, Err(error))) => verdict = Err(error),
+                        Ok((_, Ok(cut))) => report.aborted_connections += cut,
+                        Ok((_, Err(error))) => result = Err(error),
                         Err(error) => {
                             error!(%error, "listener task panicked");
-                            verdict = Err(RunError::Panicked);
+                            result = Err(RunError::Panicked);
                         }
                     }
                 }
                 // Without the store writer, no persistent message can be acknowledged.
                 Some(ended) = writing.join_next(), if !writing.is_empty() => {
                     stop.cancel();
-                    verdict = Err(match ended {
+                    result = Err(match ended {
                         Ok(Err(error)) => RunError::Store(error),
                         Ok(Ok(())) => RunError::Panicked,
                         Err(error) => {
@@ -227,11 +240,11 @@ impl ServerTask {
                     });
                 }
                 // Stop if a route task panics. Otherwise its route would only appear idle.
-                Some(ended) = delivering.join_next(), if !told && !delivering.is_empty() => {
+                Some(ended) = delivering.join_next(), if !stopping && !delivering.is_empty() => {
                     if let Err(error) = ended {
                         error!(%error, "route task panicked");
                         stop.cancel();
-                        verdict = Err(RunError::Panicked);
+                        result = Err(RunError::Panicked);
                     }
                 }
             }
@@ -239,23 +252,23 @@ impl ServerTask {
         sessions.end_all();
         finisher.tasks.close();
         if timeout_at(deadline, finisher.tasks.wait()).await.is_err() {
-            drained.cut_publishes = finisher.tasks.len();
+            report.aborted_publishes = finisher.tasks.len();
             warn!(
-                cut = drained.cut_publishes,
+                cut = report.aborted_publishes,
                 "drain timed out with publishes in flight"
             );
             finisher.abort.cancel();
             finisher.tasks.wait().await;
         }
         while delivering.join_next().await.is_some() {}
-        kept.cancel();
+        stop_writer.cancel();
         let last = timeout_at(
-            deadline.max(Instant::now() + LAST_WRITE),
+            deadline.max(Instant::now() + MIN_FLUSH_TIMEOUT),
             writing.join_next(),
         );
         if last.await.is_err() {
             warn!("timed out writing session state to the store at shutdown");
         }
-        verdict.map(|()| drained)
+        result.map(|()| report)
     }
 }

@@ -1,23 +1,24 @@
-//! What a client's session is to everybody else: a key, subscriptions, a queue.
+//! MQTT sessions: the per-client subscriptions, outbound queue and QoS 2 state.
 //!
-//! A [`Session`] lives as long as the MQTT session, an [`Attachment`] as long as one of its connections. The router knows
-//! sessions only. While a client is there its driver owns the messages in flight; when it leaves they come back here.
+//! A [`Session`] lives as long as the MQTT session, and an [`ConnectionHandle`] as long as one of
+//! its connections. The router only deals with sessions. While a client is connected, its driver
+//! task owns the in-flight messages; on disconnect they return to the session.
 
-mod attachment;
+mod blocked;
 mod budget;
+mod connection_handle;
 mod copy;
 mod deadlines;
+mod inbound_qos2;
 mod journal;
 mod key;
-mod patience;
+mod orphaned_ids;
 mod queue;
-mod received;
-mod strays;
 mod subscriptions;
 mod table;
 mod takeover;
 mod view;
-mod wakes;
+mod wake_list;
 mod will;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,79 +28,86 @@ use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
 use weida_bridge::SessionKey;
 
-pub(crate) use attachment::{Attachment, Ending, Link};
-pub(crate) use budget::{Budget, Charged, QueueShare, Share};
-pub(crate) use copy::{MessageCopy, Row};
+pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
+pub(crate) use budget::{MemoryBudget, PayloadCharge, QueueReservation, Reservation};
+pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
+pub(crate) use copy::{InFlightCopy, MessageCopy};
+pub(crate) use inbound_qos2::{InboundQos2, PayloadDigest, Qos2State, payload_digest};
 pub(crate) use journal::{
-    Condition, Content, CopyKey, InMemory, Journal, Keeper, Life, Publisher, RetainedChange, Token,
-    Waiter, Whole,
+    AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
+    PublisherIdentity, RetainedChange, SessionRecord, StoreHealth,
 };
 pub(crate) use key::TableKey;
-pub(crate) use patience::{Patience, Room};
-pub(crate) use queue::{Enqueued, Entry, Outbound, Pull, Reader, StoredCopy};
-pub(crate) use received::{Exchange, Print, Received, print};
-pub(crate) use strays::{Stray, Strays};
+pub(crate) use orphaned_ids::{OrphanedPacketId, OrphanedPacketIds};
+pub(crate) use queue::{
+    BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
+};
 pub(crate) use subscriptions::Subscriptions;
-pub(crate) use table::Sessions;
-pub(crate) use takeover::{Claim, Home, Newcomer, NoClaim};
-pub(crate) use wakes::Wakes;
-pub(crate) use will::{DueWill, Estate, Executor, NEVER, publication};
+pub(crate) use table::SessionTable;
+pub(crate) use takeover::{AcquireError, SessionGuard, SessionRequest, SessionSettings};
+pub(crate) use wake_list::WakeList;
+pub(crate) use will::{
+    DisconnectPolicy, NEVER_EXPIRES, PendingWill, WillPublisher, will_to_publish,
+};
 
 use self::deadlines::Deadlines;
-use self::queue::Pushed;
-use crate::acl::Access;
+use self::queue::PushResult;
+use crate::acl::Permissions;
 use crate::codec::TopicName;
-use crate::router::{Memberships, Recipient, Replays, Router, Tracker, give_back};
+use crate::router::{
+    FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
+};
 
 /// An MQTT session.
 #[derive(Debug)]
 pub(crate) struct Session {
-    /// Names the session in the subscription trie; never reused, never shown.
+    /// Unique number, used as the key in the subscription trie and in the admin API.
     number: u64,
     key: SessionKey,
     table_key: TableKey,
-    /// Where its subscriptions are. It holds the session, so the session does not hold it.
+    /// Weak, because the router's subscriptions own the session.
     router: Weak<Router>,
     deadlines: Arc<Deadlines>,
-    keeper: Keeper,
-    outbound: Mutex<Outbound>,
+    persister: Persister,
+    outbound: Mutex<OutboundQueue>,
     subscriptions: Mutex<Subscriptions>,
     shares: Memberships,
-    /// Retained messages that new subscriptions are still owed, while no client is there.
-    replays: Mutex<Replays>,
-    received: Mutex<Received>,
-    /// The newest connection, which may be gone.
-    attached: Mutex<Attached>,
-    /// Where the driver of the connection sleeps.
+    /// Pending retained-message replays, parked here while the client is offline.
+    replays: Mutex<RetainedReplays>,
+    inbound_qos2: Mutex<InboundQos2>,
+    /// The most recent connection, which may have closed.
+    attached: Mutex<LastConnection>,
+    /// Wakes the connection's driver.
     waker: AtomicWaker,
-    /// The grants changed since it began: what its subscriptions bring may not be granted any more.
-    judged: AtomicBool,
+    /// Set when the ACL rules change. Every delivery is then authorized again.
+    acl_changed: AtomicBool,
     /// Whether the session outlives its connection.
     persistent: AtomicBool,
 }
 
-/// What a session knows of its newest connection.
+/// A session's most recent connection and its permissions.
 #[derive(Debug, Default)]
-struct Attached {
-    connection: Weak<Attachment>,
-    access: Arc<Access>,
+struct LastConnection {
+    connection: Weak<ConnectionHandle>,
+    access: Arc<Permissions>,
 }
 
 impl Session {
     fn new(
         key: SessionKey,
         table_key: TableKey,
-        outbound: Outbound,
+        outbound: OutboundQueue,
         router: Weak<Router>,
         deadlines: Arc<Deadlines>,
-        keeper: Keeper,
-        open: Share,
+        persister: Persister,
+        qos2_reservation: Reservation,
     ) -> Self {
-        // Operators end sessions by number: one from before a restart must not be somebody else's.
-        static NUMBERS: std::sync::LazyLock<AtomicU64> =
+        // Start at a random value so that an operator cannot delete the wrong session with a number
+        // from before a restart.
+        static NEXT_NUMBER: std::sync::LazyLock<AtomicU64> =
             std::sync::LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 32)));
         Self {
-            number: NUMBERS.fetch_add(1, Ordering::Relaxed),
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             key,
             table_key,
             router,
@@ -108,18 +116,18 @@ impl Session {
             subscriptions: Mutex::default(),
             shares: Memberships::default(),
             replays: Mutex::default(),
-            received: Mutex::new(Received::new(keeper.clone(), open)),
-            keeper,
+            inbound_qos2: Mutex::new(InboundQos2::new(persister.clone(), qos2_reservation)),
+            persister,
             attached: Mutex::default(),
             waker: AtomicWaker::new(),
-            judged: AtomicBool::new(false),
+            acl_changed: AtomicBool::new(false),
             persistent: AtomicBool::new(false),
         }
     }
 
-    /// A session that is in no table.
+    /// Creates a session that is not in a session table.
     #[cfg(test)]
-    pub(crate) fn for_test(id: &str, outbound: Outbound) -> Arc<Self> {
+    pub(crate) fn for_test(id: &str, outbound: OutboundQueue) -> Arc<Self> {
         let anonymous = weida_bridge::Principal::anonymous();
         let table_key = TableKey::new("g".into(), None, id.into());
         Arc::new(Self::new(
@@ -128,12 +136,12 @@ impl Session {
             outbound,
             Weak::new(),
             Arc::default(),
-            Keeper::default(),
-            Budget::new(1 << 30).share(),
+            Persister::default(),
+            MemoryBudget::new(1 << 30).reservation(),
         ))
     }
 
-    /// Numbers its copies from here on.
+    /// Sets the sequence number of the next queued message.
     fn start_at(&mut self, seq: u64) {
         let outbound = self.outbound.get_mut();
         outbound
@@ -149,68 +157,70 @@ impl Session {
         &self.key
     }
 
-    /// Where its changes are kept.
-    pub(crate) fn keeper(&self) -> &Keeper {
-        &self.keeper
+    /// Returns the handle that persists this session's changes.
+    pub(crate) fn persister(&self) -> &Persister {
+        &self.persister
     }
 
     pub(crate) fn journal(&self) -> &dyn Journal {
-        &**self.keeper.journal()
+        &**self.persister.journal()
     }
 
-    /// What the client may do, as its newest connection was told.
-    pub(crate) fn access(&self) -> Arc<Access> {
+    /// Returns the permissions of the most recent connection.
+    pub(crate) fn access(&self) -> Arc<Permissions> {
         Arc::clone(&self.attached().access)
     }
 
-    /// Judges every copy from now on.
-    fn judge(&self) {
-        self.judged.store(true, Ordering::Relaxed);
+    /// Authorizes every delivery from now on.
+    fn mark_acl_changed(&self) {
+        self.acl_changed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a copy may go to the client; `filtered`: it comes by a subscription that selects more than is granted.
-    pub(crate) fn may_get(&self, filtered: bool, topic: &TopicName) -> bool {
-        if self.judged.load(Ordering::Relaxed) {
-            return self.access().may_be_sent(topic);
+    /// Returns whether the ACL allows delivering `topic`. `filtered` means that the subscription
+    /// matches more topics than the ACL allows.
+    pub(crate) fn may_deliver(&self, filtered: bool, topic: &TopicName) -> bool {
+        if self.acl_changed.load(Ordering::Relaxed) {
+            return self.access().may_deliver(topic);
         }
         !filtered || self.access().may_receive(topic)
     }
 
-    /// The queue toward the client. Held for a few lines, never across an await.
-    pub(crate) fn outbound(&self) -> MutexGuard<'_, Outbound> {
+    /// Locks the outbound queue. Never hold the guard across an await.
+    pub(crate) fn outbound(&self) -> MutexGuard<'_, OutboundQueue> {
         lock(&self.outbound)
     }
 
-    /// The filters of the session. Held for a few lines, never across an await.
+    /// Locks the set of topic filters. Never hold the guard across an await.
     pub(crate) fn subscriptions(&self) -> MutexGuard<'_, Subscriptions> {
         lock(&self.subscriptions)
     }
 
-    /// QoS 2 messages of the client that it has not released. Held for a few lines, never across an await.
-    pub(crate) fn received(&self) -> MutexGuard<'_, Received> {
-        lock(&self.received)
+    /// Locks the inbound QoS 2 state. Never hold the guard across an await.
+    pub(crate) fn inbound_qos2(&self) -> MutexGuard<'_, InboundQos2> {
+        lock(&self.inbound_qos2)
     }
 
-    /// The shared subscriptions that it is a member of.
+    /// Returns the session's shared subscriptions.
     pub(crate) fn shares(&self) -> &Memberships {
         &self.shares
     }
 
-    /// What new subscriptions are still owed, while no driver has it.
-    pub(crate) fn replays(&self) -> MutexGuard<'_, Replays> {
+    /// Locks the retained-message replays that are parked while the client is offline.
+    pub(crate) fn replays(&self) -> MutexGuard<'_, RetainedReplays> {
         lock(&self.replays)
     }
 
-    /// Puts a copy into the queue and wakes the driver when it may be asleep. The token says when the copy is kept.
+    /// Queues a copy and wakes the driver if needed. The token commits when the copy is persisted.
     ///
-    /// With a `room` its publisher can wait until there is some; with `wakes` the driver is woken when those are.
+    /// With a `blocked_slot`, the publisher can wait for space in a full queue. With `wakes`, the
+    /// wake-up is deferred until that list is flushed.
     pub(crate) fn enqueue(
         self: &Arc<Self>,
         copy: MessageCopy,
-        room: Option<&Room>,
-        wakes: Option<&mut Wakes>,
-    ) -> (Enqueued, Token) {
-        let pushed = self.outbound().push(copy, room);
+        blocked_slot: Option<&BlockedPublishSlot>,
+        wakes: Option<&mut WakeList>,
+    ) -> (EnqueueResult, JournalToken) {
+        let pushed = self.outbound().push(copy, blocked_slot);
         self.wake_for(pushed, wakes)
     }
 
@@ -218,9 +228,9 @@ impl Session {
     pub(crate) fn enqueue_routed(
         self: &Arc<Self>,
         copy: MessageCopy,
-        tracker: &Tracker<'_>,
-        wakes: Option<&mut Wakes>,
-    ) -> (Enqueued, Token) {
+        tracker: &FanOutTracker<'_>,
+        wakes: Option<&mut WakeList>,
+    ) -> (EnqueueResult, JournalToken) {
         let (recipient, persistent) = (Recipient::Session(self.number), self.is_persistent());
         let pushed = self
             .outbound()
@@ -243,68 +253,74 @@ impl Session {
         self.shares.release_routes();
     }
 
-    /// Tells waiting routes that this session can take messages again.
+    /// Notifies waiting routes that this session can accept messages again.
     pub(crate) fn notify_routes(&self) {
         if let Some(router) = self.router.upgrade() {
             router.demand().notify();
         }
     }
 
-    fn wake_for(self: &Arc<Self>, pushed: Pushed, wakes: Option<&mut Wakes>) -> (Enqueued, Token) {
+    fn wake_for(
+        self: &Arc<Self>,
+        pushed: PushResult,
+        wakes: Option<&mut WakeList>,
+    ) -> (EnqueueResult, JournalToken) {
         match wakes {
-            _ if pushed.enqueued == Enqueued::EndSession => self.overflow(),
-            // Somebody else may be about to wake the driver, and take longer for it than there is room.
+            _ if pushed.enqueued == EnqueueResult::EndSession => self.overflow(),
+            // Another publisher may have deferred the wake-up for longer than the queue can absorb.
             _ if pushed.urgent => self.waker.wake(),
             _ if !pushed.wake => {}
             Some(wakes) => wakes.push(self),
             None => self.waker.wake(),
         }
-        (pushed.enqueued, pushed.kept)
+        (pushed.enqueued, pushed.commit)
     }
 
-    /// Puts a copy into the queue if `may` allows it and there is a place for it; gives it back otherwise.
-    pub(crate) fn accept(
+    /// Queues a copy if `predicate` allows it and it fits. Otherwise returns the copy.
+    pub(crate) fn try_enqueue(
         &self,
         copy: MessageCopy,
-        may: impl FnOnce(&Outbound, &MessageCopy) -> bool,
-    ) -> Result<Token, MessageCopy> {
+        predicate: impl FnOnce(&OutboundQueue, &MessageCopy) -> bool,
+    ) -> Result<JournalToken, MessageCopy> {
         let mut outbound = self.outbound();
-        if !may(&outbound, &copy) {
+        if !predicate(&outbound, &copy) {
             return Err(copy);
         }
-        let pushed = outbound.accept(copy)?;
+        let pushed = outbound.try_push(copy)?;
         drop(outbound);
         if pushed.wake {
             self.waker.wake();
         }
-        Ok(pushed.kept)
+        Ok(pushed.commit)
     }
 
-    /// The queue is full and the policy ends the session, so that its client hears that it missed something.
+    /// Ends the session under the `EndSession` overflow policy, so that the client notices the
+    /// loss.
     fn overflow(&self) {
         let connection = self.attached().connection.upgrade();
         if let Some(connection) = connection {
-            connection.end(Ending::QueueFull);
+            connection.close(DisconnectRequest::QueueFull);
         }
-        // Without a connection nobody else would notice.
+        // An offline session is removed by the deadline task.
         self.deadlines
             .set(Instant::now(), self.number, self.table_key.clone());
     }
 
-    /// Copies of QoS 1 or 2 are finished: acknowledged, expired or too large for the client. Beside each: whether the client
-    /// had said before that it has it.
-    pub(crate) fn finished(&self, copies: &[(MessageCopy, bool)]) {
-        self.outbound().settled(copies);
+    /// Removes QoS 1 and 2 copies that were acknowledged, expired or too large. The flag is whether
+    /// PUBREC was received.
+    pub(crate) fn complete(&self, copies: &[(MessageCopy, bool)]) {
+        self.outbound().complete(copies);
     }
 
-    /// Whether it ended and only its place in the table is left.
-    fn is_over(&self) -> bool {
-        self.outbound().is_over()
+    /// Returns whether the session has ended and only awaits removal from the table.
+    fn has_ended(&self) -> bool {
+        self.outbound().has_ended()
     }
 
-    /// Takes everything of the session out of the places that others share, and forgets what was kept of it. The next session
-    /// of its key is kept in the same rows, so this comes before the key is free.
-    fn end(&self) -> Token {
+    /// Removes the session's subscriptions, queued messages and stored rows.
+    ///
+    /// The next session with this key uses the same rows, so this must run before the key is freed.
+    fn end(&self) -> JournalToken {
         let filters: Vec<_> = self.subscriptions().drain().collect();
         if let Some(router) = self.router.upgrade()
             && !filters.is_empty()
@@ -312,31 +328,31 @@ impl Session {
             router.unsubscribe(self, filters.iter().map(|filter| &**filter));
         }
         for filter in &filters {
-            self.keeper.unsubscribed(filter);
+            self.persister.delete_subscription(filter);
         }
-        // They hold the session.
-        let owed = std::mem::take(&mut *self.replays());
-        drop(owed);
-        self.received().end();
+        // Replays hold a reference to the session.
+        let replays = std::mem::take(&mut *self.replays());
+        drop(replays);
+        self.inbound_qos2().end();
         let closed = self.outbound().close();
-        give_back(closed.for_others());
-        self.keeper.will(None);
-        self.keeper.ended()
+        return_to_groups(closed.into_reassigned());
+        self.persister.save_will(None);
+        self.persister.delete_session()
     }
 
-    /// Where the driver sleeps.
+    /// Returns the waker of the connection's driver.
     pub(crate) fn waker(&self) -> &AtomicWaker {
         &self.waker
     }
 
-    fn attach(&self, connection: &Arc<Attachment>) {
-        *self.attached() = Attached {
+    fn attach(&self, connection: &Arc<ConnectionHandle>) {
+        *self.attached() = LastConnection {
             connection: Arc::downgrade(connection),
-            access: connection.rights(),
+            access: connection.access_owned(),
         };
     }
 
-    fn attached(&self) -> MutexGuard<'_, Attached> {
+    fn attached(&self) -> MutexGuard<'_, LastConnection> {
         lock(&self.attached)
     }
 }

@@ -1,7 +1,7 @@
-//! What a listener group says about itself below `$SYS/gateway/`. [mqtt 5.2]
+//! Publishes a listener group's statistics below `$SYS/gateway/`.
 //!
-//! Off unless a listener of the group asks for it. The values are retained, so that a new subscriber has them at once, and
-//! a client needs a grant that names `$SYS`: no wildcard reaches there.
+//! Enabled by a listener's `sys_topics` option. The values are retained, so new subscribers get
+//! them immediately. An ACL rule must name `$SYS` explicitly, because wildcards do not match it.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::codec::{Publish, TopicName};
 use crate::metrics::ListenerMetrics;
-use crate::router::{Message, NoPlace, Publication, Router};
+use crate::router::{Message, PublishContext, RetainedQuotaExceeded, Router};
 
-const EVERY: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The publisher of one listener group.
 #[derive(Debug)]
@@ -24,16 +24,16 @@ pub(crate) struct SysTopics {
     pub(crate) listeners: Vec<Arc<ListenerMetrics>>,
 }
 
-/// Publishes every ten seconds what each of the `groups` of then says of itself, until `stop`.
+/// Publishes the statistics of the current `groups` every ten seconds, until `stop` is cancelled.
 pub(crate) async fn run(groups: impl Fn() -> Vec<SysTopics>, stop: CancellationToken) {
     let started = Instant::now();
-    let mut every = interval(EVERY);
-    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = interval(INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            now = every.tick() => for group in groups() {
+            now = ticker.tick() => for group in groups() {
                 group.publish(started, now);
             },
         }
@@ -45,19 +45,25 @@ impl SysTopics {
         let sum = |value: fn(&ListenerMetrics) -> u64| -> u64 {
             self.listeners.iter().map(|listener| value(listener)).sum()
         };
-        let say = |name: &str, value: &dyn Display| self.say(name, value, now);
-        say("version", &env!("CARGO_PKG_VERSION"));
-        say("uptime", &now.duration_since(started).as_secs());
-        say("clients/connected", &sum(|it| it.sessions.get()));
-        say("subscriptions", &self.router.len());
-        say("messages/received", &sum(ListenerMetrics::messages_in));
-        say("messages/sent", &sum(ListenerMetrics::messages_out));
-        say("messages/dropped", &sum(ListenerMetrics::messages_dropped));
-        say("messages/queued", &sum(|it| it.queue_messages.get()));
-        say("messages/retained", &sum(|it| it.retained_messages.get()));
+        let publish_value = |name: &str, value: &dyn Display| self.publish_value(name, value, now);
+        publish_value("version", &env!("CARGO_PKG_VERSION"));
+        publish_value("uptime", &now.duration_since(started).as_secs());
+        publish_value("clients/connected", &sum(|metrics| metrics.sessions.get()));
+        publish_value("subscriptions", &self.router.len());
+        publish_value("messages/received", &sum(ListenerMetrics::messages_in));
+        publish_value("messages/sent", &sum(ListenerMetrics::messages_out));
+        publish_value("messages/dropped", &sum(ListenerMetrics::messages_dropped));
+        publish_value(
+            "messages/queued",
+            &sum(|metrics| metrics.queue_messages.get()),
+        );
+        publish_value(
+            "messages/retained",
+            &sum(|metrics| metrics.retained_messages.get()),
+        );
     }
 
-    fn say(&self, name: &str, value: &dyn Display, now: Instant) {
+    fn publish_value(&self, name: &str, value: &dyn Display, now: Instant) {
         let Ok(topic) = TopicName::parse(&format!("$SYS/gateway/{name}")) else {
             return;
         };
@@ -68,10 +74,9 @@ impl SysTopics {
             ..Publish::default()
         };
         let message = Arc::new(Message::new(publish, now));
-        // Without a place for it there are only the live values.
-        let _: Result<_, NoPlace> = self.router.retained().keep(&message, now);
-        let publication = Publication::default();
-        self.router
-            .publish(topic.as_bytes(), publication, || message);
+        // If the retained quota is exhausted, still publish to current subscribers.
+        let _: Result<_, RetainedQuotaExceeded> = self.router.retained().set(&message, now);
+        let context = PublishContext::default();
+        self.router.publish(topic.as_bytes(), context, || message);
     }
 }

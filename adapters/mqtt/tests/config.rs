@@ -28,28 +28,31 @@ fn settings() -> GatewaySettings {
 fn instance<A: Adapter>(
     toml: &str,
     settings: &GatewaySettings,
-    out: &mut Diagnostics,
+    diagnostics: &mut Diagnostics,
 ) -> Instance<A> {
     let section = section(toml);
     let mut reader = section.reader();
-    let (common, options) = (reader.read(out).unwrap(), reader.read(out).unwrap());
-    reader.finish(out);
+    let (common, options) = (
+        reader.read(diagnostics).unwrap(),
+        reader.read(diagnostics).unwrap(),
+    );
+    reader.finish(diagnostics);
     let mut instance = Instance {
         name: "x".into(),
         common,
         options,
         section,
     };
-    A::check_instance(&mut instance, settings, out);
+    A::check_instance(&mut instance, settings, diagnostics);
     instance
 }
 
-fn spec<A: Adapter>(tables: &[&str], out: &mut Diagnostics) -> ComponentSpec<A> {
+fn spec<A: Adapter>(tables: &[&str], diagnostics: &mut Diagnostics) -> ComponentSpec<A> {
     ComponentSpec {
         disabled_sources: Vec::new(),
         instances: tables
             .iter()
-            .map(|toml| instance(toml, &settings(), out))
+            .map(|toml| instance(toml, &settings(), diagnostics))
             .collect(),
         sources: Vec::new(),
         sinks: Vec::new(),
@@ -59,8 +62,8 @@ fn spec<A: Adapter>(tables: &[&str], out: &mut Diagnostics) -> ComponentSpec<A> 
 }
 
 fn source<A: Adapter>(table: &str, from: &str) -> (SourceCaps, Diagnostics) {
-    let (settings, section, mut out) = (settings(), section(from), Diagnostics::default());
-    let instance = instance::<A>(table, &settings, &mut out);
+    let (settings, section, mut diagnostics) = (settings(), section(from), Diagnostics::default());
+    let instance = instance::<A>(table, &settings, &mut diagnostics);
     let scope = EndScope {
         route: "r",
         is_request: false,
@@ -73,12 +76,19 @@ fn source<A: Adapter>(table: &str, from: &str) -> (SourceCaps, Diagnostics) {
         section: &section,
         scope,
     };
-    let caps = A::source_caps(&mut section.parse(&mut out).unwrap(), &cx, &mut out);
-    (caps, out)
+    let caps = A::source_caps(
+        &mut section.parse(&mut diagnostics).unwrap(),
+        &cx,
+        &mut diagnostics,
+    );
+    (caps, diagnostics)
 }
 
-fn codes(out: &Diagnostics) -> Vec<&'static str> {
-    out.iter().map(|diagnostic| diagnostic.code).collect()
+fn codes(diagnostics: &Diagnostics) -> Vec<&'static str> {
+    diagnostics
+        .iter()
+        .map(|diagnostic| diagnostic.code)
+        .collect()
 }
 
 #[test]
@@ -103,39 +113,48 @@ fn invalid_listener_settings_are_reported() {
         ("session_expiry_max = 60", &["E006"]),
         ("session_expiry_max = '1d'\nanonymous_sessions = true", &[]),
     ] {
-        let mut out = Diagnostics::default();
-        instance::<MqttListener>(&format!("{LISTENER}{keys}"), &settings(), &mut out);
-        assert_eq!(codes(&out), expected, "{keys}: {}", out.to_text(false));
+        let mut diagnostics = Diagnostics::default();
+        instance::<MqttListener>(&format!("{LISTENER}{keys}"), &settings(), &mut diagnostics);
+        assert_eq!(
+            codes(&diagnostics),
+            expected,
+            "{keys}: {}",
+            diagnostics.to_text(false)
+        );
     }
 }
 
 #[test]
 fn default_session_expiry_follows_the_store() {
-    let (table, mut out) = (
+    let (table, mut diagnostics) = (
         format!("{LISTENER}anonymous_sessions = true"),
         Diagnostics::default(),
     );
-    let synced = instance::<MqttListener>(&table, &settings(), &mut out).options;
+    let synced = instance::<MqttListener>(&table, &settings(), &mut diagnostics).options;
     let hour = SessionExpiry::After(Duration::from_secs(3600));
     assert_eq!(synced.session_expiry_max, Some(hour));
-    let in_memory = instance::<MqttListener>(&table, &GatewaySettings::default(), &mut out).options;
+    let in_memory =
+        instance::<MqttListener>(&table, &GatewaySettings::default(), &mut diagnostics).options;
     assert_eq!(in_memory.session_expiry_max, Some(SessionExpiry::ZERO));
     assert_eq!(in_memory.mqtt.durable_sessions, DurableSessions::Process);
-    assert!(out.is_empty());
+    assert!(diagnostics.is_empty());
 }
 
 #[test]
 fn listeners_of_one_group_must_agree() {
     for (keys, expected) in [("", &["E029"][..]), ("mqtt.group = 'other'", &[])] {
-        let mut out = Diagnostics::default();
+        let mut diagnostics = Diagnostics::default();
         let second = format!("{LISTENER}mqtt.routes_only = true\n{keys}");
-        MqttListener::validate(&mut [spec(&[LISTENER, &second], &mut out)], &mut out);
-        assert_eq!(codes(&out), expected);
+        MqttListener::validate(
+            &mut [spec(&[LISTENER, &second], &mut diagnostics)],
+            &mut diagnostics,
+        );
+        assert_eq!(codes(&diagnostics), expected);
     }
 }
 
 #[test]
-fn foreign_wildcards_get_the_corrected_filter() {
+fn wildcards_of_other_protocols_get_a_corrected_filter() {
     for (filter, code, corrected) in [
         ("plant.>", "W022", "plant/#"),
         ("plant/*", "W022", "plant/+"),
@@ -145,53 +164,55 @@ fn foreign_wildcards_get_the_corrected_filter() {
         ("a/b, c/d", "W022", "c/d"),
         ("a/#,b/#", "E035", "b/#"),
     ] {
-        let (_, out) = source::<MqttBroker>(BROKER, &format!("topic = '{filter}'"));
-        assert_eq!(codes(&out), [code]);
+        let (_, diagnostics) = source::<MqttBroker>(BROKER, &format!("topic = '{filter}'"));
+        assert_eq!(codes(&diagnostics), [code]);
         assert!(
-            out.entries()[0].help.contains(&format!("{corrected:?}")),
+            diagnostics.entries()[0]
+                .help
+                .contains(&format!("{corrected:?}")),
             "{filter}"
         );
     }
-    let mut out = Diagnostics::default();
-    let mut spec = spec::<MqttListener>(&[LISTENER], &mut out);
+    let mut diagnostics = Diagnostics::default();
+    let mut spec = spec::<MqttListener>(&[LISTENER], &mut diagnostics);
     let rule = "principals = ['anonymous']\npublish = ['plant.>']\nsubscribe = ['*', '#']";
-    spec.acl.extend(section(rule).parse(&mut out));
-    MqttListener::validate(&mut [spec], &mut out);
-    assert_eq!(codes(&out), ["W022"]);
+    spec.acl.extend(section(rule).parse(&mut diagnostics));
+    MqttListener::validate(&mut [spec], &mut diagnostics);
+    assert_eq!(codes(&diagnostics), ["W022"]);
 }
 
 #[test]
 fn a_source_takes_a_list_of_filters() {
     let from = "topic = ['plant/#', '+/alarm']";
-    let (caps, out) = source::<MqttListener>(LISTENER, from);
-    assert_eq!((caps.filters.len(), codes(&out)), (2, vec![]));
-    let (_, out) = source::<MqttBroker>(BROKER, &format!("{from}\nshared = 'g'"));
+    let (caps, diagnostics) = source::<MqttListener>(LISTENER, from);
+    assert_eq!((caps.filters.len(), codes(&diagnostics)), (2, vec![]));
+    let (_, diagnostics) = source::<MqttBroker>(BROKER, &format!("{from}\nshared = 'g'"));
     assert_eq!(
-        codes(&out),
+        codes(&diagnostics),
         ["E035"],
         "a shared subscription cannot detect duplicates"
     );
-    let (_, out) = source::<MqttListener>(&format!("{LISTENER}mqtt.max_levels = 1"), from);
-    assert_eq!(codes(&out), ["W015"], "`+/alarm` needs two levels");
+    let (_, diagnostics) = source::<MqttListener>(&format!("{LISTENER}mqtt.max_levels = 1"), from);
+    assert_eq!(codes(&diagnostics), ["W015"], "`+/alarm` needs two levels");
 }
 
 #[test]
 fn two_tables_for_one_server_get_different_client_ids() {
-    let mut out = Diagnostics::default();
+    let mut diagnostics = Diagnostics::default();
     let tables = [
         BROKER,
         "url = 'mqtt://elsewhere'",
         "url = 'mqtt://localhost:1883'",
     ];
-    let mut specs = tables.map(|table| spec::<MqttBroker>(&[table], &mut out));
-    MqttBroker::validate(&mut specs, &mut out);
+    let mut specs = tables.map(|table| spec::<MqttBroker>(&[table], &mut diagnostics));
+    MqttBroker::validate(&mut specs, &mut diagnostics);
     let shares = specs.map(|spec| spec.instance().options.shares_server);
     assert_eq!(shares, [false, false, true]);
 }
 
 #[tokio::test]
 async fn probe_logs_in_without_taking_over_the_session() {
-    use weida_mqtt::config::{AuthMethod, Grant};
+    use weida_mqtt::config::{AuthMethod, ParsedAclRule};
 
     let config = Config {
         listeners: vec![Listener::new(
@@ -199,13 +220,13 @@ async fn probe_logs_in_without_taking_over_the_session() {
             "127.0.0.1:0".parse().unwrap(),
             AuthMethod::Anonymous,
         )],
-        grants: vec![Grant {
+        acl: vec![ParsedAclRule {
             principals: vec!["anonymous".parse().unwrap()],
-            ..Grant::default()
+            ..ParsedAclRule::default()
         }],
         ..Config::default()
     };
-    let cx = weida_bridge::MemoryFabric::new().context();
+    let cx = weida_bridge::MemoryRouteTable::new().context();
     let (server, task) = MqttServer::new(&config, &cx).await.unwrap();
     let (address, metrics) = (server.addresses().remove(0).1, server.metrics().remove(0).1);
     let table = format!("url = 'mqtt://{address}'\nmqtt.client_id = 'gw'");

@@ -13,10 +13,10 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{Level, NamedLoss, RouteId, Scope, report};
+use weida_bridge::{Level, NamedLoss, RouteId, TaskScope, report};
 
 use crate::NATS;
-use crate::bridge::{self, Idle, Work, reserved_subjects};
+use crate::bridge::{self, IdleHandler, RouteHandler, reserved_subjects};
 use crate::client::{self, Broker, RouteConnector};
 use crate::codec::Subject;
 use crate::config::{
@@ -100,7 +100,8 @@ impl Adapter for NatsAdapter {
             caps.dead_letter_overflow = DeadLetterOverflow::Block;
         } else {
             (caps.acks, caps.redelivers) = (Support::No(NOT_STORED), Support::No(NOT_STORED));
-            // The server disconnects a subscriber that stops reading, so bursts need more room.
+            // The server disconnects a subscriber that stops reading, so bursts need a larger
+            // buffer.
             (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
             let in_group = "across the members of a queue group";
             caps.unordered = source.queue.is_some().then_some(in_group);
@@ -129,7 +130,7 @@ impl Adapter for NatsAdapter {
                 "NATS servers sync to disk only periodically, unless they have `sync_interval: \
                  always` and the broker has `nats = { sync_always = true }`",
             ),
-            Target::Subject | Target::Ask(_) | Target::Get { .. } => (
+            Target::Subject | Target::Request(_) | Target::Get { .. } => (
                 Level::Receipt,
                 "core NATS only confirms that the server has received a message",
             ),
@@ -140,12 +141,13 @@ impl Adapter for NatsAdapter {
             reserved: reserved_subjects(&target, &broker.options.nats.inbox_prefix),
             confirms: max_ack.0,
             max_ack,
-            ack_only: cx.scope.is_request && !matches!(target, Target::Ask(_) | Target::Get { .. }),
+            ack_only: cx.scope.is_request
+                && !matches!(target, Target::Request(_) | Target::Get { .. }),
             node: GraphNode::Broker(broker.name.to_string()),
             until_connected: Some(NOT_CONNECTED),
             ..SinkCaps::new(&NATS)
         };
-        if matches!(target, Target::Subject | Target::Ask(_)) {
+        if matches!(target, Target::Subject | Target::Request(_)) {
             caps.reliable = Support::No(NOT_STORED);
             caps.unroutable = Unroutable::Filter;
             caps.losses.push(core_loss());
@@ -201,17 +203,31 @@ impl Adapter for NatsAdapter {
     ) -> Result<((), Task), ComponentError> {
         let broker = Arc::new(Broker::new(spec.instance())?);
         let mut connections = Vec::new();
-        for end in &spec.sources {
-            let (route, work) = (&end.spec.route.id, bridge::source(&cx, &broker, end)?);
-            connections.push((Some(route.clone()), describe_source(&end.config), work));
+        for endpoint in &spec.sources {
+            let (route, handler) = (
+                &endpoint.spec.route.id,
+                bridge::source(&cx, &broker, endpoint)?,
+            );
+            connections.push((
+                Some(route.clone()),
+                describe_source(&endpoint.config),
+                handler,
+            ));
         }
-        for end in &spec.sinks {
-            let (route, work) = (&end.spec.route.id, bridge::sink(&cx, &broker, end)?);
-            connections.push((Some(route.clone()), describe_sink(&end.config), work));
+        for endpoint in &spec.sinks {
+            let (route, handler) = (
+                &endpoint.spec.route.id,
+                bridge::sink(&cx, &broker, endpoint)?,
+            );
+            connections.push((
+                Some(route.clone()),
+                describe_sink(&endpoint.config),
+                handler,
+            ));
         }
         if connections.is_empty() {
             // A broker without routes still reports whether it can be reached.
-            connections.push((None, String::new(), Work::Nothing(Idle)));
+            connections.push((None, String::new(), RouteHandler::Idle(IdleHandler)));
         }
         let drain = spec.settings.drain_timeout;
         let metrics =
@@ -236,25 +252,27 @@ fn core_loss() -> NamedLoss {
 /// Keeps each connection open until `shutdown`, and then drains it.
 async fn run(
     broker: Arc<Broker>,
-    connections: Vec<(Option<RouteId>, String, Work)>,
+    connections: Vec<(Option<RouteId>, String, RouteHandler)>,
     metrics: BrokerMetrics,
     drain: Duration,
     shutdown: CancellationToken,
 ) -> Result<(), ComponentError> {
-    let mut scope = Scope::new(&shutdown, drain + CLOSE_TIMEOUT);
-    for (route, object, work) in connections {
+    let mut scope = TaskScope::new(&shutdown, drain + CLOSE_TIMEOUT);
+    for (route, description, handler) in connections {
         let route = route.as_ref().map(field::display);
         let span = error_span!("broker", broker = %broker.name, route);
-        let target = format!("broker {:?}{object}", broker.name);
+        let target = format!("broker {:?}{description}", broker.name);
         let (broker, metrics, stop) = (Arc::clone(&broker), metrics.clone(), scope.token().clone());
         let connector = RouteConnector::new(broker, target, metrics, drain, stop);
-        match work {
-            Work::Nothing(role) => scope.spawn(connector.run(role).instrument(span)),
-            Work::Subscribe(role) => scope.spawn(connector.run(*role).instrument(span)),
-            Work::Consume(role) => scope.spawn(connector.run(*role).instrument(span)),
-            Work::Watch(role) => scope.spawn(connector.run(*role).instrument(span)),
-            Work::Publish(role) => scope.spawn(connector.run(*role).instrument(span)),
-            Work::Request(role) => scope.spawn(connector.run(*role).instrument(span)),
+        match handler {
+            RouteHandler::Idle(handler) => scope.spawn(connector.run(handler).instrument(span)),
+            RouteHandler::Subscribe(handler) => {
+                scope.spawn(connector.run(*handler).instrument(span))
+            }
+            RouteHandler::Consume(handler) => scope.spawn(connector.run(*handler).instrument(span)),
+            RouteHandler::Watch(handler) => scope.spawn(connector.run(*handler).instrument(span)),
+            RouteHandler::Publish(handler) => scope.spawn(connector.run(*handler).instrument(span)),
+            RouteHandler::Request(handler) => scope.spawn(connector.run(*handler).instrument(span)),
         };
     }
     // A connection also ends when a reload closes its route, which is not a failure.
@@ -263,7 +281,7 @@ async fn run(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => {}
-            Some(ended) = scope.join_next() => panicked = ended.is_err(),
+            Some(result) = scope.join_next() => panicked = result.is_err(),
         }
     }
     if scope.finish().await.panicked > 0 || panicked {

@@ -7,8 +7,8 @@ mod subject;
 
 pub(crate) use self::broker::URLS;
 pub use self::broker::{BrokerOptions, NatsOptions};
-pub(crate) use self::sink::{Answers, Target};
 pub use self::sink::{KvOperation, ReplyMode, SinkConfig};
+pub(crate) use self::sink::{ReplyPolicy, Target};
 pub use self::source::{Provision, SourceConfig, Start};
 pub(crate) use self::source::{StreamReader, assign_default_consumers, check_sources};
 

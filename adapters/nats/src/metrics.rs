@@ -42,7 +42,7 @@ pub(crate) struct BrokerMetrics {
     pub(crate) notices_lost: Counter,
     pub(crate) no_reply_subject: Counter,
     pub(crate) reply_undeliverable: Counter,
-    pub(crate) reserved_meta_removed: Counter,
+    pub(crate) reserved_headers_removed: Counter,
     pub(crate) no_ack_subject: Counter,
 }
 
@@ -66,7 +66,7 @@ impl BrokerMetrics {
             notices_lost: scope.counter(&NOTICES_LOST),
             no_reply_subject: scope.counter(&NO_REPLY_SUBJECT),
             reply_undeliverable: scope.counter(&REPLY_UNDELIVERABLE),
-            reserved_meta_removed: scope.counter(&RESERVED_META_REMOVED),
+            reserved_headers_removed: scope.counter(&RESERVED_META_REMOVED),
             no_ack_subject: scope.counter(&NO_ACK_SUBJECT),
         }
     }

@@ -18,8 +18,8 @@ pub enum DisconnectKind {
     Refused,
     /// The connection ended without a reason.
     Lost,
-    /// The broker did not answer a ping.
-    Silent,
+    /// The broker did not respond to a ping.
+    PingTimeout,
     /// The broker stopped acknowledging messages.
     Stalled,
     /// Another client connected with the same identity.
@@ -31,7 +31,7 @@ pub enum DisconnectKind {
     /// The broker announced that it is shutting down.
     LameDuck,
     /// The broker lacks something that the route needs.
-    Unfit,
+    Unsupported,
     /// An operator or a reload requested a new connection.
     Requested,
     /// The component is stopping. This ends the reconnect loop.
@@ -48,13 +48,13 @@ impl DisconnectKind {
             Self::Handshake => "handshake",
             Self::Refused => "refused",
             Self::Lost => "lost",
-            Self::Silent => "silent",
+            Self::PingTimeout => "silent",
             Self::Stalled => "stalled",
             Self::TakenOver => "taken_over",
             Self::ProtocolError => "protocol_error",
             Self::Redirected => "redirected",
             Self::LameDuck => "lame_duck",
-            Self::Unfit => "unfit",
+            Self::Unsupported => "unfit",
             Self::Requested => "asked",
             Self::Shutdown => "shutdown",
         }
@@ -76,7 +76,7 @@ pub enum Retry {
     Now,
 }
 
-/// The reason why a connection ended or could not be opened, and what to do about it.
+/// The reason why a connection ended or could not be opened, and the retry policy for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disconnect {
     /// The category, for metrics.

@@ -12,9 +12,9 @@ pub mod check;
 mod dial;
 mod disconnect;
 mod expiry;
-mod pacing;
 mod pool;
 mod reconnect;
+mod retry_delay;
 pub mod tls;
 mod url;
 mod verifier;
@@ -23,6 +23,6 @@ pub use dial::{Stream, configure_socket, connect_tcp, dial, start_tls, with_time
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use expiry::certificate_expiry;
 pub use pool::ServerPool;
-pub use reconnect::{Connector, Link, keep_connected};
+pub use reconnect::{Connector, OpenConnection, keep_connected};
 pub use tls::{PreparedTls, ServerTls, TlsError};
 pub use url::{BrokerUrl, UrlError, UrlSyntax};

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use weida_bridge::Reconnect;
 
-use crate::pacing::Pacing;
+use crate::retry_delay::RetryDelays;
 use crate::{BrokerUrl, Disconnect, Retry};
 
 /// The maximum number of servers, including discovered ones.
@@ -41,7 +41,7 @@ struct PoolState {
     /// The failures since the last success or delay.
     failures_in_pass: usize,
     last_failure: Option<(BrokerUrl, Disconnect)>,
-    pacing: Pacing,
+    delays: RetryDelays,
 }
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ struct Redirect {
 }
 
 /// The result of waiting for permission to dial.
-pub(crate) enum Turn {
+pub(crate) enum DialPermission {
     Dial(Attempt),
     /// The attempt of another connection failed.
     Failed(BrokerUrl, Disconnect),
@@ -141,7 +141,7 @@ impl ServerPool {
     }
 
     pub(crate) fn settings(&self) -> Reconnect {
-        self.state.borrow().pacing.settings
+        self.state.borrow().delays.settings
     }
 
     /// Cancels the delay before the next attempt.
@@ -151,16 +151,16 @@ impl ServerPool {
     }
 
     /// Waits until the caller may dial, or until another connection's attempt fails. Cancel safe.
-    pub(crate) async fn turn(&self) -> Turn {
+    pub(crate) async fn wait_to_dial(&self) -> DialPermission {
         let mut changes = self.state.subscribe();
         let first_round = changes.borrow().round;
         loop {
-            let (mut turn, mut wake_at) = (None, None);
+            let (mut permission, mut wake_at) = (None, None);
             self.state.send_if_modified(|state| {
                 let is_due = state.retry_at <= Instant::now();
                 if state.is_reachable || (is_due && !state.is_probing) {
                     state.is_probing |= !state.is_reachable;
-                    turn = Some(Turn::Dial(Attempt {
+                    permission = Some(DialPermission::Dial(Attempt {
                         pool: self.clone(),
                         url: state.select_server(),
                         round: state.round,
@@ -169,13 +169,13 @@ impl ServerPool {
                 } else if state.round != first_round
                     && let Some((url, failure)) = state.last_failure.clone()
                 {
-                    turn = Some(Turn::Failed(url, failure));
+                    permission = Some(DialPermission::Failed(url, failure));
                 } else if !is_due {
                     wake_at = Some(state.retry_at);
                 }
                 false
             });
-            if let Some(turn) = turn {
+            if let Some(turn) = permission {
                 return turn;
             }
             tokio::select! {
@@ -192,7 +192,7 @@ impl Attempt {
             state.is_reachable = true;
             state.failures_in_pass = 0;
             state.last_failure = None;
-            state.pacing.reset();
+            state.delays.reset();
         });
     }
 
@@ -217,7 +217,7 @@ impl Attempt {
             state.retry_at = now;
             if failure.retry != Retry::Backoff || !has_untried {
                 state.failures_in_pass = 0;
-                state.retry_at += state.pacing.next(failure.retry);
+                state.retry_at += state.delays.next(failure.retry);
             }
         });
         let retry_at = self.pool.state.borrow().retry_at;
@@ -248,7 +248,7 @@ impl PoolState {
             round: 0,
             failures_in_pass: 0,
             last_failure: None,
-            pacing: Pacing::new(reconnect),
+            delays: RetryDelays::new(reconnect),
         }
     }
 

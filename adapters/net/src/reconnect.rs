@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, field, info, warn};
-use weida_bridge::Claim;
+use weida_bridge::Untrusted;
 use weida_bridge::status::{BrokerState, ConnectionStatus};
 
-use crate::pacing::Pacing;
-use crate::pool::{Attempt, Turn};
+use crate::pool::{Attempt, DialPermission};
+use crate::retry_delay::RetryDelays;
 use crate::{BrokerUrl, Disconnect, DisconnectKind, ServerPool};
 
 /// The protocol-specific part of a broker connection. [`keep_connected`] drives it.
@@ -34,12 +34,12 @@ pub trait Connector: Send {
     /// Uses the connection until it ends, and closes it.
     ///
     /// The future is never dropped early. It must drain and return [`Disconnect::SHUTDOWN`] once
-    /// [`Link::shutdown`] is cancelled, and return [`Disconnect::REQUESTED`] once
+    /// [`ConnectionContext::shutdown`] is cancelled, and return [`Disconnect::REQUESTED`] once
     /// [`ConnectionStatus::reconnect_requested`] completes.
     fn serve(
         &mut self,
         connection: Self::Connection,
-        link: Link<'_>,
+        context: OpenConnection<'_>,
     ) -> impl Future<Output = Disconnect> + Send;
 
     /// Reports to the routes that there is no connection, usually with
@@ -62,7 +62,7 @@ pub trait Connector: Send {
 
 /// The context of an open connection.
 #[derive(Debug, Clone, Copy)]
-pub struct Link<'a> {
+pub struct OpenConnection<'a> {
     /// The server at the other end.
     pub url: &'a BrokerUrl,
     /// The status of this connection, which is `running` when `serve` starts.
@@ -81,10 +81,10 @@ pub async fn keep_connected<C: Connector>(
     status: ConnectionStatus,
     shutdown: &CancellationToken,
 ) {
-    let mut pacing = Pacing::new(pool.settings());
+    let mut delays = RetryDelays::new(pool.settings());
     let mut delay = Duration::ZERO;
     loop {
-        let waiting = wait_for_turn(connector, pool, &status, delay);
+        let waiting = wait_for_attempt(connector, pool, &status, delay);
         let Some(attempt) = shutdown.run_until_cancelled(waiting).await else {
             break;
         };
@@ -104,16 +104,16 @@ pub async fn keep_connected<C: Connector>(
                 let (opened, version) = (Instant::now(), connector.version(&connection));
                 info!(addr = %url, version, "connected");
                 status.set_connected(version);
-                let link = Link {
+                let context = OpenConnection {
                     url: &url,
                     status: &status,
                     shutdown,
                 };
-                let disconnect = Box::pin(connector.serve(connection, link)).await;
-                if pacing.settings != pool.settings() {
-                    pacing = Pacing::new(pool.settings());
+                let disconnect = Box::pin(connector.serve(connection, context)).await;
+                if delays.settings != pool.settings() {
+                    delays = RetryDelays::new(pool.settings());
                 }
-                delay = pacing.after_connection(&disconnect, opened.elapsed());
+                delay = delays.after_connection(&disconnect, opened.elapsed());
                 (disconnect, delay)
             }
         };
@@ -129,7 +129,7 @@ pub async fn keep_connected<C: Connector>(
 }
 
 /// Waits for `delay`, and then until the pool allows an attempt.
-async fn wait_for_turn<C: Connector>(
+async fn wait_for_attempt<C: Connector>(
     connector: &mut C,
     pool: &ServerPool,
     status: &ConnectionStatus,
@@ -137,22 +137,22 @@ async fn wait_for_turn<C: Connector>(
 ) -> Attempt {
     let mut not_before = (!delay.is_zero()).then(|| Instant::now() + delay);
     loop {
-        let turn = async move {
+        let permission = async move {
             if let Some(deadline) = not_before {
                 sleep_until(deadline).await;
             }
-            pool.turn().await
+            pool.wait_to_dial().await
         };
-        let turn = tokio::select! {
+        let permission = tokio::select! {
             biased;
             () = connector.idle() => None,
             () = status.reconnect_requested() => None,
-            turn = turn => Some(turn),
+            permission = permission => Some(permission),
         };
         not_before = None;
-        match turn {
-            Some(Turn::Dial(attempt)) => return attempt,
-            Some(Turn::Failed(url, failure)) => report(connector, status, &url, &failure),
+        match permission {
+            Some(DialPermission::Dial(attempt)) => return attempt,
+            Some(DialPermission::Failed(url, failure)) => report(connector, status, &url, &failure),
             None => {
                 status.clear_reconnect_request();
                 pool.retry_now();
@@ -163,7 +163,11 @@ async fn wait_for_turn<C: Connector>(
 
 fn log(disconnect: &Disconnect, url: &BrokerUrl, retry_in: Duration, status: &ConnectionStatus) {
     let reason = disconnect.reason;
-    let detail = disconnect.detail.as_deref().map(Claim).map(field::debug);
+    let detail = disconnect
+        .detail
+        .as_deref()
+        .map(Untrusted)
+        .map(field::debug);
     let is_repeated = status.broker().snapshot().reason.as_deref() == Some(reason);
     if disconnect.kind == DisconnectKind::Requested {
         info!(reason, "reconnecting to broker");

@@ -84,7 +84,7 @@ async fn reloaded_certificate_is_served_after_the_commit() {
 }
 
 #[test]
-fn check_reports_an_expired_certificate_and_a_foreign_key() {
+fn check_reports_an_expired_certificate_and_a_mismatched_key() {
     let (folder, ca) = (tempfile::tempdir().unwrap(), TestCa::new().unwrap());
     let certificate = TestCert {
         key_pem: ca.client("other").unwrap().key_pem,

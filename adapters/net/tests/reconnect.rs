@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::Reconnect;
 use weida_bridge::status::{BrokerState, BrokerStatus};
 use weida_net::{
-    BrokerUrl, Connector, Disconnect, DisconnectKind, Link, Retry, ServerPool, UrlSyntax,
+    BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool, UrlSyntax,
     keep_connected,
 };
 
@@ -22,13 +22,13 @@ const URLS: UrlSyntax = UrlSyntax {
 
 /// A connector whose behaviour depends on the host name.
 #[derive(Clone)]
-struct Scripted {
+struct ScriptedConnector {
     start: Instant,
     attempts: Arc<Mutex<Vec<String>>>,
     reports: usize,
 }
 
-impl Connector for Scripted {
+impl Connector for ScriptedConnector {
     type Connection = ();
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<(), Disconnect> {
@@ -42,13 +42,13 @@ impl Connector for Scripted {
         }
     }
 
-    async fn serve(&mut self, (): (), link: Link<'_>) -> Disconnect {
-        if &*link.url.host == "flapping" {
+    async fn serve(&mut self, (): (), context: OpenConnection<'_>) -> Disconnect {
+        if &*context.url.host == "flapping" {
             return Disconnect::new(DisconnectKind::Lost, "lost").with_progress(true);
         }
         tokio::select! {
-            () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
-            () = link.status.reconnect_requested() => Disconnect::REQUESTED,
+            () = context.shutdown.cancelled() => Disconnect::SHUTDOWN,
+            () = context.status.reconnect_requested() => Disconnect::REQUESTED,
         }
     }
 
@@ -76,7 +76,7 @@ async fn attempts(
     scenario: impl AsyncFnOnce(&BrokerStatus),
 ) -> Vec<String> {
     let (status, shutdown) = (BrokerStatus::default(), CancellationToken::new());
-    let first = Scripted {
+    let first = ScriptedConnector {
         start: Instant::now(),
         attempts: Arc::default(),
         reports: 0,
@@ -113,7 +113,7 @@ async fn connections_that_share_a_pool_dial_one_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_login_is_retried_slowly_unless_an_operator_asks() {
+async fn rejected_login_is_retried_slowly_unless_a_reconnect_is_requested() {
     let pool = pool(&["denied"]);
     let attempts = attempts(&pool, 1, async |status| {
         millis(40_000).await;
@@ -147,7 +147,7 @@ async fn short_connections_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn avoided_server_gives_way_to_a_discovered_one() {
+async fn discovered_server_replaces_an_avoided_one() {
     let pool = pool(&["a"]);
     assert!(!pool.has_alternative(&url("a")));
     pool.discover([url("a"), url("up")]);

@@ -1,11 +1,11 @@
 //! Clone: replicate a key-value table to clients that can join at any time.
 //!
 //! Clients push updates to the server (PUSH to PULL), which numbers and publishes them (PUB). A new
-//! replica subscribes first, then requests a snapshot (DEALER to ROUTER), and applies only the updates
-//! that are newer than the snapshot.
+//! replica subscribes first, then requests a snapshot (DEALER to ROUTER), and applies only the
+//! updates that are newer than the snapshot.
 //!
-//! The example checks that a replica that joins mid-stream ends up with the server's table, and applies
-//! each update once and in order.
+//! The example checks that a replica that joins mid-stream ends up with the server's table, and
+//! applies each update once and in order.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -71,10 +71,10 @@ impl Server {
                     ];
                     self.updates.send(Message::multipart(numbered)).await?;
                 }
-                asked = self.snapshots.recv() => {
-                    let asked = asked?;
+                request = self.snapshots.recv() => {
+                    let request = request?;
                     // The snapshot is a single message, so it arrives whole or not at all.
-                    let mut frames = vec![asked.first().to_vec(), self.last.to_be_bytes().to_vec()];
+                    let mut frames = vec![request.first().to_vec(), self.last.to_be_bytes().to_vec()];
                     for (key, value) in &self.table {
                         frames.extend([key.clone().into_bytes(), value.clone().into_bytes()]);
                     }
@@ -86,7 +86,7 @@ impl Server {
 }
 
 /// Replicates the table. Returns it with the snapshot's sequence number.
-async fn clone(context: Context) -> Result<(Table, u64), ZmqError> {
+async fn replicate(context: Context) -> Result<(Table, u64), ZmqError> {
     let updates = SubSocket::new(&context)?;
     updates.subscribe(TOPIC)?;
     updates.connect(UPDATES)?;
@@ -98,8 +98,8 @@ async fn clone(context: Context) -> Result<(Table, u64), ZmqError> {
     snapshots.send("snapshot").await?;
     let snapshot = snapshots.recv().await?;
     let (head, pairs) = snapshot.frames().split_at(1);
-    let begin = number(&head[0]);
-    let mut last = begin;
+    let snapshot_sequence = number(&head[0]);
+    let mut last = snapshot_sequence;
     let mut table: Table = pairs
         .chunks_exact(2)
         .map(|pair| (text(&pair[0]), text(&pair[1])))
@@ -116,7 +116,7 @@ async fn clone(context: Context) -> Result<(Table, u64), ZmqError> {
             table.insert(text(&topic[TOPIC.len()..]), text(value));
         }
         if last == CHANGES {
-            return Ok((table, begin));
+            return Ok((table, snapshot_sequence));
         }
         change = updates.recv().await?;
     }
@@ -126,35 +126,41 @@ async fn clone(context: Context) -> Result<(Table, u64), ZmqError> {
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let mut server = Server::new(&context)?;
-    let mut clones = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let change = PushSocket::new(&context)?;
     change.connect(COLLECTOR)?;
-    let scene = async {
+    let scenario = async {
         for count in 0..CHANGES {
             if count % (CHANGES / 4) == 0 {
-                clones.spawn(clone(context.clone()));
+                tasks.spawn(replicate(context.clone()));
             }
             let pair = [format!("key {}", count % 97), format!("value {count}")];
             change.send(Message::multipart(pair)).await?;
             tokio::task::yield_now().await;
         }
-        let mut held = Vec::new();
-        while let Some(clone) = clones.join_next().await {
-            held.push(clone??);
+        let mut replicas = Vec::new();
+        while let Some(replica) = tasks.join_next().await {
+            replicas.push(replica??);
         }
-        Ok::<_, Box<dyn Error>>(held)
+        Ok::<_, Box<dyn Error>>(replicas)
     };
-    let held = tokio::select! {
-        held = scene => held?,
-        ended = server.run() => return Err(format!("server: {ended:?}").into()),
+    let replicas = tokio::select! {
+        replicas = scenario => replicas?,
+        result = server.run() => return Err(format!("server: {result:?}").into()),
     };
-    let mut begins: Vec<_> = held.iter().map(|(_, begin)| *begin).collect();
-    begins.sort_unstable();
-    assert!(held.iter().all(|(table, _)| *table == server.table));
-    assert!(begins.len() == 4 && begins[3] > CHANGES / 2, "{begins:?}");
+    let mut joined_at: Vec<_> = replicas
+        .iter()
+        .map(|(_, snapshot_sequence)| *snapshot_sequence)
+        .collect();
+    joined_at.sort_unstable();
+    assert!(replicas.iter().all(|(table, _)| *table == server.table));
+    assert!(
+        joined_at.len() == 4 && joined_at[3] > CHANGES / 2,
+        "{joined_at:?}"
+    );
     writeln!(
         std::io::stdout(),
-        "all replicas match the server; they joined at updates {begins:?}"
+        "all replicas match the server; they joined at updates {joined_at:?}"
     )?;
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! Espresso: monitor the traffic of a pub-sub proxy with a capture socket.
 //!
-//! A publisher and a subscriber are connected through an XSUB/XPUB proxy. The subscriber leaves after
-//! a few messages.
+//! A publisher and a subscriber are connected through an XSUB/XPUB proxy. The subscriber leaves
+//! after a few messages.
 //!
-//! The example checks that the subscriber receives only its topics, and that the capture socket sees
-//! the forwarded messages, the subscriptions and their cancellations.
+//! The example checks that the subscriber receives only its topics, and that the capture socket
+//! sees the forwarded messages, the subscriptions and their cancellations.
 
 use std::error::Error;
 use std::io::Write;
@@ -62,10 +62,10 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let publisher = PubSocket::new(&context)?;
     publisher.connect("inproc://front")?;
 
-    let scene = async { tokio::try_join!(receive(&context), publish(&publisher)) };
+    let scenario = async { tokio::try_join!(receive(&context), publish(&publisher)) };
     let (received, rounds) = tokio::select! {
-        scene = scene => scene?,
-        ended = proxy(&front, &back, Some(&capture)) => return Err(format!("proxy: {ended:?}").into()),
+        scenario = scenario => scenario?,
+        result = proxy(&front, &back, Some(&capture)) => return Err(format!("proxy: {result:?}").into()),
     };
     assert!(
         received
@@ -73,28 +73,28 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             .all(|message| message.starts_with(['A', 'B']))
     );
 
-    let (mut passed, mut subscriptions) = (Vec::new(), Vec::new());
+    let (mut forwarded, mut subscriptions) = (Vec::new(), Vec::new());
     // The two cancellations are the last messages through the proxy.
     while subscriptions.len() < 4 {
         let message = timeout(Duration::from_secs(5), tap.recv()).await??;
         match message.first().split_first() {
-            Some((&on @ (0 | 1), topic)) => {
-                subscriptions.push((on == 1, String::from_utf8_lossy(topic).into_owned()));
+            Some((&subscribed @ (0 | 1), topic)) => {
+                subscriptions.push((subscribed == 1, String::from_utf8_lossy(topic).into_owned()));
             }
-            _ => passed.push(String::from_utf8_lossy(message.first()).into_owned()),
+            _ => forwarded.push(String::from_utf8_lossy(message.first()).into_owned()),
         }
     }
     subscriptions.sort_unstable();
-    let both = |on| ["A", "B"].map(|topic| (on, topic.to_owned()));
+    let both = |subscribed| ["A", "B"].map(|topic| (subscribed, topic.to_owned()));
     assert_eq!(subscriptions, [both(false), both(true)].concat());
-    assert!(received.iter().all(|message| passed.contains(message)));
+    assert!(received.iter().all(|message| forwarded.contains(message)));
     assert!(
-        !passed.iter().any(|message| message.starts_with('C')),
+        !forwarded.iter().any(|message| message.starts_with('C')),
         "C was forwarded without a subscription"
     );
-    let passed = passed.len();
+    let forwarded = forwarded.len();
     let line = format!(
-        "{rounds} rounds published, {passed} messages forwarded, {} received",
+        "{rounds} rounds published, {forwarded} messages forwarded, {} received",
         received.len()
     );
     writeln!(std::io::stdout(), "{line}")?;

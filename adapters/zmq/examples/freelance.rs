@@ -1,9 +1,10 @@
 //! Freelance: a client sends each request to several servers at once, without a broker.
 //!
-//! A DEALER sends round-robin, so sending one copy per server reaches each server once. Requests are
-//! numbered. The client uses the first reply and discards replies to older requests.
+//! A DEALER sends round-robin, so sending one copy per server reaches each server once. Requests
+//! are numbered. The client uses the first reply and discards replies to older requests.
 //!
-//! The example checks that every request gets the right reply while one of three servers is running.
+//! The example checks that every request gets the right reply while one of three servers is
+//! running.
 
 use std::error::Error;
 use std::io::Write;
@@ -38,7 +39,7 @@ impl Client {
         })
     }
 
-    async fn ask(&mut self, request: &str) -> Result<String, ZmqError> {
+    async fn request(&mut self, request: &str) -> Result<String, ZmqError> {
         self.number += 1;
         let number = self.number.to_be_bytes();
         let frames = [&b""[..], &number[..], request.as_bytes()].map(<[u8]>::to_vec);
@@ -46,9 +47,9 @@ impl Client {
             self.dealer.send(Message::multipart(frames.clone())).await?;
         }
         loop {
-            let answer = self.dealer.recv().await?;
-            match answer.frames() {
-                [_, answered, body] if answered[..] == number => {
+            let reply = self.dealer.recv().await?;
+            match reply.frames() {
+                [_, reply_number, body] if reply_number[..] == number => {
                     return Ok(String::from_utf8_lossy(body).into_owned());
                 }
                 _ => self.late += 1,
@@ -57,11 +58,11 @@ impl Client {
     }
 }
 
-/// Echoes `life` requests, then stops.
-async fn serve(context: Context, endpoint: String, life: usize) -> Result<(), ZmqError> {
+/// Echoes `max_requests` requests, then stops.
+async fn serve(context: Context, endpoint: String, max_requests: usize) -> Result<(), ZmqError> {
     let mut rep = RepSocket::new(&context)?;
     rep.bind(&endpoint)?;
-    for _ in 0..life {
+    for _ in 0..max_requests {
         let request = rep.recv().await?;
         rep.send(request).await?;
     }
@@ -77,13 +78,13 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         .collect();
     let mut servers = JoinSet::new();
     // Two servers stop during the run.
-    for (endpoint, life) in endpoints.iter().zip([10, 25, usize::MAX]) {
-        servers.spawn(serve(context.clone(), endpoint.clone(), life));
+    for (endpoint, max_requests) in endpoints.iter().zip([10, 25, usize::MAX]) {
+        servers.spawn(serve(context.clone(), endpoint.clone(), max_requests));
     }
     let mut client = Client::new(&context, &endpoints)?;
     for number in 0..REQUESTS {
         let request = format!("request {number}");
-        assert_eq!(client.ask(&request).await?, request);
+        assert_eq!(client.request(&request).await?, request);
     }
     for _ in 0..2 {
         servers.join_next().await.ok_or("a server is missing")???;

@@ -1,10 +1,10 @@
 //! Last-value cache: a new subscriber immediately receives the latest value of its topic.
 //!
-//! The cache sits between a SUB and an XPUB socket. With `xpub_manual_last_value`, the first message
-//! after an admission goes only to the new subscriber.
+//! The cache sits between a SUB and an XPUB socket. With `xpub_manual_last_value`, the first
+//! message after an admission goes only to the new subscriber.
 //!
-//! The example checks that a late subscriber gets the value without waiting for the next update, and
-//! that no subscriber gets a value twice.
+//! The example checks that a late subscriber gets the value without waiting for the next update,
+//! and that no subscriber gets a value twice.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -71,7 +71,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let back = XPubSocket::with_admission(&context, options)?;
     back.bind(BACK)?;
 
-    let scene = async {
+    let scenario = async {
         for price in 1..=10 {
             publisher
                 .send(Message::multipart(["EUR".to_owned(), price.to_string()]))
@@ -93,8 +93,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         Ok::<_, Box<dyn Error>>(subs.len())
     };
     let served = tokio::select! {
-        served = scene => served?,
-        ended = cache(front, back) => return Err(format!("cache: {ended:?}").into()),
+        served = scenario => served?,
+        result = cache(front, back) => return Err(format!("cache: {result:?}").into()),
     };
     writeln!(
         std::io::stdout(),

@@ -1,9 +1,10 @@
 //! Lazy pirate: a client that retries a request when the reply times out.
 //!
 //! By default a REQ socket cannot send again until it has received a reply. With `req_relaxed` the
-//! next `send` abandons the pending request, and with `req_correlate` a late reply to it is ignored.
+//! next `send` abandons the pending request, and with `req_correlate` a late reply to it is
+//! ignored.
 //!
-//! The example checks that every request is answered although the server drops every third one and
+//! The example checks that every request gets a reply although the server drops every third one and
 //! restarts once, and that the client gives up when there is no server.
 
 use std::error::Error;
@@ -31,7 +32,7 @@ impl Client {
     }
 
     /// Returns the reply and the number of attempts, or `None` if every attempt timed out.
-    async fn ask(&mut self, request: &str) -> Result<Option<(String, usize)>, ZmqError> {
+    async fn request(&mut self, request: &str) -> Result<Option<(String, usize)>, ZmqError> {
         for tries in 1..=TRIES {
             self.0.send(request.to_owned()).await?;
             match self.0.recv().await {
@@ -72,25 +73,25 @@ async fn serve(context: &Context) -> Result<(), ZmqError> {
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let mut client = Client::new(&context)?;
-    let asking = async {
-        let mut asked = 0;
+    let requesting = async {
+        let mut attempts = 0;
         for number in 0..REQUESTS {
             let request = format!("request {number}");
-            let (reply, tries) = client.ask(&request).await?.ok_or("no server")?;
+            let (reply, tries) = client.request(&request).await?.ok_or("no server")?;
             assert_eq!(reply, request.to_uppercase());
-            asked += tries;
+            attempts += tries;
         }
-        Ok::<_, Box<dyn Error>>(asked)
+        Ok::<_, Box<dyn Error>>(attempts)
     };
-    let asked = tokio::select! {
-        asked = asking => asked?,
-        ended = serve(&context) => return Err(format!("server: {ended:?}").into()),
+    let attempts = tokio::select! {
+        attempts = requesting => attempts?,
+        result = serve(&context) => return Err(format!("server: {result:?}").into()),
     };
-    assert!(asked > REQUESTS, "expected some retries");
+    assert!(attempts > REQUESTS, "expected some retries");
     // `select!` has dropped the server.
-    assert_eq!(client.ask("anybody?").await?, None);
+    assert_eq!(client.request("anybody?").await?, None);
     let line =
-        format!("{REQUESTS} replies after {asked} attempts; gave up once the server stopped");
+        format!("{REQUESTS} replies after {attempts} attempts; gave up once the server stopped");
     writeln!(std::io::stdout(), "{line}")?;
     Ok(())
 }

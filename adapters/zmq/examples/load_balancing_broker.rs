@@ -3,7 +3,8 @@
 //! A `proxy` between ROUTER and DEALER distributes requests round-robin, even to busy workers. This
 //! broker has a ROUTER on both sides and keeps a queue of workers that have reported as ready.
 //!
-//! The example checks that each client gets its own replies and that the slow worker gets fewer jobs.
+//! The example checks that each client gets its own replies and that the slow worker gets fewer
+//! jobs.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -15,7 +16,7 @@ use tokio::task::JoinSet;
 use weida_zmq::{Context, Error as ZmqError, Message, ReqSocket, RouterSocket};
 
 const CLIENTS: usize = 5;
-const QUESTIONS: usize = 8;
+const REQUESTS: usize = 8;
 const READY: &str = "ready";
 const FRONT: &str = "inproc://clients";
 const BACK: &str = "inproc://workers";
@@ -26,52 +27,49 @@ async fn broker(front: RouterSocket, back: RouterSocket) -> Result<(), ZmqError>
     loop {
         tokio::select! {
             // Requests stay queued until a worker is idle.
-            question = front.recv(), if !idle.is_empty() => {
+            request = front.recv(), if !idle.is_empty() => {
                 let Some(worker) = idle.pop_front() else { continue };
                 let mut frames = vec![worker, Bytes::new()];
-                frames.extend(question?.into_frames());
+                frames.extend(request?.into_frames());
                 back.send(Message::multipart(frames)).await?;
             }
-            answer = back.recv() => {
-                let mut frames = answer?.into_frames();
-                let answer = frames.split_off(2);
+            reply = back.recv() => {
+                let mut frames = reply?.into_frames();
+                let reply = frames.split_off(2);
                 idle.extend(frames.into_iter().next());
-                if answer[0] != READY {
-                    front.send(Message::multipart(answer)).await?;
+                if reply[0] != READY {
+                    front.send(Message::multipart(reply)).await?;
                 }
             }
         }
     }
 }
 
-async fn work(context: Context, pause: Duration) -> Result<usize, ZmqError> {
+async fn workload(context: Context, pause: Duration) -> Result<usize, ZmqError> {
     let mut worker = ReqSocket::new(&context)?;
     worker.connect(BACK)?;
     worker.send(READY).await?;
     let mut done = 0;
-    // A REQ socket cannot receive a second job before it has answered the first.
-    while let Ok(job) = worker.recv().await {
+    // A REQ socket cannot receive a second job before it has replied to the first.
+    while let Ok(work_item) = worker.recv().await {
         tokio::time::sleep(pause).await; // simulates the work
-        let mut answer = job.into_frames();
-        if let Some(question) = answer.last_mut() {
-            *question = question.to_ascii_uppercase().into();
+        let mut reply = work_item.into_frames();
+        if let Some(request) = reply.last_mut() {
+            *request = request.to_ascii_uppercase().into();
         }
         done += 1;
-        worker.send(Message::multipart(answer)).await?;
+        worker.send(Message::multipart(reply)).await?;
     }
     Ok(done)
 }
 
-async fn ask(context: Context, client: usize) -> Result<(), ZmqError> {
+async fn run_client(context: Context, client: usize) -> Result<(), ZmqError> {
     let mut req = ReqSocket::new(&context)?;
     req.connect(FRONT)?;
-    for number in 0..QUESTIONS {
-        let question = format!("client {client} request {number}");
-        req.send(question.clone()).await?;
-        assert_eq!(
-            req.recv().await?.first(),
-            question.to_uppercase().as_bytes()
-        );
+    for number in 0..REQUESTS {
+        let request = format!("client {client} request {number}");
+        req.send(request.clone()).await?;
+        assert_eq!(req.recv().await?.first(), request.to_uppercase().as_bytes());
     }
     Ok(())
 }
@@ -86,20 +84,20 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     for pause in [1, 20] {
         let pause = Duration::from_millis(pause);
         let context = context.clone();
-        workers.spawn(async move { (pause, work(context, pause).await) });
+        workers.spawn(async move { (pause, workload(context, pause).await) });
     }
     for client in 0..CLIENTS {
-        clients.spawn(ask(context.clone(), client));
+        clients.spawn(run_client(context.clone(), client));
     }
-    let all_asked = async {
-        while let Some(asked) = clients.join_next().await {
-            asked??;
+    let all_clients = async {
+        while let Some(result) = clients.join_next().await {
+            result??;
         }
         Ok::<_, Box<dyn Error>>(())
     };
     tokio::select! {
-        asked = all_asked => asked?,
-        ended = broker(front, back) => return Err(format!("broker: {ended:?}").into()),
+        result = all_clients => result?,
+        result = broker(front, back) => return Err(format!("broker: {result:?}").into()),
     }
     context.shutdown(Duration::from_secs(1)).await;
     let mut done = Vec::new();
@@ -110,7 +108,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     done.sort_unstable();
     assert_eq!(
         done.iter().map(|(_, count)| count).sum::<usize>(),
-        CLIENTS * QUESTIONS
+        CLIENTS * REQUESTS
     );
     assert!(
         done[0].1 > done[1].1,

@@ -17,10 +17,10 @@ use weida_zmq::{Context, PullSocket, PushSocket, RepSocket, ReqSocket};
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    play(&arguments).await
+    run(&arguments).await
 }
 
-pub(crate) async fn play(arguments: &[String]) -> Result<(), Box<dyn std::error::Error>> {
+pub(crate) async fn run(arguments: &[String]) -> Result<(), Box<dyn std::error::Error>> {
     let [role, endpoint, size, count] = arguments else {
         return Err("usage: perf pull|push|rep|req ENDPOINT SIZE COUNT".into());
     };
@@ -76,12 +76,13 @@ pub(crate) async fn play(arguments: &[String]) -> Result<(), Box<dyn std::error:
                 times.push(start.elapsed());
             }
             times.sort_unstable();
-            let at = |share: usize| times[(times.len() * share / 100).min(times.len() - 1)];
+            let percentile =
+                |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
             writeln!(
                 std::io::stdout(),
                 "{size} bytes, p50 {:?}, p99 {:?}",
-                at(50),
-                at(99)
+                percentile(50),
+                percentile(99)
             )?;
         }
         _ => return Err(format!("unknown role {role}").into()),

@@ -1,4 +1,5 @@
-//! A publisher that admits only `public.` topics, and a subscriber that asks for something else.
+//! A publisher that admits only `public.` topics, and a subscriber that subscribes to another
+//! topic.
 #![expect(clippy::print_stdout, reason = "the example prints its result")]
 
 use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};

@@ -21,8 +21,8 @@ pub(crate) async fn main() -> ExitCode {
     match run(std::env::args().skip(1)).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let told = writeln!(std::io::stderr(), "xpub_refuse: {error}");
-            drop(told);
+            let written = writeln!(std::io::stderr(), "xpub_refuse: {error}");
+            drop(written);
             ExitCode::FAILURE
         }
     }
@@ -56,23 +56,23 @@ pub(crate) async fn run(
     let context = Context::new();
     let mut publisher = XPubSocket::with_admission(&context, options)?;
     let bound = publisher.bind(endpoint.ok_or("--bind ENDPOINT is missing")?)?;
-    say(format_args!("bound {bound}"))?;
+    print_line(format_args!("bound {bound}"))?;
 
     let mut clock = tokio::time::interval(Duration::from_secs(1));
     let mut count = 0u64;
     loop {
         tokio::select! {
             event = publisher.recv() => {
-                // Unsubscribes need no answer: the socket ends the admission itself.
+                // An unsubscribe needs no response: the socket ends the admission itself.
                 let XPubEvent::Subscribe { prefix, peer, token } = event? else { continue };
-                let shown = prefix.escape_ascii().to_string();
-                let who = who(&peer);
-                if allowed.iter().any(|known| prefix.starts_with(known.as_bytes())) {
+                let escaped = prefix.escape_ascii().to_string();
+                let subscriber = describe_peer(&peer);
+                if allowed.iter().any(|allowed_prefix| prefix.starts_with(allowed_prefix.as_bytes())) {
                     if publisher.admit(token, &prefix) {
-                        say(format_args!("admitted {shown} {who}"))?;
+                        print_line(format_args!("admitted {escaped} {subscriber}"))?;
                     }
                 } else if publisher.refuse_event(token, "not allowed").is_ok() {
-                    say(format_args!("refused {shown} {who}"))?;
+                    print_line(format_args!("refused {escaped} {subscriber}"))?;
                 }
             }
             _ = clock.tick() => {
@@ -85,7 +85,7 @@ pub(crate) async fn run(
     }
 }
 
-fn who(peer: &PeerInfo) -> String {
+fn describe_peer(peer: &PeerInfo) -> String {
     match (&peer.user_id, peer.remote_address) {
         (Some(user), _) => format!("user={user}"),
         (None, Some(address)) => format!("address={address}"),
@@ -93,6 +93,6 @@ fn who(peer: &PeerInfo) -> String {
     }
 }
 
-fn say(line: std::fmt::Arguments<'_>) -> std::io::Result<()> {
+fn print_line(line: std::fmt::Arguments<'_>) -> std::io::Result<()> {
     writeln!(std::io::stdout().lock(), "{line}")
 }

@@ -1,4 +1,5 @@
-//! Contexts: the inproc name space, the authentication handler and the tasks of a group of sockets. [zmq 1.2]
+//! The ZeroMQ context, which holds the `inproc` namespace, the ZAP handler and the tasks of a group
+//! of sockets.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,19 +12,19 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::engine::Shared;
+use crate::engine::SharedSocket;
 use crate::engine::inproc::Binding;
 use crate::error::Error;
 use crate::zap::ZapHandler;
 
-/// Longest [`Context::shutdown`] when no deadline is given.
-pub const DEFAULT_SHUTDOWN: Duration = Duration::from_secs(1);
+/// A default timeout to pass to [`Context::shutdown`].
+pub const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of a context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ContextOptions {
-    /// Open sockets. Default 1023.
+    /// Maximum number of open sockets (`ZMQ_MAX_SOCKETS`). Default 1023.
     pub max_sockets: usize,
 }
 
@@ -33,22 +34,22 @@ impl Default for ContextOptions {
     }
 }
 
-/// A group of sockets that see each other's `inproc` names.
+/// A group of sockets that share an `inproc` namespace.
 ///
-/// Cheap to clone. Two contexts of one process never see each other's names.
+/// Cloning is cheap. Separate contexts in one process have separate namespaces.
 #[derive(Clone, Default)]
 pub struct Context {
     pub(crate) inner: Arc<ContextInner>,
 }
 
 impl Context {
-    /// A context with default settings.
+    /// Creates a context with default options.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A context with these settings.
+    /// Creates a context with the given options.
     #[must_use]
     pub fn with_options(options: ContextOptions) -> Self {
         Self {
@@ -59,36 +60,39 @@ impl Context {
         }
     }
 
-    /// Sets who judges peers; sockets that need one must be bound afterwards.
+    /// Sets the ZAP handler that authenticates peers. Call this before binding sockets that need
+    /// it.
     pub fn set_zap_handler(&self, handler: impl ZapHandler) {
         *lock(&self.inner.zap) = Some(Arc::new(handler));
     }
 
-    /// Open sockets.
+    /// Returns the number of open sockets.
     #[must_use]
     pub fn sockets(&self) -> usize {
         self.inner.open.load(Ordering::Relaxed)
     }
 
-    /// Ends every socket: pending calls return [`Error::Terminated`], queued messages are sent until the deadline.
+    /// Closes all sockets. Pending calls return [`Error::Terminated`], and queued messages are sent
+    /// until `timeout` elapses.
     ///
-    /// Always returns by the deadline; says how many connections had to be cut.
-    pub async fn shutdown(&self, within: Duration) -> usize {
-        let deadline = Instant::now() + within;
+    /// Returns the number of connection tasks that had to be aborted.
+    pub async fn shutdown(&self, timeout: Duration) -> usize {
+        let deadline = Instant::now() + timeout;
         self.inner.closed.store(true, Ordering::Relaxed);
         let sockets: Vec<_> = lock(&self.inner.sockets).drain(..).collect();
         for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.begin_close(Some(deadline));
         }
-        // Taken out, so that no lock is held while waiting; nothing is spawned any more.
+        // Take the set, so that the lock is not held while waiting. No new tasks are spawned.
         let mut tasks = std::mem::take(&mut *lock(&self.inner.tasks));
         let drained = async { while tasks.join_next().await.is_some() {} };
         let in_time = timeout_at(deadline, drained).await.is_ok();
-        let cut = if in_time { 0 } else { tasks.len() };
+        let aborted = if in_time { 0 } else { tasks.len() };
         tasks.abort_all();
-        // Only then are their addresses free: whoever binds the same path next must not lose its file to an old listener.
+        // Wait for the aborted tasks. Otherwise an old listener could delete the socket file of the
+        // next listener on the same path.
         while tasks.join_next().await.is_some() {}
-        cut
+        aborted
     }
 }
 
@@ -105,7 +109,7 @@ pub(crate) struct ContextInner {
     options: ContextOptions,
     open: AtomicUsize,
     closed: AtomicBool,
-    sockets: Mutex<Vec<Weak<Shared>>>,
+    sockets: Mutex<Vec<Weak<SharedSocket>>>,
     tasks: Mutex<JoinSet<()>>,
     zap: Mutex<Option<Arc<dyn ZapHandler>>>,
     pub(crate) inproc: Mutex<HashMap<String, Binding>>,
@@ -119,11 +123,11 @@ impl fmt::Debug for ContextInner {
 }
 
 impl ContextInner {
-    pub(crate) fn handler(&self) -> Option<Arc<dyn ZapHandler>> {
+    pub(crate) fn zap_handler(&self) -> Option<Arc<dyn ZapHandler>> {
         lock(&self.zap).clone()
     }
 
-    /// Runs a task of a socket; it must end by itself when its socket closes.
+    /// Spawns a socket's task. The task must exit when its socket closes.
     pub(crate) fn spawn(
         &self,
         task: impl Future<Output = ()> + Send + 'static,
@@ -140,33 +144,33 @@ impl ContextInner {
         Ok(())
     }
 
-    pub(crate) fn admit(&self) -> Result<(), Error> {
+    pub(crate) fn acquire_socket_slot(&self) -> Result<(), Error> {
         if self.closed.load(Ordering::Relaxed) {
             return Err(Error::Terminated);
         }
         let max = self.options.max_sockets;
-        let room = |open: usize| (open < max).then_some(open + 1);
+        let increment = |open: usize| (open < max).then_some(open + 1);
         match self
             .open
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, room)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
         {
             Ok(_) => Ok(()),
             Err(_) => Err(Error::TooManySockets { max }),
         }
     }
 
-    pub(crate) fn register(&self, socket: &Arc<Shared>) {
+    pub(crate) fn register(&self, socket: &Arc<SharedSocket>) {
         let mut sockets = lock(&self.sockets);
-        sockets.retain(|known| known.strong_count() > 0);
+        sockets.retain(|socket| socket.strong_count() > 0);
         sockets.push(Arc::downgrade(socket));
     }
 
-    pub(crate) fn leave(&self) {
+    pub(crate) fn release_socket_slot(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A lock that a panic elsewhere does not close.
+/// Locks `mutex`, ignoring poisoning.
 pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

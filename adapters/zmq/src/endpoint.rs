@@ -1,23 +1,23 @@
-//! Endpoints: where a socket binds or connects. [zmq 1.3]
+//! Parses the endpoints that a socket binds or connects to.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::error::Error;
-use crate::options::validate::is_interface;
+use crate::options::validate::is_interface_name;
 
-/// Longest path of a Unix socket.
+/// Maximum length of a Unix socket path.
 const MAX_IPC_PATH_BYTES: usize = 107;
 
-/// A checked endpoint.
+/// A parsed endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     /// TCP.
     Tcp(TcpEndpoint),
     /// Unix stream socket.
     Ipc(IpcAddress),
-    /// Inside the context.
+    /// A name in the context's `inproc` namespace.
     Inproc(String),
 }
 
@@ -37,22 +37,22 @@ pub(crate) enum IpcAddress {
     Path(PathBuf),
     /// A Linux abstract name.
     Abstract(String),
-    /// A unique file, made at bind.
+    /// A unique path that is generated when binding (`ipc://*`).
     Unique,
 }
 
 /// Whether the endpoint is to be bound or connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum EndpointRole {
     Bind,
     Connect,
 }
 
 impl Endpoint {
-    pub(crate) fn parse(text: &str, role: Role) -> Result<Self, Error> {
-        let invalid = |fact| Error::InvalidEndpoint {
+    pub(crate) fn parse(text: &str, role: EndpointRole) -> Result<Self, Error> {
+        let invalid = |reason| Error::InvalidEndpoint {
             endpoint: text.to_owned(),
-            fact,
+            reason,
         };
         let (scheme, rest) = text
             .split_once("://")
@@ -61,7 +61,7 @@ impl Endpoint {
             "tcp" => parse_tcp(rest, role).map(Self::Tcp).map_err(invalid),
             "ipc" => match rest {
                 "" => Err(invalid("missing path")),
-                "*" if role == Role::Bind => Ok(Self::Ipc(IpcAddress::Unique)),
+                "*" if role == EndpointRole::Bind => Ok(Self::Ipc(IpcAddress::Unique)),
                 "*" => Err(invalid("cannot connect to a wildcard")),
                 _ if rest.len() > MAX_IPC_PATH_BYTES => {
                     Err(invalid("path is longer than 107 bytes"))
@@ -82,20 +82,22 @@ impl Endpoint {
     }
 }
 
-fn parse_tcp(rest: &str, role: Role) -> Result<TcpEndpoint, &'static str> {
+fn parse_tcp(rest: &str, role: EndpointRole) -> Result<TcpEndpoint, &'static str> {
     let (source, target) = match rest.split_once(';') {
-        Some(_) if role == Role::Bind => return Err("a source address is only valid for connect"),
+        Some(_) if role == EndpointRole::Bind => {
+            return Err("a source address is only valid for connect");
+        }
         Some((source, target)) => (Some(parse_source(source)?), target),
         None => (None, rest),
     };
     let (host, port) = target.rsplit_once(':').ok_or("missing port")?;
     let port = match port {
-        "*" if role == Role::Bind => 0,
+        "*" if role == EndpointRole::Bind => 0,
         _ => port
             .parse::<u16>()
             .map_err(|_| "port must be a number up to 65535")?,
     };
-    if port == 0 && role == Role::Connect {
+    if port == 0 && role == EndpointRole::Connect {
         return Err("cannot connect to port 0");
     }
     let host = match host
@@ -108,15 +110,15 @@ fn parse_tcp(rest: &str, role: Role) -> Result<TcpEndpoint, &'static str> {
                 .map_err(|_| "invalid IPv6 address in brackets")?;
             Some(inner.to_owned())
         }
-        None if host == "*" && role == Role::Bind => None,
+        None if host == "*" && role == EndpointRole::Bind => None,
         None if host.is_empty() => return Err("missing host"),
         None if host.contains(':') => return Err("an IPv6 address needs brackets"),
         None => Some(host.to_owned()),
     };
-    if role == Role::Bind
+    if role == EndpointRole::Bind
         && host
             .as_deref()
-            .is_some_and(|host| host.parse::<IpAddr>().is_err() && !is_interface(host))
+            .is_some_and(|host| host.parse::<IpAddr>().is_err() && !is_interface_name(host))
     {
         return Err("bind needs an IP address, an interface name or *");
     }
@@ -124,7 +126,7 @@ fn parse_tcp(rest: &str, role: Role) -> Result<TcpEndpoint, &'static str> {
 }
 
 fn parse_source(source: &str) -> Result<SocketAddr, &'static str> {
-    let wrong = "source is not an IP address";
+    let error = "source is not an IP address";
     if let Ok(address) = source.parse::<SocketAddr>() {
         return Ok(address);
     }
@@ -138,7 +140,7 @@ fn parse_source(source: &str) -> Result<SocketAddr, &'static str> {
         .unwrap_or(bare);
     bare.parse::<IpAddr>()
         .map(|address| SocketAddr::new(address, 0))
-        .map_err(|_| wrong)
+        .map_err(|_| error)
 }
 
 impl fmt::Display for Endpoint {
@@ -162,22 +164,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zmq_1_3_endpoints_that_parse() {
+    fn valid_endpoints_round_trip() {
         for (text, role) in [
-            ("tcp://127.0.0.1:5555", Role::Bind),
-            ("tcp://[::1]:5555", Role::Connect),
-            ("tcp://example.org:1", Role::Connect),
-            ("tcp://*:5", Role::Bind),
-            ("tcp://eth0:5", Role::Bind),
-            ("ipc:///tmp/x", Role::Connect),
-            ("ipc://@name", Role::Bind),
-            ("inproc://a b", Role::Bind),
+            ("tcp://127.0.0.1:5555", EndpointRole::Bind),
+            ("tcp://[::1]:5555", EndpointRole::Connect),
+            ("tcp://example.org:1", EndpointRole::Connect),
+            ("tcp://*:5", EndpointRole::Bind),
+            ("tcp://eth0:5", EndpointRole::Bind),
+            ("ipc:///tmp/x", EndpointRole::Connect),
+            ("ipc://@name", EndpointRole::Bind),
+            ("inproc://a b", EndpointRole::Bind),
         ] {
             assert_eq!(Endpoint::parse(text, role).unwrap().to_string(), text);
         }
-        let wild = Endpoint::parse("tcp://*:*", Role::Bind).unwrap();
-        assert_eq!(wild.to_string(), "tcp://*:0");
-        let Endpoint::Tcp(tcp) = Endpoint::parse("tcp://127.0.0.2:0;h:1", Role::Connect).unwrap()
+        let wildcard = Endpoint::parse("tcp://*:*", EndpointRole::Bind).unwrap();
+        assert_eq!(wildcard.to_string(), "tcp://*:0");
+        let Endpoint::Tcp(tcp) =
+            Endpoint::parse("tcp://127.0.0.2:0;h:1", EndpointRole::Connect).unwrap()
         else {
             panic!("tcp");
         };
@@ -185,19 +188,19 @@ mod tests {
     }
 
     #[test]
-    fn zmq_1_3_endpoints_that_do_not() {
+    fn invalid_endpoints_are_rejected() {
         for (text, role) in [
-            ("tcp://127.0.0.1", Role::Connect),
-            ("tcp://127.0.0.1:*", Role::Connect),
-            ("tcp://127.0.0.1:0", Role::Connect),
-            ("tcp://127.0.0.1:70000", Role::Connect),
-            ("tcp://:1", Role::Connect),
-            ("tcp://::1:1", Role::Connect),
-            ("tcp://broker.example.org:1", Role::Bind),
-            ("ipc://", Role::Bind),
-            ("ipc://*", Role::Connect),
-            ("inproc://", Role::Bind),
-            ("nonsense", Role::Bind),
+            ("tcp://127.0.0.1", EndpointRole::Connect),
+            ("tcp://127.0.0.1:*", EndpointRole::Connect),
+            ("tcp://127.0.0.1:0", EndpointRole::Connect),
+            ("tcp://127.0.0.1:70000", EndpointRole::Connect),
+            ("tcp://:1", EndpointRole::Connect),
+            ("tcp://::1:1", EndpointRole::Connect),
+            ("tcp://broker.example.org:1", EndpointRole::Bind),
+            ("ipc://", EndpointRole::Bind),
+            ("ipc://*", EndpointRole::Connect),
+            ("inproc://", EndpointRole::Bind),
+            ("nonsense", EndpointRole::Bind),
         ] {
             let result = Endpoint::parse(text, role);
             assert!(
@@ -206,9 +209,9 @@ mod tests {
             );
         }
         let long = format!("ipc:///{}", "x".repeat(107));
-        assert!(Endpoint::parse(&long, Role::Bind).is_err());
+        assert!(Endpoint::parse(&long, EndpointRole::Bind).is_err());
         let scheme = "pgm".to_owned();
-        let result = Endpoint::parse("pgm://eth0;239.0.0.1:1", Role::Bind);
+        let result = Endpoint::parse("pgm://eth0;239.0.0.1:1", EndpointRole::Bind);
         assert_eq!(result, Err(Error::ProtocolNotSupported { scheme }));
     }
 }

@@ -1,21 +1,23 @@
-//! What can go wrong for a caller, in stable names. [zmq 1.2]
+//! Error types.
 
 use crate::message::Message;
 
-/// Error of a socket or context call. Names in brackets are those that libzmq users know.
+/// Error returned by socket and context methods. The equivalent libzmq error code is given in
+/// parentheses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Would have to wait, or the timeout has passed (`EAGAIN`).
+    /// The operation would block, or its timeout has expired (`EAGAIN`).
     #[error("operation would block or timed out")]
     Again,
-    /// Not now: send and receive alternate on this type (`EFSM`).
+    /// The operation is out of order. REQ and REP sockets alternate between send and receive
+    /// (`EFSM`).
     #[error("operation is out of order: REQ and REP sockets must alternate send and receive")]
     State,
-    /// No peer with this routing id (`EHOSTUNREACH`).
+    /// No peer has this routing ID (`EHOSTUNREACH`).
     #[error("no peer with this routing id")]
     HostUnreachable,
-    /// The peer that was asked went away before it replied.
+    /// The peer that received the request disconnected before it replied.
     #[error("peer disconnected before it replied")]
     PeerLost,
     /// A peer refused this socket, and no other peer is connected or can still connect.
@@ -34,90 +36,91 @@ pub enum Error {
     /// The context was shut down or the socket closed (`ETERM`).
     #[error("context terminated")]
     Terminated,
-    /// Somebody else is bound there (`EADDRINUSE`).
+    /// The address is already bound (`EADDRINUSE`).
     #[error("address in use: {endpoint}")]
     AddrInUse {
-        /// The endpoint asked for.
+        /// The requested endpoint.
         endpoint: String,
     },
-    /// There is no such address here (`EADDRNOTAVAIL`).
+    /// The address does not exist on this host (`EADDRNOTAVAIL`).
     #[error("address not available: {endpoint}")]
     AddrNotAvailable {
-        /// The endpoint asked for.
+        /// The requested endpoint.
         endpoint: String,
     },
-    /// No such transport (`EPROTONOSUPPORT`).
+    /// The transport is not supported (`EPROTONOSUPPORT`).
     #[error("transport not supported: {scheme}")]
     ProtocolNotSupported {
-        /// What stood before `://`.
+        /// The endpoint's scheme, without `://`.
         scheme: String,
     },
     /// The endpoint does not parse (`EINVAL`).
-    #[error("invalid endpoint {endpoint:?}: {fact}")]
+    #[error("invalid endpoint {endpoint:?}: {reason}")]
     InvalidEndpoint {
-        /// The endpoint asked for.
+        /// The requested endpoint.
         endpoint: String,
-        /// What is wrong with it.
-        fact: &'static str,
+        /// A description of the problem.
+        reason: &'static str,
     },
-    /// This socket is not bound or connected there (`ENOENT`).
+    /// The socket is not bound or connected to the endpoint (`ENOENT`).
     #[error("socket is not bound or connected to {endpoint}")]
     NoSuchEndpoint {
-        /// The endpoint asked for.
+        /// The requested endpoint.
         endpoint: String,
     },
-    /// Options that do not go together (`EINVAL`).
-    #[error("option {option}: {fact}")]
+    /// An option is invalid or conflicts with another one (`EINVAL`).
+    #[error("option {option}: {reason}")]
     InvalidOption {
         /// Name of the option.
         option: &'static str,
-        /// What is wrong with it.
-        fact: &'static str,
+        /// A description of the problem.
+        reason: &'static str,
     },
-    /// No option of this name (`EINVAL`).
+    /// The option name is unknown (`EINVAL`).
     #[error("unknown option: {option}")]
     UnknownOption {
-        /// The name asked for.
+        /// The requested name.
         option: String,
     },
-    /// The message is above what its peer takes, which is known within a process (`EMSGSIZE`). Elsewhere the peer closes.
+    /// The message exceeds the size limit of an `inproc` peer (`EMSGSIZE`). With other transports,
+    /// the peer closes the connection instead.
     #[error("message too large: {got_bytes} bytes, the limit is {max_bytes}")]
     MessageTooLarge {
-        /// Its size.
+        /// The size of the message.
         got_bytes: u64,
         /// The limit.
         max_bytes: u64,
     },
-    /// The context has as many sockets as it may have (`EMFILE`).
+    /// The context has reached its socket limit (`EMFILE`).
     #[error("too many sockets: the limit is {max}; raise `ContextOptions::max_sockets`")]
     TooManySockets {
         /// The limit.
         max: usize,
     },
-    /// The system refused access (`EACCES`).
+    /// The operating system denied access (`EACCES`).
     #[error("access denied: {endpoint}")]
     AccessDenied {
-        /// The endpoint asked for.
+        /// The requested endpoint.
         endpoint: String,
     },
-    /// The system refused for another reason.
+    /// Any other I/O error.
     #[error("{endpoint}: {kind}")]
     Io {
-        /// The endpoint asked for.
+        /// The requested endpoint.
         endpoint: String,
         /// The kind of error.
         kind: std::io::ErrorKind,
     },
-    /// A group of RADIO and DISH has at most 255 octets, none of them 0 (`EINVAL`).
+    /// A RADIO or DISH group name is longer than 255 bytes or contains a NUL byte (`EINVAL`).
     #[error("invalid group name: must be at most 255 bytes and contain no NUL byte")]
     InvalidGroup,
-    /// No tokio runtime runs here.
+    /// The method was called outside a tokio runtime.
     #[error("no tokio runtime: call this from within a runtime")]
     NoRuntime,
 }
 
 impl Error {
-    /// The number that a monitor of libzmq would show, where there is one on Linux.
+    /// Returns the Linux error number that a libzmq monitor would report, or 0.
     pub(crate) const fn errno(&self) -> u32 {
         match self {
             Self::Again => 11,
@@ -144,22 +147,23 @@ impl Error {
     }
 }
 
-/// A message that could not be queued, given back.
+/// Error returned by `try_send`. It contains the message that could not be queued.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct TrySendError {
-    /// Why.
+    /// The cause of the failure.
     #[source]
     pub reason: Error,
-    /// The message, untouched.
+    /// The unsent message.
     pub message: Message,
 }
 
-/// Why [`crate::XPubSocket::refuse`] did nothing.
+/// Error returned by [`crate::XPubSocket::refuse`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RefuseError {
-    /// No subscription was received yet, or the peer it came from has gone. Nobody else is touched.
+    /// No subscription has been received yet, or its sender has disconnected. No other peer is
+    /// affected.
     #[error("the subscriber is not connected")]
     NoPeer,
 }

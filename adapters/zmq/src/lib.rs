@@ -1,4 +1,5 @@
-//! Async ZeroMQ in pure Rust: an implementation of ZMTP 3.1 on tokio that interoperates with libzmq.
+//! Async ZeroMQ in pure Rust: an implementation of ZMTP 3.1 on tokio that interoperates with
+//! libzmq.
 //!
 //! Create a [`Context`], then create sockets in it. Each ZeroMQ socket type is a Rust type that has
 //! only the methods valid for it.
@@ -22,7 +23,7 @@
 //! ```
 //!
 //! - [`SocketOptions`] sets high-water marks, timeouts, heartbeats and [`Security`].
-//! - [`XPubSocket::with_admission`] creates a publisher that admits or refuses each subscription.
+//! - [`XPubSocket::with_admission`] creates a publisher that accepts or rejects each subscription.
 //! - [`proxy()`] forwards messages between two sockets.
 //! - [`zmtp`] is the wire protocol on its own, without I/O.
 //!
@@ -48,15 +49,15 @@ pub mod z85;
 mod zap;
 pub mod zmtp;
 
-pub use context::{Context, ContextOptions, DEFAULT_SHUTDOWN};
+pub use context::{Context, ContextOptions, DEFAULT_SHUTDOWN_TIMEOUT};
 pub use core::{Counters, Traffic};
 pub use engine::EndpointState;
 pub use error::{Error, RefuseError, TrySendError};
 pub use message::{Message, PeerInfo};
-pub use monitor::{EventKind, MONITOR_QUEUE, MonitorEvent, MonitorStream};
+pub use monitor::{EventKind, MONITOR_QUEUE_CAPACITY, MonitorEvent, MonitorStream};
 pub use options::{
-    CurveAuth, DuplicatePolicy, Keepalive, LiveOption, OPTIONS, OptionInfo, OptionValue, PlainAuth,
-    Security, SocketOptions, SubOverflow, SubscriptionModel, Support,
+    CurveAuth, DuplicatePolicy, Keepalive, LiveOption, OPTIONS, OptionInfo, OptionSupport,
+    OptionValue, PlainAuth, Security, SocketOptions, SubOverflow, SubscriptionModel,
 };
 pub use proxy::{
     ControlSocket, ProxyCommand, ProxyControl, ProxyFuture, ProxySocket, ProxyStatistics, proxy,

@@ -1,4 +1,4 @@
-//! Messages and what is known about their senders.
+//! Messages and the properties of their senders.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::zmtp::{Frames, Metadata, SocketType};
 use std::sync::Arc;
 
-/// One or more frames, and for received ones the peer they came from.
+/// A message of one or more frames. A received message also identifies its sender.
 #[derive(Debug, Clone)]
 pub struct Message {
     pub(crate) frames: Frames,
@@ -15,7 +15,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// A message of these frames; none becomes one empty frame.
+    /// Creates a message from `frames`. An empty iterator produces one empty frame.
     #[must_use]
     pub fn multipart(frames: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
         Self {
@@ -24,31 +24,31 @@ impl Message {
         }
     }
 
-    /// The frames in order.
+    /// Returns the frames.
     #[must_use]
     pub fn frames(&self) -> &[Bytes] {
         self.frames.as_slice()
     }
 
-    /// The frames in order, owned.
+    /// Consumes the message and returns its frames.
     #[must_use]
     pub fn into_frames(self) -> Vec<Bytes> {
         self.frames.into_vec()
     }
 
-    /// The first frame; there always is one.
+    /// Returns the first frame. Every message has at least one.
     #[must_use]
     pub fn first(&self) -> &Bytes {
         self.frames.first()
     }
 
-    /// Octets of all frames.
+    /// Returns the total size of all frames in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.frames.bytes()
     }
 
-    /// Who sent it; `None` for messages that were made here.
+    /// Returns the sender, or `None` if the message was created locally.
     #[must_use]
     pub fn peer(&self) -> Option<&PeerInfo> {
         self.peer.as_deref()
@@ -56,7 +56,7 @@ impl Message {
 }
 
 impl PartialEq for Message {
-    /// Equal frames; where they came from does not matter.
+    /// Compares the frames and ignores the sender.
     fn eq(&self, other: &Self) -> bool {
         self.frames == other.frames
     }
@@ -73,29 +73,31 @@ impl<B: Into<Bytes>> From<B> for Message {
     }
 }
 
-/// What is known about a connected peer.
+/// The properties of a connected peer.
 ///
-/// `user_id` and `curve_key` were established by the mechanism; everything else is the peer's own claim. A routing id
-/// is an address inside one ROUTER, never an identity. [zmq 8]
+/// `user_id` and `curve_key` are authenticated by the security mechanism. The socket type, routing
+/// ID and metadata that the peer announces are not. In particular, a routing ID is an address
+/// within one ROUTER socket, not an identity.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct PeerInfo {
-    /// Number of the connection, unique in the life of the socket.
+    /// The connection ID, unique for the lifetime of the socket.
     pub connection: u64,
-    /// Type the peer announced.
+    /// The socket type that the peer announced.
     pub socket_type: Option<SocketType>,
-    /// Routing id under which ROUTER addresses it; empty elsewhere when the peer claimed none.
+    /// The routing ID by which a ROUTER addresses the peer. On other sockets, it is empty unless
+    /// the peer announced one.
     pub routing_id: Bytes,
-    /// User id that the authentication handler gave.
+    /// The user ID that authentication assigned.
     pub user_id: Option<String>,
-    /// Long-term key a CURVE client proved to hold.
+    /// The long-term public key of a CURVE client.
     pub curve_key: Option<[u8; 32]>,
-    /// Address on the other side of a TCP connection.
+    /// The remote address of a TCP connection.
     pub remote_address: Option<SocketAddr>,
     /// Properties that the peer announced and the authentication handler added.
     pub metadata: Metadata,
     /// Endpoint of this socket through which it is connected.
     pub endpoint: String,
-    /// Whether it understands commands after the handshake.
-    pub speaks_3_1: bool,
+    /// Whether the peer uses ZMTP 3.1 or later, and so accepts commands after the handshake.
+    pub is_zmtp_3_1: bool,
 }

@@ -1,4 +1,4 @@
-//! What happens to connections, as a bounded stream. [zmq 12]
+//! Socket monitoring: connection events as a bounded stream, like `zmq_socket_monitor`.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -12,21 +12,21 @@ use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::options::SocketOptions;
 use crate::socket::PairSocket;
-use crate::socket::handle::Handle;
+use crate::socket::handle::SocketHandle;
 
-/// Most events kept for one monitor; the oldest goes first.
-pub const MONITOR_QUEUE: usize = 1024;
+/// Maximum number of events queued per monitor. The oldest event is dropped first.
+pub const MONITOR_QUEUE_CAPACITY: usize = 1024;
 
-/// Kind of an event, with libzmq's numbers; the last three are ours.
+/// The kind of a monitor event, with libzmq's `ZMQ_EVENT_*` values. The last three are extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 #[repr(u32)]
 pub enum EventKind {
-    /// A connection was made.
+    /// A connection was established.
     Connected = 0x0001,
-    /// A connection is being made.
+    /// A connection attempt has started.
     ConnectDelayed = 0x0002,
-    /// Will be tried again after `value` milliseconds.
+    /// The next connection attempt starts in `value` milliseconds.
     ConnectRetried = 0x0004,
     /// A listener is bound.
     Listening = 0x0008,
@@ -34,72 +34,73 @@ pub enum EventKind {
     BindFailed = 0x0010,
     /// A connection was accepted.
     Accepted = 0x0020,
-    /// Accepting failed, or too many peers.
+    /// Accepting a connection failed, or a limit was reached.
     AcceptFailed = 0x0040,
     /// A listener was closed, or a connection attempt failed.
     Closed = 0x0080,
-    /// Closing a descriptor failed. Never sent here: the system does not say.
+    /// Closing a descriptor failed. This implementation never emits this event.
     CloseFailed = 0x0100,
     /// A connection has ended, whatever the cause.
     Disconnected = 0x0200,
     /// The last event of every monitor.
     MonitorStopped = 0x0400,
-    /// The handshake ended without a reason on the wire; `detail` says more.
+    /// The handshake failed because of an I/O error or a timeout, described in `detail`.
     HandshakeFailedNoDetail = 0x0800,
-    /// The peer is visible to the socket.
+    /// The handshake succeeded and the peer is attached to the socket.
     HandshakeSucceeded = 0x1000,
-    /// The peer broke the protocol; `value` is a [`crate::zmtp::ProtocolCode`].
+    /// The peer violated the protocol during the handshake. `value` is a
+    /// [`crate::zmtp::ProtocolCode`].
     HandshakeFailedProtocol = 0x2000,
-    /// Authentication refused; `value` is 300, 400 or 500.
+    /// Authentication failed. `value` is the ZAP status 300, 400 or 500.
     HandshakeFailedAuth = 0x4000,
-    /// The peer sent ERROR in traffic; `detail` is its reason.
+    /// The peer sent ERROR. `detail` is its reason.
     PeerError = 0x1_0000,
-    /// We refused the peer; `detail` is our reason.
+    /// This socket refused the peer. `detail` is the reason.
     PeerRefused = 0x2_0000,
-    /// The peer broke the protocol in traffic.
+    /// The peer violated the protocol after the handshake.
     PeerViolation = 0x4_0000,
 }
 
-/// One event.
+/// A connection event of a socket.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct MonitorEvent {
-    /// What happened.
+    /// The kind of event.
     pub kind: EventKind,
     /// Endpoint of this socket.
     pub endpoint: String,
-    /// The peer, once its handshake was done.
+    /// The peer, if its handshake has completed.
     pub peer: Option<Arc<PeerInfo>>,
     /// A number whose meaning depends on the kind.
     pub value: u32,
-    /// A reason in words, or empty.
+    /// A human-readable description, or empty.
     pub detail: String,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct EventQueue {
     events: VecDeque<MonitorEvent>,
     dropped: u64,
     stopped: bool,
 }
 
 #[derive(Debug, Default)]
-struct Channel {
+struct MonitorChannel {
     mask: u32,
-    queue: Mutex<Queue>,
+    queue: Mutex<EventQueue>,
     changed: Notify,
 }
 
 /// Receives the events of one socket.
 #[derive(Debug)]
-pub struct MonitorStream(Arc<Channel>);
+pub struct MonitorStream(Arc<MonitorChannel>);
 
 impl MonitorStream {
-    /// The next event; `None` after [`EventKind::MonitorStopped`].
+    /// Returns the next event, or `None` after [`EventKind::MonitorStopped`].
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost when the future is dropped.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<MonitorEvent> {
         loop {
             let changed = self.0.changed.notified();
@@ -116,11 +117,11 @@ impl MonitorStream {
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         lock(&self.0.queue).stopped
     }
 
-    /// Events that were thrown away because nobody took them.
+    /// Returns the number of events that were dropped because the queue was full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         lock(&self.0.queue).dropped
@@ -130,17 +131,17 @@ impl MonitorStream {
 /// Sends events to every monitor of a socket.
 #[derive(Debug, Default)]
 pub(crate) struct MonitorHub {
-    channels: Mutex<Vec<Weak<Channel>>>,
+    channels: Mutex<Vec<Weak<MonitorChannel>>>,
 }
 
 impl MonitorHub {
-    pub(crate) fn watch(&self, mask: u32) -> MonitorStream {
-        let channel = Arc::new(Channel {
+    pub(crate) fn subscribe(&self, mask: u32) -> MonitorStream {
+        let channel = Arc::new(MonitorChannel {
             mask,
-            ..Channel::default()
+            ..MonitorChannel::default()
         });
         let mut channels = lock(&self.channels);
-        channels.retain(|known| known.strong_count() > 0);
+        channels.retain(|weak| weak.strong_count() > 0);
         channels.push(Arc::downgrade(&channel));
         MonitorStream(channel)
     }
@@ -154,7 +155,7 @@ impl MonitorHub {
             if queue.stopped {
                 continue;
             }
-            if queue.events.len() >= MONITOR_QUEUE {
+            if queue.events.len() >= MONITOR_QUEUE_CAPACITY {
                 queue.events.pop_front();
                 queue.dropped += 1;
             }
@@ -164,7 +165,7 @@ impl MonitorHub {
         }
     }
 
-    /// Sends the last event to everybody, whatever they asked for.
+    /// Sends `MonitorStopped` to all monitors, regardless of their masks.
     pub(crate) fn stop(&self) {
         for channel in std::mem::take(&mut *lock(&self.channels))
             .iter()
@@ -185,19 +186,19 @@ impl MonitorHub {
     }
 }
 
-/// Sends events in libzmq's encoding to whoever connects a PAIR to an `inproc` endpoint.
-pub(crate) fn serve(handle: &Handle, endpoint: &str, mask: u16) -> Result<(), Error> {
+/// Binds a PAIR socket to an `inproc` endpoint and sends events on it in libzmq's encoding.
+pub(crate) fn serve(handle: &SocketHandle, endpoint: &str, mask: u16) -> Result<(), Error> {
     if !endpoint.starts_with("inproc://") {
         return Err(Error::InvalidEndpoint {
             endpoint: endpoint.to_owned(),
-            fact: "a monitor endpoint must use inproc://",
+            reason: "a monitor endpoint must use inproc://",
         });
     }
     let context = Context {
         inner: Arc::clone(&handle.shared.context),
     };
     let options = SocketOptions {
-        send_timeout: Some(PATIENCE),
+        send_timeout: Some(SEND_TIMEOUT),
         ..SocketOptions::default()
     };
     let pair = PairSocket::with_options(&context, options)?;
@@ -206,9 +207,10 @@ pub(crate) fn serve(handle: &Handle, endpoint: &str, mask: u16) -> Result<(), Er
     handle.shared.context.spawn(async move {
         while let Some(event) = events.next().await {
             let message = encode(&event);
-            // While nobody listens the next events wait in their bounded queue, and go with the socket.
+            // While no peer is connected, events wait in the bounded queue. They are dropped when
+            // the socket closes.
             while let Err(error) = pair.send(message.clone()).await {
-                if error != Error::Again || events.is_over() {
+                if error != Error::Again || events.is_stopped() {
                     return;
                 }
             }
@@ -216,8 +218,8 @@ pub(crate) fn serve(handle: &Handle, endpoint: &str, mask: u16) -> Result<(), Er
     })
 }
 
-/// How long the last events of a closed socket wait for a listener.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long the last events of a closed socket wait for a peer.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn encode(event: &MonitorEvent) -> Message {
     let kind = u16::try_from(event.kind as u32).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Proxies: two sockets that feed each other. [zmq 13]
+//! Proxies that forward messages between two sockets, like `zmq_proxy`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,36 +7,36 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::error::Error;
 use crate::message::Message;
-use crate::socket::handle::{Handle, message};
+use crate::socket::handle::{SocketHandle, into_message};
 use crate::socket::{
     DealerSocket, PairSocket, PubSocket, PullSocket, PushSocket, RepSocket, RouterSocket,
     SubSocket, XPubSocket, XSubSocket,
 };
 use crate::zmtp::SocketType;
 
-/// A socket that can stand at one end of a proxy.
+/// A socket that can be the frontend, backend or capture socket of a proxy.
 ///
-/// Sealed: the types that make sense are known. PULL, SUB and the like only feed, PUSH and PUB only take.
+/// This trait is sealed. PULL and SUB sockets only receive, and PUSH and PUB sockets only send.
 pub trait ProxySocket: sealed::Sealed {}
 
 mod sealed {
-    use crate::socket::handle::Handle;
+    use crate::socket::handle::SocketHandle;
 
-    /// Gives the socket below its type.
+    /// Provides access to the untyped socket handle.
     #[expect(unnameable_types, reason = "sealed")]
     pub trait Sealed {
         #[doc(hidden)]
         #[expect(private_interfaces, reason = "sealed")]
-        fn handle(&self) -> &Handle;
+        fn handle(&self) -> &SocketHandle;
     }
 }
 
-/// A socket that can tell a proxy what to do: REP, PAIR, PULL or SUB. Sealed.
+/// A socket that can receive proxy commands: REP, PAIR, PULL or SUB. This trait is sealed.
 pub trait ControlSocket: sealed::Sealed {}
 
 impl sealed::Sealed for RepSocket {
     #[expect(private_interfaces, reason = "sealed")]
-    fn handle(&self) -> &Handle {
+    fn handle(&self) -> &SocketHandle {
         &self.handle
     }
 }
@@ -51,7 +51,7 @@ macro_rules! proxied {
         $(
             impl sealed::Sealed for $name {
                 #[expect(private_interfaces, reason = "sealed")]
-                fn handle(&self) -> &Handle {
+                fn handle(&self) -> &SocketHandle {
                     &self.handle
                 }
             }
@@ -75,37 +75,37 @@ proxied!(
 /// A proxy that runs while it is polled.
 pub type ProxyFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Error>> + Send + 'a>>;
 
-/// What a steered proxy is told.
+/// A command for a steerable proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProxyCommand {
-    /// Take nothing more from either side.
+    /// Stop receiving from both sockets.
     Pause,
-    /// Go on.
+    /// Resume receiving.
     Resume,
-    /// End; the proxy returns.
+    /// Stop the proxy, which then returns `Ok(())`.
     Terminate,
 }
 
-/// Messages and octets that passed.
+/// Message and byte counts of a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ProxyStatistics {
-    /// Messages received by the front.
+    /// Messages received by the frontend.
     pub front_in: u64,
-    /// Octets received by the front.
+    /// Bytes received by the frontend.
     pub front_in_bytes: u64,
-    /// Messages sent by the front.
+    /// Messages sent by the frontend.
     pub front_out: u64,
-    /// Octets sent by the front.
+    /// Bytes sent by the frontend.
     pub front_out_bytes: u64,
-    /// Messages received by the back.
+    /// Messages received by the backend.
     pub back_in: u64,
-    /// Octets received by the back.
+    /// Bytes received by the backend.
     pub back_in_bytes: u64,
-    /// Messages sent by the back.
+    /// Messages sent by the backend.
     pub back_out: u64,
-    /// Octets sent by the back.
+    /// Bytes sent by the backend.
     pub back_out_bytes: u64,
 }
 
@@ -125,208 +125,214 @@ impl ProxyStatistics {
     }
 }
 
-enum Order {
+enum ControlRequest {
     Command(ProxyCommand),
     Statistics(oneshot::Sender<ProxyStatistics>),
 }
 
-/// Steers a proxy from outside.
+/// A handle that controls a running proxy.
 #[derive(Debug, Clone)]
-pub struct ProxyControl(mpsc::Sender<Order>);
+pub struct ProxyControl(mpsc::Sender<ControlRequest>);
 
 impl ProxyControl {
-    /// Tells the proxy what to do.
+    /// Sends a command to the proxy.
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`] when it has ended.
+    /// Returns [`Error::Terminated`] if the proxy has stopped.
     pub async fn send(&self, command: ProxyCommand) -> Result<(), Error> {
         self.0
-            .send(Order::Command(command))
+            .send(ControlRequest::Command(command))
             .await
             .map_err(|_| Error::Terminated)
     }
 
-    /// Asks what has passed.
+    /// Returns the proxy's statistics.
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`] when it has ended.
+    /// Returns [`Error::Terminated`] if the proxy has stopped.
     pub async fn statistics(&self) -> Result<ProxyStatistics, Error> {
-        let (answer, asked) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.0
-            .send(Order::Statistics(answer))
+            .send(ControlRequest::Statistics(reply))
             .await
             .map_err(|_| Error::Terminated)?;
-        asked.await.map_err(|_| Error::Terminated)
+        response.await.map_err(|_| Error::Terminated)
     }
 }
 
-/// Moves messages between two sockets, both ways at once, until the context ends.
+/// Forwards messages between two sockets in both directions until the context is shut down.
 ///
-/// A message is taken from one side only to be given to the other: what the other cannot take yet holds this direction
-/// back, and not the opposite one. A capture socket gets a copy of everything; when it is full it misses copies.
+/// Backpressure in one direction does not block the other. The `capture` socket receives a copy of
+/// every message; copies are dropped while it is full.
 ///
 /// # Errors
 ///
-/// What ended it, usually [`Error::Terminated`], or [`Error::Refused`] if either socket was refused.
+/// Returns the error that stopped the proxy: usually [`Error::Terminated`], or [`Error::Refused`]
+/// if either socket was refused.
 ///
 /// # Cancel safety
 ///
-/// One message per direction that was taken and not given yet is lost.
+/// Dropping the future loses at most one message per direction.
 pub async fn proxy(
-    front: &impl ProxySocket,
-    back: &impl ProxySocket,
+    frontend: &impl ProxySocket,
+    backend: &impl ProxySocket,
     capture: Option<&dyn ProxySocket>,
 ) -> Result<(), Error> {
-    let (_control, orders) = mpsc::channel(1);
+    let (_control, requests) = mpsc::channel(1);
     run(
-        front.handle(),
-        back.handle(),
+        frontend.handle(),
+        backend.handle(),
         capture.map(sealed::Sealed::handle),
-        orders,
+        requests,
     )
     .await
 }
 
-/// As [`proxy`], with a handle to pause, resume, end and ask it. Dropping the handle leaves it running.
+/// Like [`proxy`], but also returns a handle to control it. Dropping the handle does not stop the
+/// proxy.
 pub fn proxy_steerable<'a>(
-    front: &'a impl ProxySocket,
-    back: &'a impl ProxySocket,
+    frontend: &'a impl ProxySocket,
+    backend: &'a impl ProxySocket,
     capture: Option<&'a dyn ProxySocket>,
 ) -> (ProxyControl, ProxyFuture<'a>) {
-    let (control, orders) = mpsc::channel(16);
+    let (control, requests) = mpsc::channel(16);
     let capture = capture.map(sealed::Sealed::handle);
     (
         ProxyControl(control),
-        Box::pin(run(front.handle(), back.handle(), capture, orders)),
+        Box::pin(run(frontend.handle(), backend.handle(), capture, requests)),
     )
 }
 
-/// As [`proxy`], and obeys the words that a socket brings: `PAUSE`, `RESUME`, `TERMINATE` and `STATISTICS`.
+/// Like [`proxy`], but accepts the commands `PAUSE`, `RESUME`, `TERMINATE` and `STATISTICS` on the
+/// `control` socket.
 ///
-/// `STATISTICS` is answered with 8 frames of 64 bits in the order of the host, as [`ProxyStatistics`] lists them. A REP
-/// answers everything else with an empty frame, once it is done. A SUB must be subscribed to the words.
+/// The reply to `STATISTICS` has eight frames, each a native-endian `u64`, in the field order of
+/// [`ProxyStatistics`]. A REP socket replies to any other command with an empty frame. A SUB socket
+/// must subscribe to the commands.
 ///
 /// # Errors
 ///
-/// As [`proxy`]; none after `TERMINATE`.
+/// See [`proxy`]. Returns `Ok(())` after `TERMINATE`.
 ///
 /// # Cancel safety
 ///
-/// As [`proxy`].
+/// See [`proxy`].
 pub async fn proxy_controlled(
-    front: &impl ProxySocket,
-    back: &impl ProxySocket,
+    frontend: &impl ProxySocket,
+    backend: &impl ProxySocket,
     capture: Option<&dyn ProxySocket>,
     control: &impl ControlSocket,
 ) -> Result<(), Error> {
-    let (steer, running) = proxy_steerable(front, back, capture);
+    let (proxy_control, running) = proxy_steerable(frontend, backend, capture);
     tokio::select! {
         biased;
-        ended = running => ended,
-        failed = obey(&steer, control.handle()) => failed,
+        result = running => result,
+        result = serve_control(&proxy_control, control.handle()) => result,
     }
 }
 
-async fn obey(steer: &ProxyControl, control: &Handle) -> Result<(), Error> {
-    let answer = |message: Message| {
-        // Who asked may have left, and PULL and SUB have no way to answer.
+async fn serve_control(proxy_control: &ProxyControl, control: &SocketHandle) -> Result<(), Error> {
+    let reply = |message: Message| {
+        // PULL and SUB cannot reply. Errors are ignored because the requester may have
+        // disconnected.
         if matches!(control.shared.kind, SocketType::Rep | SocketType::Pair) {
-            let answered = control.try_send(message);
-            drop(answered);
+            let sent = control.try_send(message);
+            drop(sent);
         }
     };
-    let owes = control.shared.kind == SocketType::Rep;
+    let must_reply = control.shared.kind == SocketType::Rep;
     loop {
-        let word = message(control.recv().await?);
-        let command = match &word.first()[..] {
+        let command_message = into_message(control.recv().await?);
+        let command = match &command_message.first()[..] {
             b"PAUSE" => Some(ProxyCommand::Pause),
             b"RESUME" => Some(ProxyCommand::Resume),
             b"TERMINATE" => Some(ProxyCommand::Terminate),
             b"STATISTICS" => {
-                answer(steer.statistics().await?.to_message());
+                reply(proxy_control.statistics().await?.to_message());
                 continue;
             }
             _ => None,
         };
         if command == Some(ProxyCommand::Terminate) {
-            // Afterwards nobody is left to say it.
-            if owes {
-                answer("".into());
+            // Reply first, because this future is dropped when the proxy stops.
+            if must_reply {
+                reply("".into());
             }
-            steer.send(ProxyCommand::Terminate).await?;
+            proxy_control.send(ProxyCommand::Terminate).await?;
             return std::future::pending().await;
         }
         if let Some(command) = command {
-            steer.send(command).await?;
-            // Orders are carried out in turn: when this one is answered, the other is done.
-            steer.statistics().await?;
+            proxy_control.send(command).await?;
+            // Requests are handled in order, so this round trip waits for the command to take
+            // effect.
+            proxy_control.statistics().await?;
         }
-        if owes {
-            answer("".into());
+        if must_reply {
+            reply("".into());
         }
     }
 }
 
 async fn run(
-    front: &Handle,
-    back: &Handle,
-    capture: Option<&Handle>,
-    mut orders: mpsc::Receiver<Order>,
+    frontend: &SocketHandle,
+    backend: &SocketHandle,
+    capture: Option<&SocketHandle>,
+    mut requests: mpsc::Receiver<ControlRequest>,
 ) -> Result<(), Error> {
-    let mut passed = ProxyStatistics::default();
+    let mut stats = ProxyStatistics::default();
     let mut paused = false;
-    // What was taken and waits for room on the other side.
+    // The message in each direction that was received but not sent yet.
     let (mut to_back, mut to_front) = (None, None);
-    // A side that only feeds, or only takes, has one direction.
-    let goes_back = receives(front) && sends(back);
-    let goes_front = receives(back) && sends(front);
-    let mut steered = true;
+    // A socket that only sends or only receives disables one direction.
+    let forwards_to_back = can_receive(frontend) && can_send(backend);
+    let forwards_to_front = can_receive(backend) && can_send(frontend);
+    let mut has_control = true;
     loop {
-        let take_front = !paused && goes_back && to_back.is_none();
-        let take_back = !paused && goes_front && to_front.is_none();
+        let read_front = !paused && forwards_to_back && to_back.is_none();
+        let read_back = !paused && forwards_to_front && to_front.is_none();
         tokio::select! {
-            order = orders.recv(), if steered => match order {
-                None => steered = false,
-                Some(Order::Command(ProxyCommand::Pause)) => paused = true,
-                Some(Order::Command(ProxyCommand::Resume)) => paused = false,
-                Some(Order::Command(ProxyCommand::Terminate)) => return Ok(()),
-                Some(Order::Statistics(answer)) => {
-                    // Whoever asked may have left.
-                    let _: Result<(), ProxyStatistics> = answer.send(passed);
+            request = requests.recv(), if has_control => match request {
+                None => has_control = false,
+                Some(ControlRequest::Command(ProxyCommand::Pause)) => paused = true,
+                Some(ControlRequest::Command(ProxyCommand::Resume)) => paused = false,
+                Some(ControlRequest::Command(ProxyCommand::Terminate)) => return Ok(()),
+                Some(ControlRequest::Statistics(reply)) => {
+                    // The caller may have been cancelled.
+                    let _: Result<(), ProxyStatistics> = reply.send(stats);
                 }
             },
-            received = front.recv(), if take_front => {
-                let message = message(received?);
-                passed.front_in += 1;
-                passed.front_in_bytes += message.size_bytes() as u64;
-                copy(capture, &message);
+            received = frontend.recv(), if read_front => {
+                let message = into_message(received?);
+                stats.front_in += 1;
+                stats.front_in_bytes += message.size_bytes() as u64;
+                send_capture(capture, &message);
                 to_back = Some(message);
             }
-            received = back.recv(), if take_back => {
-                let message = message(received?);
-                passed.back_in += 1;
-                passed.back_in_bytes += message.size_bytes() as u64;
-                copy(capture, &message);
+            received = backend.recv(), if read_back => {
+                let message = into_message(received?);
+                stats.back_in += 1;
+                stats.back_in_bytes += message.size_bytes() as u64;
+                send_capture(capture, &message);
                 to_front = Some(message);
             }
-            given = give(back, to_back.as_ref()), if to_back.is_some() => {
-                passed.back_out += 1;
-                passed.back_out_bytes += given? as u64;
+            sent = send_pending(backend, to_back.as_ref()), if to_back.is_some() => {
+                stats.back_out += 1;
+                stats.back_out_bytes += sent? as u64;
                 to_back = None;
             }
-            given = give(front, to_front.as_ref()), if to_front.is_some() => {
-                passed.front_out += 1;
-                passed.front_out_bytes += given? as u64;
+            sent = send_pending(frontend, to_front.as_ref()), if to_front.is_some() => {
+                stats.front_out += 1;
+                stats.front_out_bytes += sent? as u64;
                 to_front = None;
             }
         }
     }
 }
 
-/// Sends a copy of a message: when the future is dropped the message is still there.
-async fn give(to: &Handle, message: Option<&Message>) -> Result<usize, Error> {
+/// Sends a clone of `message`, so that the message survives if the future is dropped.
+async fn send_pending(to: &SocketHandle, message: Option<&Message>) -> Result<usize, Error> {
     let Some(message) = message else {
         return Ok(0);
     };
@@ -335,18 +341,18 @@ async fn give(to: &Handle, message: Option<&Message>) -> Result<usize, Error> {
     Ok(bytes)
 }
 
-fn copy(capture: Option<&Handle>, message: &Message) {
+fn send_capture(capture: Option<&SocketHandle>, message: &Message) {
     if let Some(capture) = capture {
-        // Full or without a peer: the copy is missed, the message is not held back.
+        // Drop the copy if the capture socket is full or has no peer.
         let copied = capture.try_send(message.clone());
         drop(copied);
     }
 }
 
-fn receives(socket: &Handle) -> bool {
+fn can_receive(socket: &SocketHandle) -> bool {
     !matches!(socket.shared.kind, SocketType::Push | SocketType::Pub)
 }
 
-fn sends(socket: &Handle) -> bool {
+fn can_send(socket: &SocketHandle) -> bool {
     !matches!(socket.shared.kind, SocketType::Pull | SocketType::Sub)
 }

@@ -1,43 +1,43 @@
-//! Z85: 4 octets as 5 printable characters. [zmq 3.3]
+//! The Z85 encoding, which represents 4 bytes as 5 printable characters (32/Z85).
 
 const ALPHABET: &[u8; 85] =
     b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#";
 
-/// Why a text is not Z85.
+/// Error returned by Z85 encoding and decoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Z85Error {
-    /// The number of octets is no multiple of 4, or that of characters no multiple of 5.
+    /// The input length is not a multiple of 4 bytes (encoding) or 5 characters (decoding).
     #[error("length {length} is not a multiple of {of}")]
     Length {
         /// The length.
         length: usize,
-        /// What it must be a multiple of.
+        /// The required multiple.
         of: usize,
     },
     /// A character outside the alphabet.
-    #[error("invalid Z85 character at position {at}")]
+    #[error("invalid Z85 character at position {position}")]
     Character {
         /// Index from 0.
-        at: usize,
+        position: usize,
     },
-    /// Five characters that stand for more than 32 bits.
-    #[error("Z85 group at position {at} exceeds 32 bits")]
+    /// A group of five characters exceeds 32 bits.
+    #[error("Z85 group at position {position} exceeds 32 bits")]
     Overflow {
         /// Index of its first character.
-        at: usize,
+        position: usize,
     },
 }
 
-/// Writes octets as text.
+/// Encodes bytes as Z85.
 ///
 /// # Errors
 ///
-/// [`Z85Error::Length`].
-pub fn encode(octets: &[u8]) -> Result<String, Z85Error> {
-    let (groups, []) = octets.as_chunks::<4>() else {
+/// Returns [`Z85Error::Length`] if the length is not a multiple of 4.
+pub fn encode(bytes: &[u8]) -> Result<String, Z85Error> {
+    let (groups, []) = bytes.as_chunks::<4>() else {
         return Err(Z85Error::Length {
-            length: octets.len(),
+            length: bytes.len(),
             of: 4,
         });
     };
@@ -52,11 +52,11 @@ pub fn encode(octets: &[u8]) -> Result<String, Z85Error> {
     Ok(text)
 }
 
-/// Reads text into octets.
+/// Decodes Z85 text.
 ///
 /// # Errors
 ///
-/// All of [`Z85Error`].
+/// Fails if `text` is not valid Z85.
 pub fn decode(text: &str) -> Result<Vec<u8>, Z85Error> {
     let (groups, []) = text.as_bytes().as_chunks::<5>() else {
         return Err(Z85Error::Length {
@@ -64,24 +64,26 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Z85Error> {
             of: 5,
         });
     };
-    let mut octets = Vec::with_capacity(groups.len() * 4);
+    let mut bytes = Vec::with_capacity(groups.len() * 4);
     for (index, group) in groups.iter().enumerate() {
         let mut value: u32 = 0;
         for (offset, character) in group.iter().enumerate() {
-            let at = index * 5 + offset;
+            let position = index * 5 + offset;
             let digit = ALPHABET
                 .iter()
-                .position(|known| known == character)
+                .position(|candidate| candidate == character)
                 .and_then(|digit| u32::try_from(digit).ok())
-                .ok_or(Z85Error::Character { at })?;
+                .ok_or(Z85Error::Character { position })?;
             value = value
                 .checked_mul(85)
                 .and_then(|value| value.checked_add(digit))
-                .ok_or(Z85Error::Overflow { at: index * 5 })?;
+                .ok_or(Z85Error::Overflow {
+                    position: index * 5,
+                })?;
         }
-        octets.extend(value.to_be_bytes());
+        bytes.extend(value.to_be_bytes());
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -89,30 +91,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zmq_3_3_the_vector_of_the_standard() {
-        let octets = [0x86, 0x4F, 0xD2, 0x6F, 0xB5, 0x59, 0xF7, 0x5B];
-        assert_eq!(encode(&octets).unwrap(), "HelloWorld");
-        assert_eq!(decode("HelloWorld").unwrap(), octets);
+    fn matches_the_rfc_test_vector() {
+        let bytes = [0x86, 0x4F, 0xD2, 0x6F, 0xB5, 0x59, 0xF7, 0x5B];
+        assert_eq!(encode(&bytes).unwrap(), "HelloWorld");
+        assert_eq!(decode("HelloWorld").unwrap(), bytes);
     }
 
     #[test]
-    fn zmq_3_3_what_is_no_z85() {
+    fn invalid_input_is_rejected() {
         assert_eq!(encode(b"abc"), Err(Z85Error::Length { length: 3, of: 4 }));
         assert_eq!(decode("abcd"), Err(Z85Error::Length { length: 4, of: 5 }));
-        assert_eq!(decode("ab cd"), Err(Z85Error::Character { at: 2 }));
-        assert_eq!(decode("#####"), Err(Z85Error::Overflow { at: 0 }));
+        assert_eq!(decode("ab cd"), Err(Z85Error::Character { position: 2 }));
+        assert_eq!(decode("#####"), Err(Z85Error::Overflow { position: 0 }));
         assert_eq!(decode(""), Ok(Vec::new()));
     }
 
     proptest::proptest! {
-        /// Any text is read or refused, and what is read is written the same way.
         #[test]
-        fn zmq_20_base85_and_back(octets in proptest::collection::vec(0u8..=255, 0..12), text in ".{0,12}") {
-            if octets.len() % 4 == 0 {
-                let written = encode(&octets).unwrap();
-                proptest::prop_assert_eq!(decode(&written).unwrap(), octets);
+        fn round_trips_and_never_panics(bytes in proptest::collection::vec(0u8..=255, 0..12), text in ".{0,12}") {
+            if bytes.len() % 4 == 0 {
+                let written = encode(&bytes).unwrap();
+                proptest::prop_assert_eq!(decode(&written).unwrap(), bytes);
             } else {
-                proptest::prop_assert!(encode(&octets).is_err());
+                proptest::prop_assert!(encode(&bytes).is_err());
             }
             if let Ok(read) = decode(&text) {
                 proptest::prop_assert_eq!(encode(&read).unwrap(), text);

@@ -1,4 +1,4 @@
-//! Who may connect: the authentication handler of a context. [zmq 4]
+//! The ZeroMQ Authentication Protocol (27/ZAP): requests, replies and handlers.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,46 +7,46 @@ use bytes::Bytes;
 
 use crate::zmtp::{Credentials, Metadata, ProtocolCode, Violation};
 
-/// Where a handler that is a socket binds: a REP or ROUTER of the same context. [27/ZAP]
+/// The endpoint that a REP or ROUTER socket binds to act as its context's ZAP handler.
 pub const ZAP_ENDPOINT: &str = "inproc://zeromq.zap.01";
 
 const VERSION: &[u8] = b"1.0";
 
-/// What a handler is asked.
+/// An authentication request.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ZapRequest {
-    /// Domain that the socket was given.
+    /// The socket's `zap_domain`.
     pub domain: String,
-    /// Textual IP address of the peer; for ipc `uid:gid:pid` as the kernel knows them.
+    /// The peer's IP address, or `uid:gid:pid` for an `ipc` connection.
     pub address: String,
-    /// Routing id the peer claims; empty when it is not known yet.
+    /// The routing ID that the peer announced. Empty if it is not known yet.
     pub identity: Bytes,
-    /// What it proves or claims.
+    /// The peer's credentials.
     pub credentials: Credentials,
 }
 
-/// What a handler answers.
+/// The result of an authentication request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ZapReply {
-    /// 200: admitted under this user id; the properties are attached to every message of the peer.
+    /// Status 200: accept the peer.
     Accept {
         /// Becomes [`crate::PeerInfo::user_id`].
         user_id: String,
-        /// Added to the peer's own.
+        /// Properties to add to the peer's metadata.
         metadata: Metadata,
     },
-    /// 300: closed without a word; the peer may try again.
+    /// Status 300: close the connection without ERROR, so that the peer may retry.
     TryLater,
-    /// 400: refused.
+    /// Status 400: reject the peer.
     Deny,
-    /// 500: the handler itself failed.
+    /// Status 500: the handler failed.
     Failure,
 }
 
 impl ZapReply {
-    /// Admits the peer under this user id.
+    /// Returns a reply that accepts the peer with this user ID.
     #[must_use]
     pub fn accept(user_id: impl Into<String>) -> Self {
         Self::Accept {
@@ -56,14 +56,14 @@ impl ZapReply {
     }
 }
 
-/// Future of an answer.
+/// The future returned by [`ZapHandler::authenticate`].
 pub type ZapFuture<'a> = Pin<Box<dyn Future<Output = ZapReply> + Send + 'a>>;
 
-/// Judges peers before they are visible to a socket.
+/// Authenticates peers during the handshake.
 ///
-/// The answer is awaited for the rest of `handshake_ivl`; dropping the future must be harmless.
+/// The returned future is dropped when `handshake_ivl` expires, so it must be cancel safe.
 pub trait ZapHandler: Send + Sync + 'static {
-    /// Judges one peer.
+    /// Authenticates one peer.
     fn authenticate(&self, request: ZapRequest) -> ZapFuture<'_>;
 }
 
@@ -78,7 +78,7 @@ where
 }
 
 impl ZapRequest {
-    /// The frames of the request, with the delimiter that DEALER needs.
+    /// Encodes the request, including the empty delimiter frame that a DEALER must send.
     pub(crate) fn to_frames(&self, request_id: &Bytes) -> Vec<Bytes> {
         let (mechanism, credentials): (&'static [u8], Vec<Bytes>) = match &self.credentials {
             Credentials::Null => (b"NULL", Vec::new()),
@@ -102,7 +102,7 @@ impl ZapRequest {
     }
 }
 
-/// Reads the reply of a handler that is a socket: exactly seven frames. [zmq 4]
+/// Decodes the reply of a ZAP handler socket, which must have exactly seven frames.
 pub(crate) fn decode_reply(frames: &[Bytes], request_id: &Bytes) -> Result<ZapReply, ProtocolCode> {
     let [delimiter, version, id, status, _text, user_id, metadata] = frames else {
         return Err(ProtocolCode::ZAP_MALFORMED_REPLY);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_4_only_seven_right_frames_are_a_reply() {
+    fn reply_decoding_is_strict() {
         assert_eq!(
             reply(&[b"", b"1.0", b"7", b"200", b"OK", b"ann", b""]),
             Ok(ZapReply::accept("ann"))
@@ -199,9 +199,8 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Whatever a handler sends, nobody is admitted without the 200 of this very request.
         #[test]
-        fn zmq_15_only_a_200_for_this_request_admits(
+        fn only_status_200_with_the_request_id_accepts(
             frames in proptest::collection::vec(
                 proptest::prop_oneof![
                     proptest::sample::select(vec![&b""[..], b"1.0", b"7", b"200", b"400", b"\x01a\0\0\0\0"])

@@ -1,4 +1,5 @@
-//! The examples. Those that show recipes of the guide assert what they claim, and fail here when it is wrong.
+//! Runs the examples. Those that implement patterns from the ZeroMQ guide contain their own
+//! assertions.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -46,58 +47,57 @@ fn arguments<const N: usize>(words: [&str; N]) -> Vec<String> {
     words.map(str::to_owned).into()
 }
 
-/// A place of its own for a program that only takes an endpoint.
-fn place() -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = format!("ipc://{}", folder.path().join("socket").display());
-    (folder, endpoint)
+/// Returns a unique `ipc` endpoint and its temporary directory.
+fn ipc_endpoint() -> (tempfile::TempDir, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let endpoint = format!("ipc://{}", dir.path().join("socket").display());
+    (dir, endpoint)
 }
 
 #[tokio::test]
-async fn perf_plays_its_four_roles() {
+async fn perf_example_runs_all_roles() {
     for (binds, connects) in [("pull", "push"), ("rep", "req")] {
-        let (_folder, endpoint) = place();
-        let (there, here) = (
+        let (_dir, endpoint) = ipc_endpoint();
+        let (server, client) = (
             arguments([binds, &endpoint, "64", "500"]),
             arguments([connects, &endpoint, "64", "500"]),
         );
-        let both = async { tokio::join!(perf::play(&there), perf::play(&here)) };
-        let (there, here) = timeout(Duration::from_secs(20), both).await.unwrap();
-        there.unwrap();
-        here.unwrap();
+        let both = async { tokio::join!(perf::run(&server), perf::run(&client)) };
+        let (server, client) = timeout(Duration::from_secs(20), both).await.unwrap();
+        server.unwrap();
+        client.unwrap();
     }
     assert!(
-        perf::play(&arguments(["pull", "ipc://*", "64", "1"]))
+        perf::run(&arguments(["pull", "ipc://*", "64", "1"]))
             .await
             .is_err()
     );
-    // The programs themselves are started by `cargo run --example`.
+    // Reference `main`, so that it does not count as dead code.
     let _: [fn() -> _; 1] = [perf::main];
 }
 
-/// Whoever asks for what is allowed gets it, and whoever does not is told.
 #[tokio::test]
-async fn zmq_14_the_example_admits_and_refuses() {
-    let (_folder, endpoint) = place();
+async fn xpub_refuse_example_admits_and_refuses() {
+    let (_dir, endpoint) = ipc_endpoint();
     let running =
         xpub_refuse::run(arguments(["--bind", &endpoint, "--allow", "ticks."]).into_iter());
-    let scene = async {
+    let scenario = async {
         let context = Context::new();
         let (ann, eve) = (
             SubSocket::new(&context).unwrap(),
             SubSocket::new(&context).unwrap(),
         );
-        let mut told = eve.monitor(EventKind::PeerError as u32);
+        let mut errors = eve.monitor(EventKind::PeerError as u32);
         ann.subscribe("ticks.").unwrap();
         ann.connect(&endpoint).unwrap();
         eve.subscribe("secrets.").unwrap();
         eve.connect(&endpoint).unwrap();
         assert!(ann.recv().await.unwrap().first().starts_with(b"ticks."));
-        assert_eq!(told.next().await.unwrap().detail, "not allowed");
+        assert_eq!(errors.next().await.unwrap().detail, "not allowed");
     };
     tokio::select! {
-        scene = timeout(Duration::from_secs(20), scene) => scene.unwrap(),
-        ended = running => panic!("{ended:?}"),
+        scenario = timeout(Duration::from_secs(20), scenario) => scenario.unwrap(),
+        result = running => panic!("{result:?}"),
     }
     let _: [fn() -> _; 1] = [xpub_refuse::main];
 }

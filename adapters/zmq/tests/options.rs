@@ -1,8 +1,8 @@
-//! The page of the options is the table of the options. [zmq 11, 21]
+//! Checks that `docs/zmq-options.md` matches the option table.
 
 use std::path::Path;
 
-use weida_zmq::{OPTIONS, Support};
+use weida_zmq::{OPTIONS, OptionSupport};
 
 fn reference() -> String {
     let mut page = String::from("| Option | libzmq number | Supported |\n| --- | --- | --- |\n");
@@ -10,29 +10,29 @@ fn reference() -> String {
         let number = row
             .number
             .map_or_else(String::new, |number| number.to_string());
-        let here = match row.support {
-            Support::Set => "yes".to_owned(),
-            Support::Elsewhere(place) => format!("use {place}"),
-            Support::Refused(reason) => format!("no: {reason}"),
+        let support = match row.support {
+            OptionSupport::Set => "yes".to_owned(),
+            OptionSupport::Elsewhere(alternative) => format!("use {alternative}"),
+            OptionSupport::Unsupported(reason) => format!("no: {reason}"),
             _ => panic!("unhandled variant"),
         };
-        page.push_str(&format!("| `{}` | {number} | {here} |\n", row.name));
+        page.push_str(&format!("| `{}` | {number} | {support} |\n", row.name));
     }
     page
 }
 
 #[test]
-fn zmq_21_6_the_page_of_the_options_is_up_to_date() {
+fn options_page_is_up_to_date() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/zmq-options.md");
     let text = std::fs::read_to_string(&page).unwrap();
     let marker = "<!-- generated from adapters/zmq/src/options/table.rs; run its test with BLESS=1 to update -->\n";
     let (head, old) = text.split_once(marker).expect("the page has the marker");
-    let wanted = format!("\n{}", reference());
+    let expected = format!("\n{}", reference());
     if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&page, format!("{head}{marker}{wanted}")).unwrap();
+        std::fs::write(&page, format!("{head}{marker}{expected}")).unwrap();
     } else {
         assert!(
-            old == wanted,
+            old == expected,
             "docs/zmq-options.md differs from the table: run with BLESS=1"
         );
     }

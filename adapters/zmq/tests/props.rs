@@ -1,11 +1,11 @@
-//! The bodies of the fuzz targets on generated input, so that every test run walks them.
+//! Runs the fuzz targets on generated input as property tests.
 
 use proptest::prelude::*;
 use weida_zmq::zmtp::fuzzing;
 
-/// Octets that often look like ZMTP: pieces of real commands between noise.
-fn likely() -> impl Strategy<Value = Vec<u8>> {
-    let pieces: Vec<&'static [u8]> = vec![
+/// Generates ZMTP-like input: fragments of real commands mixed with random bytes.
+fn zmtp_like() -> impl Strategy<Value = Vec<u8>> {
+    let fragments: Vec<&'static [u8]> = vec![
         b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01NULL",
         b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03SUB",
         b"\x0bSocket-Type\0\0\0\x06DEALER",
@@ -21,36 +21,36 @@ fn likely() -> impl Strategy<Value = Vec<u8>> {
         b"\x08INITIATE",
         b"\x04\x0d\x05HELLO\x03ann\x02pw",
     ];
-    let piece = prop_oneof![
-        proptest::sample::select(pieces).prop_map(<[u8]>::to_vec),
+    let fragment = prop_oneof![
+        proptest::sample::select(fragments).prop_map(<[u8]>::to_vec),
         proptest::collection::vec(any::<u8>(), 0..24),
     ];
-    proptest::collection::vec(piece, 0..12).prop_map(|pieces| pieces.concat())
+    proptest::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
 proptest! {
     #[test]
-    fn greeting(octets in likely()) {
-        fuzzing::greeting(&octets);
+    fn greeting(bytes in zmtp_like()) {
+        fuzzing::greeting(&bytes);
     }
 
     #[test]
-    fn frames(octets in likely()) {
-        fuzzing::frames(&octets);
+    fn frames(bytes in zmtp_like()) {
+        fuzzing::frames(&bytes);
     }
 
     #[test]
-    fn commands(octets in likely()) {
-        fuzzing::commands(&octets);
+    fn commands(bytes in zmtp_like()) {
+        fuzzing::commands(&bytes);
     }
 
     #[test]
-    fn metadata(octets in likely()) {
-        fuzzing::metadata(&octets);
+    fn metadata(bytes in zmtp_like()) {
+        fuzzing::metadata(&bytes);
     }
 
     #[test]
-    fn curve_boxes(octets in likely()) {
-        fuzzing::curve_boxes(&octets);
+    fn curve_boxes(bytes in zmtp_like()) {
+        fuzzing::curve_boxes(&bytes);
     }
 }

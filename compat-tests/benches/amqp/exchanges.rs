@@ -1,4 +1,4 @@
-//! Messages into the broker, each confirmed.
+//! The cases that publish confirmed messages to an exchange.
 
 use std::net::SocketAddr;
 
@@ -9,45 +9,45 @@ use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::task::JoinSet;
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 
-use super::ends::{self, Broker, PAYLOAD_BYTES, WINDOW};
+use super::broker::{self, Broker, PAYLOAD_BYTES, WINDOW};
 use super::gateway::Gateway;
 use super::publisher::{self, publish};
 use super::{client, harness, peers};
 
-/// For MQTT clients; the broker's own listener makes it `plant.7.temp`.
+/// The topic of MQTT clients. RabbitMQ's MQTT plugin maps it to `ROUTING_KEY`.
 const TOPIC: &str = "plant/7/temp";
-const ITS_KEY: &str = "plant.7.temp";
+const ROUTING_KEY: &str = "plant.7.temp";
 
 fn payload() -> Bytes {
     Bytes::from(vec![0x77; PAYLOAD_BYTES])
 }
 
-/// From a weida pusher through the gateway into an exchange.
-pub(crate) async fn out_of_weida(broker: &Broker, length: Length) -> Result<f64, String> {
-    let counted = broker.counted("bench.topic").await;
+/// Measures a route from a weida pusher to an exchange.
+pub(crate) async fn from_weida(broker: &Broker, length: RunLength) -> Result<f64, String> {
+    let counted = broker.count_queue("bench.topic").await;
     let route = r#"
 from = { weida = "/bench", pattern = "pull" }
 to = { broker = "r", exchange = "amq.topic", routing_key = "bench.topic" }
 ack_on = "accepted""#;
-    let gateway = Gateway::start(&broker.joined(route)).await;
+    let gateway = Gateway::start(&broker.gateway_config(route)).await;
     let runtime = peers::runtime();
     let pusher = runtime.pusher(weida::Trust::by_address());
     pusher.connect(&gateway.weida).await.unwrap();
     let mut pushing = JoinSet::new();
     let body = payload();
     pushing.spawn(async move { while pusher.send(&body).await.is_ok() {} });
-    let rate = ends::growth(&counted.receiver.arrived, length).await;
+    let rate = broker::measure_rate(&counted.receiver.arrived, length).await;
     pushing.shutdown().await;
     drop(gateway);
     runtime.shutdown().await;
     rate
 }
 
-/// A client that publishes persistent messages and waits for their confirms, a window of them at once.
-pub(crate) async fn published(broker: &Broker, length: Length) -> Result<f64, String> {
-    let counted = broker.counted("bench.topic").await;
+/// Measures a client that publishes persistent messages with up to `WINDOW` outstanding confirms.
+pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> Result<f64, String> {
+    let counted = broker.count_queue("bench.topic").await;
     let client = broker.rabbit.client().await;
     let mut publishing = JoinSet::new();
     publishing.spawn(async move {
@@ -69,19 +69,23 @@ pub(crate) async fn published(broker: &Broker, length: Length) -> Result<f64, St
             confirms.push(async move { assert!(confirm.await.unwrap().is_ack()) });
         }
     });
-    ends::growth(&counted.receiver.arrived, length).await
+    broker::measure_rate(&counted.receiver.arrived, length).await
 }
 
-/// What the gateway publishes for an MQTT client, with its id, its mark and that client's window, but without MQTT and without a route.
-pub(crate) async fn as_a_gateway(broker: &Broker, length: Length) -> Result<f64, String> {
-    let counted = broker.counted(ITS_KEY).await;
+/// Measures a client that publishes like the gateway does for an MQTT client: with a message ID, a
+/// via header and the same window.
+pub(crate) async fn direct_publish_like_gateway(
+    broker: &Broker,
+    length: RunLength,
+) -> Result<f64, String> {
+    let counted = broker.count_queue(ROUTING_KEY).await;
     let (client, body) = (broker.rabbit.client().await, payload());
     let options = BasicPublishOptions {
         mandatory: true,
         ..BasicPublishOptions::default()
     };
-    let mut mark = FieldTable::default();
-    mark.insert(
+    let mut headers = FieldTable::default();
+    headers.insert(
         "x-weida-via".into(),
         AMQPValue::LongString("0123456789abcdef".into()),
     );
@@ -89,8 +93,8 @@ pub(crate) async fn as_a_gateway(broker: &Broker, length: Length) -> Result<f64,
         let properties = BasicProperties::default()
             .with_delivery_mode(2)
             .with_message_id(format!("{number:032x}").into())
-            .with_headers(mark.clone());
-        let (exchange, key) = ("amq.topic".into(), ITS_KEY.into());
+            .with_headers(headers.clone());
+        let (exchange, key) = ("amq.topic".into(), ROUTING_KEY.into());
         let sent = client
             .channel
             .basic_publish(exchange, key, options, &body, properties);
@@ -98,38 +102,39 @@ pub(crate) async fn as_a_gateway(broker: &Broker, length: Length) -> Result<f64,
     });
     let confirms = publishes.buffer_unordered(publisher::WINDOW as usize);
     tokio::select! {
-        rate = ends::growth(&counted.receiver.arrived, length) => rate,
+        rate = broker::measure_rate(&counted.receiver.arrived, length) => rate,
         _ = confirms.all(std::future::ready) => Err("a message was refused".to_owned()),
     }
 }
 
-/// From an MQTT client of the gateway into a queue, acknowledged when the broker has confirmed it.
-pub(crate) async fn from_gateways_mqtt(broker: &Broker, length: Length) -> Result<f64, String> {
+/// Measures a route from the gateway's MQTT listener to a queue. PUBACK follows the broker's
+/// confirm.
+pub(crate) async fn from_gateway_mqtt(broker: &Broker, length: RunLength) -> Result<f64, String> {
     let route = r#"
 from = { listen = "mqtt", filter = "plant/#", qos = 1 }
 to = { broker = "r", exchange = "amq.topic", routing_key = "plant.7.temp" }
 ack_on = "accepted""#;
-    let gateway = Gateway::start(&broker.joined(route)).await;
+    let gateway = Gateway::start(&broker.gateway_config(route)).await;
     from_mqtt(broker, gateway.mqtt, length).await
 }
 
-/// From an MQTT client of the broker into a queue.
-pub(crate) async fn from_brokers_mqtt(broker: &Broker, length: Length) -> Result<f64, String> {
+/// Measures RabbitMQ's own MQTT plugin.
+pub(crate) async fn from_broker_mqtt(broker: &Broker, length: RunLength) -> Result<f64, String> {
     from_mqtt(broker, broker.mqtt, length).await
 }
 
-async fn from_mqtt(broker: &Broker, mqtt: SocketAddr, length: Length) -> Result<f64, String> {
-    let counted = broker.counted(ITS_KEY).await;
+async fn from_mqtt(broker: &Broker, mqtt: SocketAddr, length: RunLength) -> Result<f64, String> {
+    let counted = broker.count_queue(ROUTING_KEY).await;
     let arrived = &counted.receiver.arrived;
-    // Until the route has its connection.
-    let (probe, _answers) = client::publisher(mqtt, TOPIC).await.unwrap();
+    // Wait until the route is connected.
+    let (probe, _acks) = client::publisher(mqtt, TOPIC).await.unwrap();
     let probe = tokio::sync::Mutex::new(probe);
     let publish_one = async || {
         let mut probe = probe.lock().await;
         probe.queue(b"probe", false);
         probe.flush(true).await.unwrap();
     };
-    peers::stands(arrived, publish_one).await?;
+    peers::wait_until_flowing(arrived, publish_one).await?;
     let run = publish(length, mqtt, TOPIC, 1, Some((arrived.clone(), 1))).await;
     harness::rate(&run)
 }

@@ -1,4 +1,4 @@
-//! Clients that speak AMQP 1.0 and wait for nothing but credit.
+//! The cases in which an AMQP 1.0 client sends as fast as its link credit allows.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,41 +15,42 @@ use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use weida_testkit::free_address;
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 
-use super::client::Arrived;
-use super::ends::{self, Broker, COUNTED, PAYLOAD_BYTES};
+use super::broker::{self, Broker, COUNTED_QUEUE, PAYLOAD_BYTES};
+use super::client::ArrivalCounter;
 use super::gateway::Gateway;
-use super::peers::{self, PATIENCE, Receiver};
+use super::peers::{self, Receiver, TIMEOUT};
 
-/// Messages without an outcome at most.
+/// Maximum number of unsettled messages.
 const WINDOW: usize = 512;
 
-/// Whose library sends.
+/// The client library.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Library {
     Proton,
     Fe2o3,
 }
 
-/// A gateway that pushes to `url` what clients send to its address `bench`, and where it listens for them.
-pub(crate) async fn listening(url: &str, largest: &str) -> (Gateway, SocketAddr) {
-    let onward = format!(
+/// Starts a gateway that forwards messages from its AMQP address `bench` to `url`. Returns it and
+/// the listener's address.
+pub(crate) async fn start_gateway(url: &str, max_message_bytes: &str) -> (Gateway, SocketAddr) {
+    let destination = format!(
         "to = {{ weida = \"{url}\", pattern = \"push\" }}\nack_on = \"receipt\"\nin_flight = {WINDOW}"
     );
-    routed(&onward, largest).await
+    start_with_route(&destination, max_message_bytes).await
 }
 
-async fn routed(onward: &str, largest: &str) -> (Gateway, SocketAddr) {
-    let at = free_address();
-    let more = format!(
+async fn start_with_route(destination: &str, max_message_bytes: &str) -> (Gateway, SocketAddr) {
+    let address = free_address();
+    let config = format!(
         r#"
 [[listen]]
 name = "amqp"
 protocol = "amqp10"
-bind = "{at}"
+bind = "{address}"
 auth = ["anonymous"]
-max_message_bytes = "{largest}"
+max_message_bytes = "{max_message_bytes}"
 
 [[grant]]
 who = ["anonymous"]
@@ -59,45 +60,45 @@ publish = ["bench"]
 [[route]]
 name = "bench"
 from = {{ listen = "amqp", address = "bench", credit = {WINDOW} }}
-{onward}
-max_message_bytes = "{largest}""#
+{destination}
+max_message_bytes = "{max_message_bytes}""#
     );
-    (Gateway::start(&more).await, at)
+    (Gateway::start(&config).await, address)
 }
 
-/// To the gateway's listener and on to a weida puller.
+/// Measures a route from the gateway's listener to a weida puller.
 pub(crate) async fn into_weida(library: Library, window: Duration) -> Result<f64, String> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
-    let _receiver = Receiver::pulls(listener.puller("/bench").unwrap());
-    let (gateway, at) = listening(&url, "1MiB").await;
-    let rate = flood(library, at.port(), "bench", window).await;
+    let _receiver = Receiver::from_puller(listener.puller("/bench").unwrap());
+    let (gateway, address) = start_gateway(&url, "1MiB").await;
+    let rate = flood(library, address.port(), "bench", window).await;
     drop(gateway);
     runtime.shutdown().await;
     rate
 }
 
-/// To the gateway's listener and on to a path without subscribers: the most that this client can do.
-pub(crate) async fn into_nothing(library: Library, window: Duration) -> Result<f64, String> {
-    let onward = r#"to = { weida = "/bench", pattern = "publish" }
+/// Measures a route that discards all messages, which shows the client's maximum rate.
+pub(crate) async fn into_discard(library: Library, window: Duration) -> Result<f64, String> {
+    let destination = r#"to = { weida = "/bench", pattern = "publish" }
 on_unroutable = "drop""#;
-    let (_gateway, at) = routed(onward, "1MiB").await;
-    flood(library, at.port(), "bench", window).await
+    let (_gateway, address) = start_with_route(destination, "1MiB").await;
+    flood(library, address.port(), "bench", window).await
 }
 
-/// To the broker's plugin and on to a queue with a consumer.
+/// Measures RabbitMQ's AMQP 1.0 plugin with a queue that has a consumer.
 pub(crate) async fn into_queue(
     library: Library,
     broker: &Broker,
     window: Duration,
 ) -> Result<f64, String> {
-    let _counted = broker.counted("flood").await;
-    // One that is there already.
-    let address = format!("/amq/queue/{COUNTED}");
+    let _counted = broker.count_queue("flood").await;
+    // This address form refers to an existing queue.
+    let address = format!("/amq/queue/{COUNTED_QUEUE}");
     flood(library, broker.rabbit.port, &address, window).await
 }
 
-/// Messages that are accepted in a second.
+/// Returns the number of accepted messages per second.
 async fn flood(
     library: Library,
     port: u16,
@@ -108,27 +109,29 @@ async fn flood(
         Library::Proton => proton(&format!("127.0.0.1:{port}"), address, window).await,
         Library::Fe2o3 => {
             let address = address.to_owned();
-            let client = spawn_blocking(move || fe2o3_alone(port, &address, window));
+            let client = spawn_blocking(move || fe2o3_single_threaded(port, &address, window));
             client.await.unwrap()
         }
     }
 }
 
-/// On one thread, as proton's client is: a message passes three tasks of this library, and would wake a thread for each.
-fn fe2o3_alone(port: u16, address: &str, window: Duration) -> Result<f64, String> {
-    let accepted = Arrived::default();
-    let reactor = Builder::new_current_thread().enable_all().build().unwrap();
-    reactor.block_on(async {
+/// Runs the fe2o3 client on one thread, like the Proton client. Each message passes through three
+/// of its tasks, and would otherwise wake three threads.
+fn fe2o3_single_threaded(port: u16, address: &str, window: Duration) -> Result<f64, String> {
+    let accepted = ArrivalCounter::default();
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
         tokio::select! {
-            rate = ends::growth(&accepted, Length::Time(window)) => rate,
+            rate = broker::measure_rate(&accepted, RunLength::Time(window)) => rate,
             refusal = Box::pin(fe2o3(port, address, &accepted)) => Err(refusal),
         }
     })
 }
 
-/// Sends what proton's client does, until a message is not accepted.
-async fn fe2o3(port: u16, address: &str, accepted: &Arrived) -> String {
-    // As the library dials by itself. With `TCP_NODELAY` each message is a packet, and the client is all that is measured.
+/// Sends the same messages as the Proton client until one is not accepted.
+async fn fe2o3(port: u16, address: &str, accepted: &ArrivalCounter) -> String {
+    // Leave `TCP_NODELAY` off, as the library does. With it, each message is a packet and the
+    // client becomes the bottleneck.
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let opening = Connection::builder()
         .container_id("flood")
@@ -156,8 +159,8 @@ async fn fe2o3(port: u16, address: &str, accepted: &Arrived) -> String {
 }
 
 async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, String> {
-    let folder = tempfile::tempdir().unwrap();
-    let program = folder.path().join("proton");
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("proton");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/amqp/proton.c");
     let mut cc = Command::new("cc");
     cc.args(["-O2", "-Wall", "-Werror", "-o"])
@@ -166,7 +169,7 @@ async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, Strin
         .arg("-lqpid-proton")
         .status()
         .await
-        .is_ok_and(|it| it.success())
+        .is_ok_and(|status| status.success())
     {
         return Err("failed to build the Proton client: run compat-tests/install".to_owned());
     }
@@ -180,11 +183,12 @@ async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, Strin
         .arg(window.as_secs_f64().to_string())
         .kill_on_drop(true)
         .output();
-    let ended = timeout(window + PATIENCE, flood).await;
-    let ended = ended.map_err(|_| "the client timed out".to_owned())?;
-    let ended = ended.map_err(|error| error.to_string())?;
-    let said = String::from_utf8_lossy(&ended.stdout);
-    said.trim()
+    let output = timeout(window + TIMEOUT, flood).await;
+    let output = output.map_err(|_| "the client timed out".to_owned())?;
+    let output = output.map_err(|error| error.to_string())?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    stdout
+        .trim()
         .parse()
-        .map_err(|_| String::from_utf8_lossy(&ended.stderr).into_owned())
+        .map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
 }

@@ -1,4 +1,5 @@
-//! The gateway between RabbitMQ and the rest, beside clients that do the same without it: one broker, same messages, in turns.
+//! Benchmarks the gateway with RabbitMQ against clients that do the same work without it, on the
+//! same broker.
 //!
 //! ```text
 //! cargo bench -p weida-compat-tests --bench amqp -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
@@ -28,35 +29,27 @@ mod publisher;
 #[path = "../../tests/amqp/rabbit.rs"]
 mod rabbit;
 
-mod ends;
+mod broker;
 mod exchanges;
 mod flood;
 mod large;
 mod plan;
 mod queues;
 
-/// What the broker's helper asks of whoever includes it.
-mod world {
-    use std::time::Duration;
-
-    /// How long a step may take.
-    pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-}
-
-use ends::Broker;
+use broker::Broker;
 use harness::Options;
 
 fn main() -> Result<(), String> {
     let options = Options::parse(std::env::args().skip(1))?;
-    let reactor = tokio::runtime::Builder::new_multi_thread()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    reactor.block_on(async {
-        // One for all cases: it takes its time to start.
+    runtime.block_on(async {
+        // All cases share one broker, because it is slow to start.
         let broker = Broker::start().await;
         harness::run(plan::CASES, &options, async |case, contender| {
-            plan::run(case.work, contender, &broker, &options).await
+            plan::run(case.workload, contender, &broker, &options).await
         })
         .await
     })

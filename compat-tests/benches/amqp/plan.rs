@@ -1,115 +1,131 @@
-//! The cases and what each must reach.
+//! The benchmark cases and their targets.
 
-use weida_compat_tests::figures::{Aim, Better, Third};
+use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
-use super::ends::Broker;
+use super::broker::Broker;
 use super::flood::Library;
 use super::harness::{self, Contender, Options};
 use super::{exchanges, flood, large, queues};
 
-type Case = harness::Case<Work>;
+type Case = harness::Case<Workload>;
 
-/// What a case does.
+/// The workload of a case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
+pub(crate) enum Workload {
     /// From a queue to a weida puller, acknowledged after its receipt.
     QueueToWeida,
     /// From a weida pusher into an exchange, confirmed.
     WeidaToExchange,
-    /// From an MQTT client into a queue, acknowledged when the broker has it.
+    /// From an MQTT client into a queue, acknowledged after the broker's confirm.
     MqttToQueue,
-    /// From a client that speaks 1.0, each message settled when it has arrived.
+    /// From an AMQP 1.0 client, settled on arrival.
     FromClient(Library),
-    /// From a queue into an exchange, acknowledged when that is confirmed.
+    /// From a queue into an exchange, acknowledged after the confirm.
     QueueToExchange,
-    /// One large message of a client that speaks 1.0.
+    /// One large message from an AMQP 1.0 client.
     Large,
 }
 
-const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) -> Case {
+const fn case(name: &'static str, peer: &'static str, ratio: f64, workload: Workload) -> Case {
     Case {
         name,
         unit: "messages/s",
         better: Better::Higher,
         peer,
-        third: match work {
-            Work::MqttToQueue => Some(Third::limit("lapin without MQTT")),
-            Work::FromClient(_) => Some(Third::limit("our listener, discarding messages")),
+        third: match workload {
+            Workload::MqttToQueue => Some(ThirdContender::limit("lapin without MQTT")),
+            Workload::FromClient(_) => {
+                Some(ThirdContender::limit("our listener, discarding messages"))
+            }
             _ => None,
         },
-        aim: Aim {
+        aim: BenchTarget {
             ratio: Some(ratio),
             of_third: None,
             at_most: None,
         },
-        work,
+        workload,
     }
 }
 
-/// All of them; payloads are 64 B, but numbers where a queue is filled before.
+/// All cases. Payloads are 64 bytes, except that prefilled queues contain sequence numbers.
 pub(crate) const CASES: &[Case] = &[
-    case("queue to weida", "lapin", 0.8, Work::QueueToWeida),
-    case("weida to exchange", "lapin", 0.8, Work::WeidaToExchange),
+    case("queue to weida", "lapin", 0.8, Workload::QueueToWeida),
+    case("weida to exchange", "lapin", 0.8, Workload::WeidaToExchange),
     case(
         "MQTT to queue, QoS 1",
         "RabbitMQ's MQTT plugin",
         1.0,
-        Work::MqttToQueue,
+        Workload::MqttToQueue,
     ),
     case(
         "AMQP 1.0 from proton",
         "RabbitMQ's 1.0 plugin",
         3.0,
-        Work::FromClient(Library::Proton),
+        Workload::FromClient(Library::Proton),
     ),
     case(
         "AMQP 1.0 from fe2o3",
         "RabbitMQ's 1.0 plugin",
         3.0,
-        Work::FromClient(Library::Fe2o3),
+        Workload::FromClient(Library::Fe2o3),
     ),
-    case("queue to exchange", "lapin", 0.7, Work::QueueToExchange),
+    case("queue to exchange", "lapin", 0.7, Workload::QueueToExchange),
     Case {
         name: "peak memory, 1 GiB from AMQP 1.0 to weida",
         unit: "MiB",
         better: Better::Lower,
         peer: "an 8 MiB message",
         third: None,
-        aim: Aim {
+        aim: BenchTarget {
             ratio: None,
             of_third: None,
             at_most: Some(64.0),
         },
-        work: Work::Large,
+        workload: Workload::Large,
     },
 ];
 
-/// One sample; `None` when this contender has no such case.
+/// Takes one sample. Returns `None` if the case does not apply to this contender.
 pub(crate) async fn run(
-    work: Work,
+    workload: Workload,
     contender: Contender,
     broker: &Broker,
     options: &Options,
 ) -> Result<Option<f64>, String> {
     let length = options.length();
-    match (work, contender) {
-        (Work::MqttToQueue, Contender::Third) => exchanges::as_a_gateway(broker, length).await,
-        (Work::FromClient(by), Contender::Third) => flood::into_nothing(by, options.window).await,
-        (_, Contender::Third) => return Ok(None),
-        (Work::QueueToWeida, Contender::Ours) => queues::into_weida(broker, length).await,
-        (Work::QueueToWeida, Contender::Peer) => queues::consumed(broker, length).await,
-        (Work::WeidaToExchange, Contender::Ours) => exchanges::out_of_weida(broker, length).await,
-        (Work::WeidaToExchange, Contender::Peer) => exchanges::published(broker, length).await,
-        (Work::MqttToQueue, Contender::Ours) => exchanges::from_gateways_mqtt(broker, length).await,
-        (Work::MqttToQueue, Contender::Peer) => exchanges::from_brokers_mqtt(broker, length).await,
-        (Work::FromClient(by), Contender::Ours) => flood::into_weida(by, options.window).await,
-        (Work::FromClient(by), Contender::Peer) => {
-            flood::into_queue(by, broker, options.window).await
+    match (workload, contender) {
+        (Workload::MqttToQueue, Contender::Third) => {
+            exchanges::direct_publish_like_gateway(broker, length).await
         }
-        (Work::QueueToExchange, Contender::Ours) => queues::into_exchange(broker, length).await,
-        (Work::QueueToExchange, Contender::Peer) => queues::moved(broker, length).await,
-        (Work::Large, Contender::Ours) if !options.is_smoke => large::peak(1024).await,
-        (Work::Large, _) => large::peak(8).await,
+        (Workload::FromClient(library), Contender::Third) => {
+            flood::into_discard(library, options.window).await
+        }
+        (_, Contender::Third) => return Ok(None),
+        (Workload::QueueToWeida, Contender::Ours) => queues::into_weida(broker, length).await,
+        (Workload::QueueToWeida, Contender::Peer) => queues::direct_consume(broker, length).await,
+        (Workload::WeidaToExchange, Contender::Ours) => exchanges::from_weida(broker, length).await,
+        (Workload::WeidaToExchange, Contender::Peer) => {
+            exchanges::direct_publish(broker, length).await
+        }
+        (Workload::MqttToQueue, Contender::Ours) => {
+            exchanges::from_gateway_mqtt(broker, length).await
+        }
+        (Workload::MqttToQueue, Contender::Peer) => {
+            exchanges::from_broker_mqtt(broker, length).await
+        }
+        (Workload::FromClient(library), Contender::Ours) => {
+            flood::into_weida(library, options.window).await
+        }
+        (Workload::FromClient(library), Contender::Peer) => {
+            flood::into_queue(library, broker, options.window).await
+        }
+        (Workload::QueueToExchange, Contender::Ours) => queues::into_exchange(broker, length).await,
+        (Workload::QueueToExchange, Contender::Peer) => {
+            queues::direct_forward(broker, length).await
+        }
+        (Workload::Large, Contender::Ours) if !options.is_smoke => large::peak_memory(1024).await,
+        (Workload::Large, _) => large::peak_memory(8).await,
     }
     .map(Some)
 }

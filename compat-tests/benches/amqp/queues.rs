@@ -1,24 +1,24 @@
-//! Messages of queues, each acknowledged.
+//! The cases that consume and acknowledge messages from a queue.
 
 use futures_util::StreamExt;
 use lapin::BasicProperties;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 
-use super::client::Arrived;
-use super::ends::{self, Broker, WINDOW};
+use super::broker::{self, Broker, WINDOW};
+use super::client::ArrivalCounter;
 use super::gateway::Gateway;
 use super::peers::{self, Receiver};
 
-/// More than anybody takes out of a queue in a second.
-const A_SECOND: f64 = 90_000.0;
+/// An upper bound on any consumer's messages per second.
+const MAX_RATE: f64 = 90_000.0;
 
-/// A queue with more in it than the run can empty.
-async fn full(broker: &Broker, queue: &str, length: Length) -> u64 {
+/// Fills a queue with more messages than the run can consume, and returns their number.
+async fn fill_queue(broker: &Broker, queue: &str, length: RunLength) -> u64 {
     let count = match length {
-        Length::Time(time) => (time.as_secs_f64() * A_SECOND) as u64 + 2000,
-        Length::Operations(all) => all + 2000,
+        RunLength::Time(time) => (time.as_secs_f64() * MAX_RATE) as u64 + 2000,
+        RunLength::Operations(total) => total + 2000,
     };
     let client = broker.rabbit.client().await;
     client.queue(queue).await;
@@ -28,38 +28,42 @@ async fn full(broker: &Broker, queue: &str, length: Length) -> u64 {
     count
 }
 
-/// A figure of a queue that ran dry is none.
-fn unless_dry(rate: Result<f64, String>, arrived: &Arrived, count: u64) -> Result<f64, String> {
+/// Rejects a measurement if the queue ran empty during it.
+fn check_not_drained(
+    rate: Result<f64, String>,
+    arrived: &ArrivalCounter,
+    count: u64,
+) -> Result<f64, String> {
     if arrived.get() >= count {
         return Err("the queue was empty before the end".to_owned());
     }
     rate
 }
 
-/// From a queue through the gateway to a weida puller, acknowledged after its receipt.
-pub(crate) async fn into_weida(broker: &Broker, length: Length) -> Result<f64, String> {
-    let count = full(broker, "ours", length).await;
+/// Measures a route from a queue to a weida puller, acknowledged after the puller's receipt.
+pub(crate) async fn into_weida(broker: &Broker, length: RunLength) -> Result<f64, String> {
+    let count = fill_queue(broker, "ours", length).await;
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
-    let receiver = Receiver::pulls(listener.puller("/bench").unwrap());
+    let receiver = Receiver::from_puller(listener.puller("/bench").unwrap());
     let route = format!(
         r#"
 from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt""#
     );
-    let gateway = Gateway::start(&broker.joined(&route)).await;
-    let rate = ends::growth(&receiver.arrived, length).await;
-    let rate = unless_dry(rate, &receiver.arrived, count);
+    let gateway = Gateway::start(&broker.gateway_config(&route)).await;
+    let rate = broker::measure_rate(&receiver.arrived, length).await;
+    let rate = check_not_drained(rate, &receiver.arrived, count);
     drop(gateway);
     runtime.shutdown().await;
     rate
 }
 
-/// A client that acknowledges each message and does nothing with it.
-pub(crate) async fn consumed(broker: &Broker, length: Length) -> Result<f64, String> {
-    let count = full(broker, "theirs", length).await;
-    let client = broker.reader().await;
+/// Measures a client that acknowledges and discards each message.
+pub(crate) async fn direct_consume(broker: &Broker, length: RunLength) -> Result<f64, String> {
+    let count = fill_queue(broker, "theirs", length).await;
+    let client = broker.prefetch_client().await;
     let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
     let consumer = client
         .channel
@@ -67,41 +71,41 @@ pub(crate) async fn consumed(broker: &Broker, length: Length) -> Result<f64, Str
     let mut consumer = consumer.await.unwrap();
     let receiver = Receiver::new(async move |arrived| {
         while let Some(Ok(delivery)) = consumer.next().await {
-            let settled = delivery.acker.ack(BasicAckOptions::default()).await;
-            settled.unwrap();
+            let acked = delivery.acker.ack(BasicAckOptions::default()).await;
+            acked.unwrap();
             arrived.add(1);
         }
     });
-    let rate = ends::growth(&receiver.arrived, length).await;
-    unless_dry(rate, &receiver.arrived, count)
+    let rate = broker::measure_rate(&receiver.arrived, length).await;
+    check_not_drained(rate, &receiver.arrived, count)
 }
 
-/// From a queue through the gateway into an exchange, acknowledged when that is confirmed. [amqp 21 A-18]
-pub(crate) async fn into_exchange(broker: &Broker, length: Length) -> Result<f64, String> {
-    let count = full(broker, "ours", length).await;
-    let counted = broker.counted("moved").await;
+/// Measures a route from a queue into an exchange, acknowledged after the confirm.
+pub(crate) async fn into_exchange(broker: &Broker, length: RunLength) -> Result<f64, String> {
+    let count = fill_queue(broker, "ours", length).await;
+    let counted = broker.count_queue("moved").await;
     let route = format!(
         r#"
 from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
 to = {{ broker = "r", exchange = "amq.topic", routing_key = "moved" }}
 ack_on = "accepted""#
     );
-    let _gateway = Gateway::start(&broker.joined(&route)).await;
+    let _gateway = Gateway::start(&broker.gateway_config(&route)).await;
     let arrived = &counted.receiver.arrived;
-    unless_dry(ends::growth(arrived, length).await, arrived, count)
+    check_not_drained(broker::measure_rate(arrived, length).await, arrived, count)
 }
 
-/// A client that does the same.
-pub(crate) async fn moved(broker: &Broker, length: Length) -> Result<f64, String> {
-    let count = full(broker, "theirs", length).await;
-    let counted = broker.counted("moved").await;
-    let (reader, writer) = (broker.reader().await, broker.rabbit.client().await);
+/// Measures a client that does the same work as `into_exchange`.
+pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> Result<f64, String> {
+    let count = fill_queue(broker, "theirs", length).await;
+    let counted = broker.count_queue("moved").await;
+    let (reader, writer) = (broker.prefetch_client().await, broker.rabbit.client().await);
     let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
     let consumer = reader
         .channel
         .basic_consume("theirs".into(), "".into(), options, table);
     let consumer = consumer.await.unwrap();
-    let moving = consumer.for_each_concurrent(usize::from(WINDOW), async |delivery| {
+    let forwarding = consumer.for_each_concurrent(usize::from(WINDOW), async |delivery| {
         let delivery = delivery.unwrap();
         let options = BasicPublishOptions {
             mandatory: true,
@@ -121,7 +125,7 @@ pub(crate) async fn moved(broker: &Broker, length: Length) -> Result<f64, String
     });
     let arrived = &counted.receiver.arrived;
     tokio::select! {
-        rate = ends::growth(arrived, length) => unless_dry(rate, arrived, count),
-        () = moving => Err("the consumer ended".to_owned()),
+        rate = broker::measure_rate(arrived, length) => check_not_drained(rate, arrived, count),
+        () = forwarding => Err("the consumer ended".to_owned()),
     }
 }

@@ -1,4 +1,4 @@
-//! What a route costs: the gateway between two programs, beside the same two without it or with what they bring along for that.
+//! Benchmarks the cost of a route, against a direct connection or Mosquitto's own bridge.
 //!
 //! ```text
 //! cargo bench -p weida-compat-tests --bench gateway -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
@@ -26,21 +26,21 @@ mod client;
 #[path = "../mqtt/publisher.rs"]
 mod publisher;
 
-mod flows;
-mod moments;
+mod latency;
 mod plan;
+mod throughput;
 
 use harness::Options;
 
 fn main() -> Result<(), String> {
     let options = Options::parse(std::env::args().skip(1))?;
-    let reactor = tokio::runtime::Builder::new_multi_thread()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    reactor.block_on(harness::run(
+    runtime.block_on(harness::run(
         plan::CASES,
         &options,
-        async |case, contender| plan::run(case.work, contender, &options).await,
+        async |case, contender| plan::run(case.workload, contender, &options).await,
     ))
 }

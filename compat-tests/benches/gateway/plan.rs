@@ -1,33 +1,33 @@
-//! The cases and what each must reach.
+//! The benchmark cases and their targets.
 
-use weida_compat_tests::figures::{Aim, Better};
+use weida_compat_tests::figures::{BenchTarget, Better};
 
 use super::harness::{self, Contender, Options};
 use super::publisher::PAYLOAD_BYTES;
-use super::{flows, moments, peers};
+use super::{latency, peers, throughput};
 
-type Case = harness::Case<Work>;
+type Case = harness::Case<Workload>;
 
-/// What a case does.
+/// The workload of a case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
-    /// From an MQTT client here to one of another broker.
+pub(crate) enum Workload {
+    /// From an MQTT client to a client of another broker.
     ToBroker { qos: u8 },
     /// From an MQTT client to a weida subscriber.
     IntoWeida,
     /// From a weida publisher to an MQTT client.
-    OutOfWeida,
-    /// Processor time of the process in the middle for each message.
-    Effort,
-    /// How long a message takes while so many others pass in each second.
+    FromWeida,
+    /// CPU time per message in the forwarding process.
+    CpuTime,
+    /// Latency under a background load.
     Latency { quantile: f64 },
-    /// Messages acknowledged while nobody is at the destination.
+    /// Messages acknowledged while the destination is down.
     Spill,
-    /// What a process holds that has nothing to do.
+    /// Memory of an idle process.
     IdleMemory,
-    /// From the start of the process until it takes clients.
+    /// Time from process start until clients can connect.
     Start,
-    /// The longest that a message takes while the configuration changes.
+    /// Maximum latency during a configuration reload.
     Reload,
 }
 
@@ -39,7 +39,7 @@ const fn case(
     better: Better,
     peer: &'static str,
     ratio: Option<f64>,
-    work: Work,
+    workload: Workload,
 ) -> Case {
     Case {
         name,
@@ -47,16 +47,16 @@ const fn case(
         better,
         peer,
         third: None,
-        aim: Aim {
+        aim: BenchTarget {
             ratio,
             of_third: None,
             at_most: None,
         },
-        work,
+        workload,
     }
 }
 
-/// All of them; payloads are 64 B.
+/// All cases. Payloads are 64 bytes.
 pub(crate) const CASES: &[Case] = &[
     case(
         "MQTT to a second broker, QoS 0",
@@ -64,7 +64,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Higher,
         "Mosquitto's bridge",
         Some(1.0),
-        Work::ToBroker { qos: 0 },
+        Workload::ToBroker { qos: 0 },
     ),
     case(
         "MQTT to a second broker, QoS 1",
@@ -72,7 +72,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Higher,
         "Mosquitto's bridge",
         Some(1.0),
-        Work::ToBroker { qos: 1 },
+        Workload::ToBroker { qos: 1 },
     ),
     case(
         "MQTT to weida, QoS 1 (peer: weida to weida)",
@@ -80,7 +80,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Higher,
         "weida without a gateway",
         None,
-        Work::IntoWeida,
+        Workload::IntoWeida,
     ),
     case(
         "weida to MQTT, QoS 0 (peer: weida to weida)",
@@ -88,7 +88,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Higher,
         "weida without a gateway",
         None,
-        Work::OutOfWeida,
+        Workload::FromWeida,
     ),
     case(
         "processor time for a message to a second broker, QoS 1",
@@ -96,7 +96,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         "Mosquitto's bridge",
         None,
-        Work::Effort,
+        Workload::CpuTime,
     ),
     case(
         "latency at 10 000 messages/s, median (peer: no gateway between)",
@@ -104,7 +104,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         MOSQUITTO,
         None,
-        Work::Latency { quantile: 0.5 },
+        Workload::Latency { quantile: 0.5 },
     ),
     case(
         "latency at 10 000 messages/s, 99th percentile (peer: no gateway between)",
@@ -112,7 +112,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         MOSQUITTO,
         None,
-        Work::Latency { quantile: 0.99 },
+        Workload::Latency { quantile: 0.99 },
     ),
     case(
         "spilled to the disk, QoS 1 (peer: a queue in memory)",
@@ -120,7 +120,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Higher,
         MOSQUITTO,
         None,
-        Work::Spill,
+        Workload::Spill,
     ),
     case(
         "memory of an idle process",
@@ -128,7 +128,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         MOSQUITTO,
         None,
-        Work::IdleMemory,
+        Workload::IdleMemory,
     ),
     case(
         "start to ready",
@@ -136,7 +136,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         MOSQUITTO,
         None,
-        Work::Start,
+        Workload::Start,
     ),
     case(
         "longest wait at 10 000 messages/s during a reload (peer: without one)",
@@ -144,13 +144,13 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         "no reload",
         None,
-        Work::Reload,
+        Workload::Reload,
     ),
 ];
 
-/// One sample; `None` when this contender has no such case.
+/// Takes one sample. Returns `None` if the case does not apply to this contender.
 pub(crate) async fn run(
-    work: Work,
+    workload: Workload,
     contender: Contender,
     options: &Options,
 ) -> Result<Option<f64>, String> {
@@ -160,17 +160,23 @@ pub(crate) async fn run(
         Contender::Peer => false,
         Contender::Third => return Ok(None),
     };
-    match work {
-        Work::ToBroker { qos } => flows::to_broker(ours, length, qos).await.map(|it| it.rate),
-        Work::Effort => flows::to_broker(ours, length, 1).await.map(|it| it.effort),
-        Work::IntoWeida if ours => flows::into_weida(length).await,
-        Work::OutOfWeida if ours => flows::out_of_weida(length).await,
-        Work::IntoWeida | Work::OutOfWeida => peers::weida_alone(PAYLOAD_BYTES, length).await,
-        Work::Latency { quantile } => moments::latency(ours, length, quantile).await,
-        Work::Spill => flows::spill(ours, length).await,
-        Work::IdleMemory => moments::idle_memory(ours).await,
-        Work::Start => moments::start(ours).await,
-        Work::Reload => moments::reload(ours, length).await,
+    match workload {
+        Workload::ToBroker { qos } => throughput::to_broker(ours, length, qos)
+            .await
+            .map(|sample| sample.rate),
+        Workload::CpuTime => throughput::to_broker(ours, length, 1)
+            .await
+            .map(|sample| sample.cpu_micros),
+        Workload::IntoWeida if ours => throughput::into_weida(length).await,
+        Workload::FromWeida if ours => throughput::from_weida(length).await,
+        Workload::IntoWeida | Workload::FromWeida => {
+            peers::weida_direct(PAYLOAD_BYTES, length).await
+        }
+        Workload::Latency { quantile } => latency::latency(ours, length, quantile).await,
+        Workload::Spill => throughput::spill(ours, length).await,
+        Workload::IdleMemory => latency::idle_memory(ours).await,
+        Workload::Start => latency::startup_time(ours).await,
+        Workload::Reload => latency::reload(ours, length).await,
     }
     .map(Some)
 }

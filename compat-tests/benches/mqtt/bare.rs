@@ -1,4 +1,5 @@
-//! The limit of connects: a server that answers without looking at what it is told. What is left is the kernel and the reactor.
+//! A baseline for the connect rate: a server that sends CONNACK without parsing its input, so that
+//! only the kernel and tokio are measured.
 
 use std::io;
 
@@ -6,12 +7,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// Makes this program that server.
+/// The argument that runs this program as the baseline server.
 pub(crate) const FLAG: &str = "--serve-bare";
 
-/// Until the process is ended.
+/// Serves until the process is killed.
 pub(crate) async fn serve(address: &str) -> io::Result<()> {
-    // As a task: `main` is in another thread than the reactor.
+    // Accept in a task, because `block_on` runs outside the worker threads.
     let mut accepting = JoinSet::new();
     accepting.spawn(accept(TcpListener::bind(address).await?));
     accepting.join_all().await.into_iter().collect()
@@ -20,15 +21,15 @@ pub(crate) async fn serve(address: &str) -> io::Result<()> {
 async fn accept(listener: TcpListener) -> io::Result<()> {
     let mut clients = JoinSet::new();
     loop {
-        clients.spawn(answer(listener.accept().await?.0));
+        clients.spawn(serve_client(listener.accept().await?.0));
         while clients.try_join_next().is_some() {}
     }
 }
 
-async fn answer(mut client: TcpStream) -> io::Result<usize> {
-    let mut said = [0; 64];
-    if client.read(&mut said).await? > 0 {
+async fn serve_client(mut client: TcpStream) -> io::Result<usize> {
+    let mut input = [0; 64];
+    if client.read(&mut input).await? > 0 {
         client.write_all(&[0x20, 2, 0, 0]).await?;
     }
-    client.read(&mut said).await
+    client.read(&mut input).await
 }

@@ -1,4 +1,4 @@
-//! The three brokers as processes of their own.
+//! Starts each broker as a child process.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,31 +8,31 @@ use weida_testkit::{Process, Ready, free_address};
 use super::harness::Contender;
 use super::{mosquitto, rumqttd};
 
-const CONFIGURATION: &str = include_str!("gateway.toml");
+const CONFIG: &str = include_str!("gateway.toml");
 
-/// A running broker; it ends when this is dropped.
+/// A running broker, stopped on drop.
 pub(crate) struct Broker {
     pub(crate) address: SocketAddr,
-    /// Where weida subscribers find what the route takes; empty for others than ours.
+    /// The gateway's URL for weida subscribers. Empty for other brokers.
     pub(crate) weida: String,
     pub(crate) process: Process,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 pub(crate) async fn start(contender: Contender) -> Broker {
     match contender {
         Contender::Ours => gateway().await,
         Contender::Peer => mosquitto().await,
-        Contender::Third => of_our_own(rumqttd::FLAG).await,
+        Contender::Third => start_self(rumqttd::FLAG).await,
     }
 }
 
 async fn gateway() -> Broker {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("gateway.toml"), CONFIG).unwrap();
     let process = Process::builder(super::program::gateway())
         .args(["quickstart", "--json", "--log", "error", "--data-dir"])
-        .args([folder.path()])
+        .args([dir.path()])
         .ready(Ready::Line("\"schema\"".to_owned()))
         .grace(Duration::from_secs(12))
         .spawn()
@@ -46,7 +46,7 @@ async fn gateway() -> Broker {
         address: text("mqtt").parse().unwrap(),
         weida: text("subscribe").to_owned(),
         process,
-        _folder: folder,
+        _dir: dir,
     }
 }
 
@@ -56,12 +56,12 @@ async fn mosquitto() -> Broker {
         address: mosquitto.address,
         weida: String::new(),
         process: mosquitto.process,
-        _folder: mosquitto.folder,
+        _dir: mosquitto.dir,
     }
 }
 
-/// A second process of this program, which serves what `flag` says.
-pub(crate) async fn of_our_own(flag: &str) -> Broker {
+/// Runs this program again as the server that `flag` selects.
+pub(crate) async fn start_self(flag: &str) -> Broker {
     let address = free_address();
     let process = Process::builder(std::env::current_exe().unwrap())
         .args([flag, &address.to_string()])
@@ -73,6 +73,6 @@ pub(crate) async fn of_our_own(flag: &str) -> Broker {
         address,
         weida: String::new(),
         process,
-        _folder: tempfile::tempdir().unwrap(),
+        _dir: tempfile::tempdir().unwrap(),
     }
 }

@@ -1,4 +1,4 @@
-//! A bare MQTT 3.1.1 client that costs as little as possible: the same bytes for every broker that is measured.
+//! A minimal MQTT 3.1.1 client that uses little CPU and sends the same bytes to every broker.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,25 +11,25 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Notify;
 
-/// Bytes written at once at most.
+/// A batch is written when it reaches this size.
 const BATCH_BYTES: usize = 16 * 1024;
-/// No client here ever sends a PINGREQ.
+/// Longer than any run, because the clients never send PINGREQ.
 const KEEP_ALIVE_SECONDS: u16 = 1000;
 /// Read size.
 const READ_BYTES: usize = 64 * 1024;
 
-/// What has arrived; whoever is paced by it waits here instead of spinning on a core that the broker needs.
+/// A counter of received packets that a sender can wait on without spinning.
 #[derive(Default)]
-pub(crate) struct Arrived {
+pub(crate) struct ArrivalCounter {
     count: AtomicU64,
-    more: Notify,
+    changed: Notify,
 }
 
-impl Arrived {
+impl ArrivalCounter {
     pub(crate) fn add(&self, count: u64) {
         if count > 0 {
             self.count.fetch_add(count, Ordering::Release);
-            self.more.notify_one();
+            self.changed.notify_one();
         }
     }
 
@@ -42,9 +42,9 @@ impl Arrived {
     }
 
     /// Waits until at least `count` have arrived.
-    pub(crate) async fn reach(&self, count: u64) {
+    pub(crate) async fn wait_for(&self, count: u64) {
         while self.get() < count {
-            self.more.notified().await;
+            self.changed.notified().await;
         }
     }
 }
@@ -57,7 +57,7 @@ pub(crate) struct Publisher {
     next_id: u16,
 }
 
-/// Connects; the other half is where PUBACKs come back.
+/// Connects a publisher. PUBACKs arrive on the returned read half.
 pub(crate) async fn publisher(
     address: SocketAddr,
     topic: &'static str,
@@ -65,7 +65,7 @@ pub(crate) async fn publisher(
     publisher_as(address, "bench-publisher", topic).await
 }
 
-/// As [`publisher`], beside others.
+/// Like [`publisher`], with a custom client ID.
 pub(crate) async fn publisher_as(
     address: SocketAddr,
     name: &str,
@@ -99,9 +99,9 @@ impl Publisher {
         self.batch.put_slice(payload);
     }
 
-    /// Writes a full batch, or whatever there is when `now`.
-    pub(crate) async fn flush(&mut self, now: bool) -> io::Result<()> {
-        if !self.batch.is_empty() && (now || self.batch.len() >= BATCH_BYTES) {
+    /// Writes the batch if it is full or `force` is set.
+    pub(crate) async fn flush(&mut self, force: bool) -> io::Result<()> {
+        if !self.batch.is_empty() && (force || self.batch.len() >= BATCH_BYTES) {
             self.stream.write_all(&self.batch).await?;
             self.batch.clear();
         }
@@ -109,7 +109,7 @@ impl Publisher {
     }
 }
 
-/// Subscribes to everything with this QoS and returns when the SUBACK is there. What it gets besides waits to be read.
+/// Connects, subscribes to `#` with this QoS, and waits for the SUBACK.
 pub(crate) async fn subscriber(
     address: SocketAddr,
     name: &str,
@@ -120,7 +120,7 @@ pub(crate) async fn subscriber(
     subscribe(connect(stream, name, clean).await?, "#", qos).await
 }
 
-/// A client with a subscription to its own topic, from a given address, with a keep-alive that a benchmark does not live to see.
+/// Connects from the address `from` and subscribes to the client's own topic, `cmd/NAME`.
 pub(crate) async fn device(
     address: SocketAddr,
     from: SocketAddr,
@@ -130,13 +130,18 @@ pub(crate) async fn device(
     subscribe(halves, &format!("cmd/{name}"), 1).await
 }
 
-/// Connects and leaves, with no call of the kernel that a client could do without: what is measured is the broker.
-pub(crate) async fn visit(address: SocketAddr, from: SocketAddr, name: &str) -> io::Result<()> {
+/// Connects and disconnects with as few system calls as possible.
+pub(crate) async fn connect_and_disconnect(
+    address: SocketAddr,
+    from: SocketAddr,
+    name: &str,
+) -> io::Result<()> {
     let mut stream = dial(address, from).await?;
     stream.write_all(&connect_packet(name, true)).await?;
     expect_connack(&mut stream).await?;
     stream.write_all(&[0xe0, 0]).await?;
-    // The broker closes first. Ports of clients that did would be used again while the broker still waits for their last word.
+    // Let the broker close first. Otherwise the client could reuse a port while the broker still
+    // has the old connection.
     match stream.read(&mut [0]).await {
         Ok(0) | Err(_) => Ok(()),
         Ok(_) => Err(io::Error::other("unexpected data after DISCONNECT")),
@@ -187,7 +192,7 @@ impl Reader {
     /// Waits for the next packet, which must be of this type.
     pub(crate) async fn next(&mut self, kind: u8) -> io::Result<()> {
         loop {
-            if let Some((head, length)) = whole(&self.buffer) {
+            if let Some((head, length)) = packet_lengths(&self.buffer) {
                 let got = self.buffer[0] >> 4;
                 self.buffer.advance(head + length);
                 return if got == kind {
@@ -208,7 +213,7 @@ pub(crate) async fn count(
     mut reading: OwnedReadHalf,
     mut writing: Option<OwnedWriteHalf>,
     kind: u8,
-    counter: Arc<Arrived>,
+    counter: Arc<ArrivalCounter>,
 ) {
     let mut buffer = BytesMut::with_capacity(2 * READ_BYTES);
     let mut acks = BytesMut::new();
@@ -219,7 +224,7 @@ pub(crate) async fn count(
             Ok(_) => {}
         }
         let mut seen = 0;
-        while let Some((head, length)) = whole(&buffer) {
+        while let Some((head, length)) = packet_lengths(&buffer) {
             let first = buffer[0];
             if first >> 4 == kind {
                 seen += 1;
@@ -243,8 +248,8 @@ pub(crate) async fn count(
     }
 }
 
-/// Length of the fixed header and of the rest, when the whole packet is there.
-fn whole(buffer: &[u8]) -> Option<(usize, usize)> {
+/// Returns the lengths of the next packet's fixed header and remainder, if the packet is complete.
+fn packet_lengths(buffer: &[u8]) -> Option<(usize, usize)> {
     let mut length = 0;
     for (index, byte) in buffer.get(1..)?.iter().take(4).enumerate() {
         length |= usize::from(byte & 0x7f) << (7 * index);

@@ -1,32 +1,33 @@
-//! Between MQTT clients, and what connecting costs.
+//! The client-to-client throughput, latency and connect rate cases.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Target};
+use weida_testkit::load::{RunLength, Target};
 
 use super::broker;
-use super::client::{self, Arrived};
+use super::client::{self, ArrivalCounter};
 use super::harness::{self, Contender};
 use super::plan::{Exchange, Session};
 use super::publisher::{PAYLOAD_BYTES, publish};
 
-/// No route takes it.
+/// A topic that matches no route.
 const TOPIC: &str = "bench/7/temp";
 const PUBLISH: u8 = 3;
-/// Clients that connect at once.
-const CONNECTING: usize = 8;
+/// Number of concurrently connecting clients.
+const CONNECT_WORKERS: usize = 8;
 
-/// Copies that arrive in a second; with the client away, messages that are acknowledged.
+/// Returns the deliveries per second, or the acknowledged messages per second if the subscriber is
+/// offline.
 pub(crate) async fn rate(
     contender: Contender,
-    length: Length,
+    length: RunLength,
     exchange: Exchange,
 ) -> Result<f64, String> {
     let broker = broker::start(contender).await;
-    let received = Arc::new(Arrived::default());
+    let received = Arc::new(ArrivalCounter::default());
     let mut counting = JoinSet::new();
     let clean = exchange.session == Session::Clean;
     for number in 0..exchange.subscribers {
@@ -34,24 +35,24 @@ pub(crate) async fn rate(
         let (reading, writing) = client::subscriber(broker.address, &name, clean, exchange.qos)
             .await
             .unwrap();
-        if exchange.session != Session::Away {
+        if exchange.session != Session::Offline {
             let received = received.clone();
             counting.spawn(client::count(reading, Some(writing), PUBLISH, received));
         }
     }
     let copies = exchange.subscribers as u64;
-    let paced = (exchange.session != Session::Away).then(|| (received.clone(), copies));
+    let paced = (exchange.session != Session::Offline).then(|| (received.clone(), copies));
     let run = publish(length, broker.address, TOPIC, exchange.qos, paced).await;
     counting.shutdown().await;
     harness::rate(&run).map(|messages| messages * copies as f64)
 }
 
-struct OneByOne {
+struct RoundTripTarget {
     publisher: client::Publisher,
     subscriber: client::Reader,
 }
 
-impl Target for OneByOne {
+impl Target for RoundTripTarget {
     type Error = std::io::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), std::io::Error> {
@@ -61,10 +62,10 @@ impl Target for OneByOne {
     }
 }
 
-/// Microseconds from the publisher's write to the subscriber's read, one message at a time.
+/// Returns a latency quantile in microseconds, with one message in flight.
 pub(crate) async fn latency(
     contender: Contender,
-    length: Length,
+    length: RunLength,
     quantile: f64,
 ) -> Result<f64, String> {
     let broker = broker::start(contender).await;
@@ -72,36 +73,36 @@ pub(crate) async fn latency(
         .await
         .unwrap();
     let (publisher, _acks) = client::publisher(broker.address, TOPIC).await.unwrap();
-    let mut one_by_one = Some(OneByOne {
+    let mut target = Some(RoundTripTarget {
         publisher,
         subscriber: client::Reader::new(reading),
     });
     let load = harness::load(length, PAYLOAD_BYTES, 1);
-    let run = load.run(|_| one_by_one.take().unwrap()).await;
+    let run = load.run(|_| target.take().unwrap()).await;
     harness::rate(&run)?;
     Ok(run.quantile(quantile).as_nanos() as f64 / 1000.0)
 }
 
-struct Connecting {
+struct ConnectTarget {
     broker: SocketAddr,
     name: String,
-    /// An address of its own: one address has too few ports for all the connections of a run.
+    /// A source address per worker, because one address has too few ports for a run.
     from: SocketAddr,
 }
 
-impl Target for Connecting {
+impl Target for ConnectTarget {
     type Error = std::io::Error;
 
     async fn op(&mut self, _: &Bytes, _: u64) -> Result<(), std::io::Error> {
-        client::visit(self.broker, self.from, &self.name).await
+        client::connect_and_disconnect(self.broker, self.from, &self.name).await
     }
 }
 
-/// Connections in a second.
-pub(crate) async fn connects(broker: broker::Broker, length: Length) -> Result<f64, String> {
-    let load = harness::load(length, 0, CONNECTING);
+/// Returns the connections per second.
+pub(crate) async fn connects(broker: broker::Broker, length: RunLength) -> Result<f64, String> {
+    let load = harness::load(length, 0, CONNECT_WORKERS);
     let run = load
-        .run(|worker| Connecting {
+        .run(|worker| ConnectTarget {
             broker: broker.address,
             name: format!("bench-visitor-{worker}"),
             from: SocketAddr::from(([127, 0, 1, worker as u8 + 1], 0)),

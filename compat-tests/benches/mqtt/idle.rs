@@ -1,4 +1,4 @@
-//! Clients that are connected, have a subscription, and say nothing.
+//! Measures the memory and CPU time of idle clients with one subscription each.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,29 +10,29 @@ use super::broker::{self, Broker};
 use super::client;
 use super::harness::Contender;
 
-/// Connections made before the first look: pools and tables that the first ones bring are not theirs.
+/// Connections made before the baseline reading, so that one-time allocations are excluded.
 const WARM_UP: usize = 200;
-/// How long a broker settles before it is looked at.
-const SETTLE: Duration = Duration::from_secs(2);
+/// Time to wait before each reading.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 type Clients = Vec<(OwnedReadHalf, OwnedWriteHalf)>;
 
-async fn more(broker: &Broker, clients: &mut Clients, count: usize) {
+async fn add_clients(broker: &Broker, clients: &mut Clients, count: usize) {
     for _ in 0..count {
         let number = clients.len();
-        // Each has a filter of its own, as devices do.
+        // Each client has its own filter, like a real device.
         let name = format!("device-{number}");
-        let client = client::device(broker.address, from(number), &name).await;
+        let client = client::device(broker.address, source_address(number), &name).await;
         clients.push(client.unwrap());
     }
 }
 
-/// A thousand clients share an address.
-fn from(number: usize) -> SocketAddr {
+/// Returns the source address of a client. A thousand clients share one.
+fn source_address(number: usize) -> SocketAddr {
     SocketAddr::from(([127, 0, 2, (number / 1000) as u8 + 1], 0))
 }
 
-/// KiB that a client more makes resident.
+/// Returns the additional resident memory per client in KiB.
 pub(crate) async fn memory(contender: Contender, count: usize) -> Result<f64, String> {
     let broker = broker::start(contender).await;
     let resident = || {
@@ -40,35 +40,35 @@ pub(crate) async fn memory(contender: Contender, count: usize) -> Result<f64, St
         bytes.map_err(|error| error.to_string())
     };
     let mut clients = Clients::new();
-    more(&broker, &mut clients, WARM_UP).await;
-    sleep(SETTLE).await;
+    add_clients(&broker, &mut clients, WARM_UP).await;
+    sleep(SETTLE_TIME).await;
     let before = resident()?;
-    more(&broker, &mut clients, count).await;
-    sleep(SETTLE).await;
+    add_clients(&broker, &mut clients, count).await;
+    sleep(SETTLE_TIME).await;
     let grown = resident()?.saturating_sub(before);
     Ok(grown as f64 / 1024.0 / count as f64)
 }
 
-/// Percent of a core that all of them cost above the empty broker.
-pub(crate) async fn time(
+/// Returns the additional CPU use of all clients, in percent of a core.
+pub(crate) async fn cpu_percent(
     contender: Contender,
     window: Duration,
     count: usize,
 ) -> Result<f64, String> {
     let broker = broker::start(contender).await;
-    sleep(SETTLE).await;
-    let empty = share(&broker, window).await?;
+    sleep(SETTLE_TIME).await;
+    let empty = measure_cpu(&broker, window).await?;
     let mut clients = Clients::new();
-    more(&broker, &mut clients, count).await;
-    sleep(SETTLE).await;
-    let full = share(&broker, window).await?;
-    // An empty broker that happened to do more than the full one makes no negative cost.
+    add_clients(&broker, &mut clients, count).await;
+    sleep(SETTLE_TIME).await;
+    let full = measure_cpu(&broker, window).await?;
+    // Noise can make the difference negative.
     Ok((full - empty).max(0.0))
 }
 
-async fn share(broker: &Broker, window: Duration) -> Result<f64, String> {
+async fn measure_cpu(broker: &Broker, window: Duration) -> Result<f64, String> {
     let used = || {
-        let time = broker.process.processor_time();
+        let time = broker.process.cpu_time();
         time.map_err(|error| error.to_string())
     };
     let before = used()?;

@@ -1,4 +1,4 @@
-//! From an MQTT client through the gateway to a weida subscriber.
+//! Measures a route from an MQTT client to a weida subscriber.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,24 +6,24 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida_testkit::eventually;
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 
 use super::broker;
-use super::client::{self, Arrived};
+use super::client::{self, ArrivalCounter};
 use super::harness::{self, Contender};
 use super::publisher::publish;
 
-/// The route takes it.
+/// A topic that the route matches.
 const TOPIC: &str = "plant/7/temp";
 
-/// Messages that arrive in a second.
-pub(crate) async fn rate(length: Length, qos: u8) -> Result<f64, String> {
+/// Returns the messages per second.
+pub(crate) async fn rate(length: RunLength, qos: u8) -> Result<f64, String> {
     let gateway = broker::start(Contender::Ours).await;
     let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
     let subscriber = runtime.subscriber(weida::Trust::by_address());
     subscriber.subscribe("").await.unwrap();
     subscriber.connect(&gateway.weida).await.unwrap();
-    let received = Arc::new(Arrived::default());
+    let received = Arc::new(ArrivalCounter::default());
     let counted = received.clone();
     let mut counting = JoinSet::new();
     counting.spawn(async move {
@@ -32,16 +32,16 @@ pub(crate) async fn rate(length: Length, qos: u8) -> Result<f64, String> {
             counted.add(1);
         }
     });
-    // A fan-out keeps nothing: publish until the subscription stands.
+    // Messages without a subscriber are dropped, so publish until one arrives.
     let (mut probe, _reading) = client::publisher(gateway.address, TOPIC).await.unwrap();
-    let stands = async {
+    let first_arrival = async {
         while received.get() == 0 {
             probe.queue(b"probe", false);
             probe.flush(true).await.unwrap();
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), stands)
+    tokio::time::timeout(Duration::from_secs(10), first_arrival)
         .await
         .expect("timed out waiting for the subscription");
     let quiet = AtomicU64::new(u64::MAX);

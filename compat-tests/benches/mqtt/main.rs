@@ -1,4 +1,5 @@
-//! The gateway as an MQTT broker and as the way into weida, beside Mosquitto and rumqttd: same client, same messages, in turns.
+//! Benchmarks the gateway's MQTT listener against Mosquitto and rumqttd, with the same client and
+//! messages.
 //!
 //! ```text
 //! cargo bench -p weida-compat-tests --bench mqtt -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
@@ -35,20 +36,20 @@ fn main() -> Result<(), String> {
     {
         return rumqttd::serve(arguments.get(1).map_or("", String::as_str));
     }
-    let reactor = tokio::runtime::Builder::new_multi_thread()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
     if let [flag, address] = &*arguments
         && flag == bare::FLAG
     {
-        let served = reactor.block_on(bare::serve(address));
+        let served = runtime.block_on(bare::serve(address));
         return served.map_err(|error| error.to_string());
     }
     let options = Options::parse(arguments.into_iter())?;
-    reactor.block_on(harness::run(
+    runtime.block_on(harness::run(
         plan::CASES,
         &options,
-        async |case, contender| plan::run(case.work, contender, &options).await,
+        async |case, contender| plan::run(case.workload, contender, &options).await,
     ))
 }

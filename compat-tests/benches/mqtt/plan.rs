@@ -1,16 +1,16 @@
-//! The cases and what each must reach.
+//! The benchmark cases and their targets.
 
-use weida_compat_tests::figures::{Aim, Better, Third};
+use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
 use super::harness::{self, Contender, Options};
 use super::{bare, broker, exchange, idle, into_weida};
 
-type Case = harness::Case<Work>;
+type Case = harness::Case<Workload>;
 
-/// What a case does.
+/// The workload of a case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
-    /// From an MQTT client to a weida subscriber; Mosquitto moves the same between two MQTT clients.
+pub(crate) enum Workload {
+    /// From an MQTT client to a weida subscriber. The peer is Mosquitto between two MQTT clients.
     IntoWeida { qos: u8 },
     /// From one MQTT client to others.
     Exchange(Exchange),
@@ -18,36 +18,36 @@ pub(crate) enum Work {
     Latency { quantile: f64 },
     /// CONNECT, CONNACK, DISCONNECT, by eight clients.
     Connects,
-    /// The same, beside what the kernel alone allows.
+    /// The same, compared with a server that does no MQTT processing.
     BareConnects,
-    /// What a connection with one subscription holds.
+    /// Memory per idle connection with one subscription.
     IdleMemory,
-    /// What ten thousand of them cost, above none.
+    /// Additional CPU use of 10 000 idle connections.
     IdleTime,
 }
 
-/// A publisher and its subscribers.
+/// The parameters of a client-to-client case.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Exchange {
     pub(crate) qos: u8,
     pub(crate) subscribers: usize,
-    /// Whether our subscriber's session outlives the gateway. Mosquitto's and rumqttd's never outlive a power cut.
+    /// The subscribers' session type. Only the gateway stores persistent sessions on disk.
     pub(crate) session: Session,
 }
 
-/// What the subscribers' sessions are.
+/// The session type of the subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Session {
-    /// Ends with the connection.
+    /// A clean session.
     Clean,
-    /// Is kept, and its client is there.
-    Kept,
-    /// Is kept, and its client is away: every message goes into its queue.
-    Away,
+    /// A persistent session with a connected client.
+    Persistent,
+    /// A persistent session with a disconnected client, so that every message is queued.
+    Offline,
 }
 
 const MOSQUITTO: &str = "Mosquitto";
-const RUMQTTD: Option<Third> = Some(Third::peer("rumqttd"));
+const RUMQTTD: Option<ThirdContender> = Some(ThirdContender::peer("rumqttd"));
 
 const fn exchange(
     name: &'static str,
@@ -61,12 +61,12 @@ const fn exchange(
         better: Better::Higher,
         peer: MOSQUITTO,
         third: if of_third.is_some() { RUMQTTD } else { None },
-        aim: Aim {
+        aim: BenchTarget {
             ratio,
             of_third,
             at_most: None,
         },
-        work: Work::Exchange(exchange),
+        workload: Workload::Exchange(exchange),
     }
 }
 
@@ -78,7 +78,7 @@ const fn clean(qos: u8, subscribers: usize) -> Exchange {
     }
 }
 
-const fn kept(session: Session) -> Exchange {
+const fn persistent(session: Session) -> Exchange {
     Exchange {
         qos: 1,
         subscribers: 1,
@@ -94,39 +94,39 @@ const fn into_weida(name: &'static str, qos: u8) -> Case {
         peer: MOSQUITTO,
         third: None,
         aim: ratio(1.0),
-        work: Work::IntoWeida { qos },
+        workload: Workload::IntoWeida { qos },
     }
 }
 
-const fn latency(name: &'static str, quantile: f64, most: f64) -> Case {
+const fn latency(name: &'static str, quantile: f64, max: f64) -> Case {
     Case {
         name,
         unit: "µs",
         better: Better::Lower,
         peer: MOSQUITTO,
         third: RUMQTTD,
-        aim: ratio(most),
-        work: Work::Latency { quantile },
+        aim: ratio(max),
+        workload: Workload::Latency { quantile },
     }
 }
 
-const fn ratio(ratio: f64) -> Aim {
-    Aim {
+const fn ratio(ratio: f64) -> BenchTarget {
+    BenchTarget {
         ratio: Some(ratio),
         of_third: None,
         at_most: None,
     }
 }
 
-const fn at_most(most: f64) -> Aim {
-    Aim {
+const fn at_most(max: f64) -> BenchTarget {
+    BenchTarget {
         ratio: None,
         of_third: None,
-        at_most: Some(most),
+        at_most: Some(max),
     }
 }
 
-/// All of them; payloads are 64 B.
+/// All cases. Payloads are 64 bytes.
 pub(crate) const CASES: &[Case] = &[
     into_weida("MQTT to weida, QoS 0 (peer: MQTT to MQTT)", 0),
     into_weida("MQTT to weida, QoS 1 (peer: MQTT to MQTT)", 1),
@@ -136,13 +136,13 @@ pub(crate) const CASES: &[Case] = &[
     exchange("QoS 1, 1 to 10", clean(1, 10), Some(5.0), Some(0.8)),
     exchange(
         "QoS 1, durable session, client there (peer: not durable)",
-        kept(Session::Kept),
+        persistent(Session::Persistent),
         Some(1.5),
         None,
     ),
     exchange(
         "QoS 1, durable session, client away (peer: in memory)",
-        kept(Session::Away),
+        persistent(Session::Offline),
         None,
         None,
     ),
@@ -155,7 +155,7 @@ pub(crate) const CASES: &[Case] = &[
         peer: MOSQUITTO,
         third: None,
         aim: ratio(1.5),
-        work: Work::Connects,
+        workload: Workload::Connects,
     },
     Case {
         name: "connect and disconnect, beside the limit",
@@ -163,12 +163,12 @@ pub(crate) const CASES: &[Case] = &[
         better: Better::Higher,
         peer: "bare sockets",
         third: None,
-        aim: Aim {
+        aim: BenchTarget {
             ratio: None,
             of_third: None,
             at_most: None,
         },
-        work: Work::BareConnects,
+        workload: Workload::BareConnects,
     },
     Case {
         name: "memory of an idle connection with a subscription",
@@ -177,7 +177,7 @@ pub(crate) const CASES: &[Case] = &[
         peer: MOSQUITTO,
         third: None,
         aim: at_most(6.0),
-        work: Work::IdleMemory,
+        workload: Workload::IdleMemory,
     },
     Case {
         name: "10 000 idle clients, above none",
@@ -186,32 +186,34 @@ pub(crate) const CASES: &[Case] = &[
         peer: MOSQUITTO,
         third: None,
         aim: at_most(1.0),
-        work: Work::IdleTime,
+        workload: Workload::IdleTime,
     },
 ];
 
-/// One sample; `None` when this contender has no such case.
+/// Takes one sample. Returns `None` if the case does not apply to this contender.
 pub(crate) async fn run(
-    work: Work,
+    workload: Workload,
     contender: Contender,
     options: &Options,
 ) -> Result<Option<f64>, String> {
     let length = options.length();
-    match work {
-        Work::IntoWeida { qos } if contender == Contender::Ours => {
+    match workload {
+        Workload::IntoWeida { qos } if contender == Contender::Ours => {
             into_weida::rate(length, qos).await
         }
-        Work::IntoWeida { qos } => exchange::rate(contender, length, clean(qos, 1)).await,
-        Work::Exchange(exchange) => exchange::rate(contender, length, exchange).await,
-        Work::Latency { quantile } => exchange::latency(contender, length, quantile).await,
-        Work::BareConnects if contender == Contender::Peer => {
-            exchange::connects(broker::of_our_own(bare::FLAG).await, length).await
+        Workload::IntoWeida { qos } => exchange::rate(contender, length, clean(qos, 1)).await,
+        Workload::Exchange(exchange) => exchange::rate(contender, length, exchange).await,
+        Workload::Latency { quantile } => exchange::latency(contender, length, quantile).await,
+        Workload::BareConnects if contender == Contender::Peer => {
+            exchange::connects(broker::start_self(bare::FLAG).await, length).await
         }
-        Work::Connects | Work::BareConnects => {
+        Workload::Connects | Workload::BareConnects => {
             exchange::connects(broker::start(contender).await, length).await
         }
-        Work::IdleMemory => idle::memory(contender, clients(options)).await,
-        Work::IdleTime => idle::time(contender, options.window * 3, clients(options)).await,
+        Workload::IdleMemory => idle::memory(contender, clients(options)).await,
+        Workload::IdleTime => {
+            idle::cpu_percent(contender, options.window * 3, clients(options)).await
+        }
     }
     .map(Some)
 }

@@ -1,72 +1,75 @@
-//! One publisher under load, paced by what its subscribers have and what the broker acknowledged.
+//! A publisher whose rate is limited by its subscribers' progress and the broker's
+//! acknowledgements.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Load, Run, Target};
+use weida_testkit::load::{Load, RunLength, RunResult, Target};
 
-use super::client::{self, Arrived};
+use super::client::{self, ArrivalCounter};
 use super::harness;
 
-/// Payload of every message.
+/// Payload size of every message.
 pub(crate) const PAYLOAD_BYTES: usize = 64;
-/// Messages on their way to each subscriber at most, below every drop bound of every broker.
-const ON_THE_WAY: u64 = 512;
-/// Unacknowledged QoS 1 messages at most.
+/// Maximum number of undelivered messages per subscriber. It is below every broker's drop
+/// threshold.
+const MAX_IN_FLIGHT: u64 = 512;
+/// Maximum number of unacknowledged QoS 1 messages.
 pub(crate) const WINDOW: u64 = 100;
-/// Messages before anything is measured.
+/// Number of messages to send before measuring.
 pub(crate) const WARM_UP: u64 = 2000;
 const PUBACK: u8 = 4;
 
-struct Publishing {
+struct PublishTarget {
     publisher: client::Publisher,
     acknowledged: bool,
     sent: u64,
-    /// What all subscribers together have; `None` when nobody is there.
-    received: Option<(Arc<Arrived>, u64)>,
-    acks: Arc<Arrived>,
+    /// The delivery counter and the number of subscribers, or `None` without subscribers.
+    received: Option<(Arc<ArrivalCounter>, u64)>,
+    acks: Arc<ArrivalCounter>,
 }
 
-impl Target for Publishing {
+impl Target for PublishTarget {
     type Error = std::io::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), std::io::Error> {
         self.publisher.queue(payload, self.acknowledged);
         self.sent += 1;
         self.publisher.flush(false).await?;
-        let behind = |most: u64| (self.sent + 1).saturating_sub(most);
+        let behind = |window: u64| (self.sent + 1).saturating_sub(window);
         let acknowledged = if self.acknowledged { behind(WINDOW) } else { 0 };
-        let received = behind(ON_THE_WAY);
-        let waits = match &self.received {
+        let received = behind(MAX_IN_FLIGHT);
+        let must_wait = match &self.received {
             Some((arrived, copies)) => arrived.get() < received * copies,
             None => false,
         };
-        if waits || self.acks.get() < acknowledged {
+        if must_wait || self.acks.get() < acknowledged {
             self.publisher.flush(true).await?;
             if let Some((arrived, copies)) = &self.received {
-                arrived.reach(received * copies).await;
+                arrived.wait_for(received * copies).await;
             }
-            self.acks.reach(acknowledged).await;
+            self.acks.wait_for(acknowledged).await;
         }
         Ok(())
     }
 }
 
-/// Publishes for so long, or so many. `received` counts the copies that all of so many subscribers have.
+/// Publishes for `length`. `received` is the delivery counter and the number of subscribers that
+/// share it.
 pub(crate) async fn publish(
-    length: Length,
+    length: RunLength,
     broker: SocketAddr,
     topic: &'static str,
     qos: u8,
-    received: Option<(Arc<Arrived>, u64)>,
-) -> Run {
+    received: Option<(Arc<ArrivalCounter>, u64)>,
+) -> RunResult {
     let (publisher, reading) = client::publisher(broker, topic).await.unwrap();
-    let acks = Arc::new(Arrived::default());
+    let acks = Arc::new(ArrivalCounter::default());
     let mut counting = JoinSet::new();
     counting.spawn(client::count(reading, None, PUBACK, acks.clone()));
-    let mut publishing = Some(Publishing {
+    let mut publishing = Some(PublishTarget {
         publisher,
         acknowledged: qos > 0,
         sent: 0,

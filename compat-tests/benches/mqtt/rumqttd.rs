@@ -1,14 +1,15 @@
-//! rumqttd as a process: this program with another first argument.
+//! Runs rumqttd in a child process of this program.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use rumqttd::{Config, ConnectionSettings, RouterConfig, ServerSettings};
 
-/// Makes this program a broker; an address follows.
+/// The argument that runs this program as rumqttd. An address follows it.
 pub(crate) const FLAG: &str = "--serve-rumqttd";
 
-/// Serves MQTT 3.1.1 until the process is ended, with the settings of the configuration that it is published with.
+/// Serves MQTT 3.1.1 with the settings of rumqttd's sample configuration until the process is
+/// killed.
 pub(crate) fn serve(address: &str) -> Result<(), String> {
     let listen: SocketAddr = address
         .parse()

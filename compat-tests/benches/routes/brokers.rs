@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready};
 
 use super::gateway::Gateway;
@@ -44,7 +44,7 @@ impl Brokers {
         &self,
         bridge: &Process,
         path: Path,
-        length: Length,
+        length: RunLength,
     ) -> Result<Sample, String> {
         let (port, mqtt) = (self.nats.port, self.mosquitto.address);
         let (publisher, subject) = match path {
@@ -61,7 +61,7 @@ impl Brokers {
     }
 }
 
-pub(crate) async fn gateway(path: Path, length: Length) -> Result<Sample, String> {
+pub(crate) async fn gateway(path: Path, length: RunLength) -> Result<Sample, String> {
     let brokers = Brokers::start().await;
     let from = match path {
         Path::SubjectToSubject => r#"{ broker = "nats", subject = "in" }"#,
@@ -108,7 +108,11 @@ pub(crate) struct MqBridge {
 }
 
 impl MqBridge {
-    pub(crate) async fn measure(&mut self, path: Path, length: Length) -> Result<Sample, String> {
+    pub(crate) async fn measure(
+        &mut self,
+        path: Path,
+        length: RunLength,
+    ) -> Result<Sample, String> {
         if !self.workers.contains_key(&path) {
             let mut best_rate = 0.0;
             for workers in [1, 2, 4] {
@@ -123,7 +127,7 @@ impl MqBridge {
     }
 }
 
-async fn mq_bridge(path: Path, workers: u32, length: Length) -> Result<Sample, String> {
+async fn mq_bridge(path: Path, workers: u32, length: RunLength) -> Result<Sample, String> {
     let brokers = Brokers::start().await;
     let (nats, mqtt) = (brokers.nats.url(), brokers.mosquitto.address);
     let input = match path {
@@ -143,7 +147,7 @@ async fn mq_bridge(path: Path, workers: u32, length: Length) -> Result<Sample, S
         "batch_size: 512\nconcurrency: {workers}\ninput:\n  {input}\n\
          output:\n  nats: {{ url: \"{nats}\", {output} }}\n"
     );
-    let file = brokers.nats.folder().join("mq-bridge.yaml");
+    let file = brokers.nats.dir().join("mq-bridge.yaml");
     std::fs::write(&file, config).unwrap();
     let bridge = Process::builder("python3")
         .env("PYTHONPATH", cache().join("mq-bridge"))
@@ -156,11 +160,11 @@ async fn mq_bridge(path: Path, workers: u32, length: Length) -> Result<Sample, S
     brokers.measure(&bridge, path, length).await
 }
 
-/// Returns the folder that `compat-tests/install` installs into.
+/// Returns the directory that `compat-tests/install` installs into.
 fn cache() -> PathBuf {
-    let folder = |name| std::env::var_os(name).map(PathBuf::from);
-    let default = || folder("HOME").unwrap_or_default().join(".cache");
-    folder("XDG_CACHE_HOME")
+    let env_path = |name| std::env::var_os(name).map(PathBuf::from);
+    let default = || env_path("HOME").unwrap_or_default().join(".cache");
+    env_path("XDG_CACHE_HOME")
         .unwrap_or_else(default)
         .join("weida")
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 use weida_testkit::{NatsServer, NatsVersion, Process, free_address};
 
 use super::gateway::Gateway;
@@ -62,13 +62,13 @@ in_flight = {MAX_UNACKED}
 pub(crate) async fn through_route(
     qos: u8,
     idle_routes: usize,
-    length: Length,
+    length: RunLength,
 ) -> Result<Sample, String> {
     client_to_client(INPUT_TOPIC, qos, idle_routes, length).await
 }
 
 /// Runs the same gateway, but publishes to the subscriber's own topic.
-pub(crate) async fn without_route(qos: u8, length: Length) -> Result<Sample, String> {
+pub(crate) async fn without_route(qos: u8, length: RunLength) -> Result<Sample, String> {
     client_to_client(OUTPUT_TOPIC, qos, 0, length).await
 }
 
@@ -76,7 +76,7 @@ async fn client_to_client(
     topic: &'static str,
     qos: u8,
     idle_routes: usize,
-    length: Length,
+    length: RunLength,
 ) -> Result<Sample, String> {
     let to = |topic: &str| format!(r#"listen = "load", topic = "{topic}", qos = {qos}"#);
     let mut routes: String = (0..idle_routes)
@@ -93,7 +93,7 @@ async fn client_to_client(
 }
 
 /// Measures a route from the gateway's listener to a NATS subject.
-pub(crate) async fn to_subject(length: Length) -> Result<Sample, String> {
+pub(crate) async fn to_subject(length: RunLength) -> Result<Sample, String> {
     let server = NatsServer::start(NatsVersion::Current).await;
     let routes = format!(
         "[[broker]]\nname = \"nats\"\nprotocol = \"nats\"\nurl = \"{}\"\n{}",
@@ -105,7 +105,7 @@ pub(crate) async fn to_subject(length: Length) -> Result<Sample, String> {
 }
 
 /// Measures nats-server with its own MQTT listener.
-pub(crate) async fn nats_server_to_subject(length: Length) -> Result<Sample, String> {
+pub(crate) async fn nats_server_to_subject(length: RunLength) -> Result<Sample, String> {
     let address = free_address();
     let config = format!("server_name: bench\nmqtt {{ listen: \"{address}\" }}");
     let server = NatsServer::start_with(NatsVersion::Current, &config).await;
@@ -116,7 +116,7 @@ async fn measure_to_subject(
     process: &Process,
     listener: SocketAddr,
     server: &NatsServer,
-    length: Length,
+    length: RunLength,
 ) -> Result<Sample, String> {
     let flow = Flow {
         subscriber: load::subscribe_nats(server.port, SUBJECT).await,

@@ -6,17 +6,18 @@ use std::net::SocketAddr;
 
 use tokio::time::{Instant, timeout};
 use weida_testkit::Process;
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 
 use super::client;
 use super::nats::NatsClient;
-use super::peers::{self, PATIENCE, Receiver};
+use super::peers::{self, Receiver, TIMEOUT};
 
 /// 64 bytes of JSON, because a bridge may parse its payloads.
 const PAYLOAD: &str = r#"{"id":"s7","temp":31.5,"pad":"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx"}"#;
-/// The most unacknowledged QoS 1 publishes. Every server is configured to accept this many.
+/// Maximum number of unacknowledged QoS 1 publishes. Every server is configured to accept this
+/// many.
 pub(crate) const MAX_UNACKED: u64 = 1000;
-/// The most messages per write.
+/// Maximum number of messages per write.
 const BATCH: u64 = 800;
 /// The topic that [`subscribe_mqtt`] receives.
 pub(crate) const OUTPUT_TOPIC: &str = "cmd/out";
@@ -35,7 +36,7 @@ pub(crate) struct Sample {
 pub(crate) struct Flow {
     pub(crate) publisher: Publisher,
     pub(crate) subscriber: Receiver,
-    /// The most messages between the two, so that none is dropped for lack of buffer space.
+    /// Maximum number of undelivered messages, so that no buffer overflows.
     pub(crate) window: u64,
 }
 
@@ -44,19 +45,19 @@ impl Flow {
     pub(crate) async fn measure(
         mut self,
         process: &Process,
-        length: Length,
+        length: RunLength,
     ) -> Result<Sample, String> {
         let probe = async || self.publisher.publish(1, false).await.unwrap();
-        peers::stands(&self.subscriber.arrived, probe).await?;
+        peers::wait_until_flowing(&self.subscriber.arrived, probe).await?;
         let measured = async {
             let warm_up = match length {
-                Length::Time(time) => Length::Time(time / 4),
-                Length::Operations(_) => Length::Operations(self.window),
+                RunLength::Time(time) => RunLength::Time(time / 4),
+                RunLength::Operations(_) => RunLength::Operations(self.window),
             };
             self.send(warm_up).await?;
-            let (start, cpu_before) = (Instant::now(), process.processor_time()?);
+            let (start, cpu_before) = (Instant::now(), process.cpu_time()?);
             let messages = self.send(length).await? as f64;
-            let cpu = process.processor_time()?.saturating_sub(cpu_before);
+            let cpu = process.cpu_time()?.saturating_sub(cpu_before);
             Ok::<_, Box<dyn Error>>(Sample {
                 rate: messages / start.elapsed().as_secs_f64(),
                 cpu_micros: cpu.as_secs_f64() * 1e6 / messages,
@@ -67,7 +68,7 @@ impl Flow {
 
     /// Publishes as fast as the windows allow, and returns the number of messages once all of
     /// them have arrived.
-    async fn send(&mut self, length: Length) -> Result<u64, Box<dyn Error>> {
+    async fn send(&mut self, length: RunLength) -> Result<u64, Box<dyn Error>> {
         let arrived = &*self.subscriber.arrived;
         let acks = self.publisher.acks().map(|acks| acks.arrived.clone());
         let (start, mut sent) = (Instant::now(), 0);
@@ -76,16 +77,16 @@ impl Flow {
         counters.iter().for_each(|(counter, _)| counter.reset());
         loop {
             let mut batch = match length {
-                Length::Time(time) if sent > 0 && start.elapsed() >= time => 0,
-                Length::Time(_) => BATCH,
-                Length::Operations(total) => BATCH.min(total - sent),
+                RunLength::Time(time) if sent > 0 && start.elapsed() >= time => 0,
+                RunLength::Time(_) => BATCH,
+                RunLength::Operations(total) => BATCH.min(total - sent),
             };
             for &(counter, window) in &counters {
                 let needed = match batch {
                     0 => sent,
                     _ => (sent + 1).saturating_sub(window),
                 };
-                if timeout(PATIENCE, counter.reach(needed)).await.is_err() {
+                if timeout(TIMEOUT, counter.wait_for(needed)).await.is_err() {
                     let count = counter.get();
                     return Err(format!("{count} of {sent} messages were confirmed").into());
                 }
@@ -94,7 +95,7 @@ impl Flow {
             if batch == 0 {
                 return Ok(sent);
             }
-            timeout(PATIENCE, self.publisher.publish(batch, true)).await??;
+            timeout(TIMEOUT, self.publisher.publish(batch, true)).await??;
             sent += batch;
         }
     }

@@ -41,7 +41,7 @@ fn main() -> Result<(), String> {
         plan::CASES,
         &options,
         async |case, contender| {
-            let sample = plan::run(case.work, contender, options.length(), &mut mq_bridge);
+            let sample = plan::run(case.workload, contender, options.length(), &mut mq_bridge);
             Box::pin(sample).await
         },
     ))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use super::client::Arrived;
+use super::client::ArrivalCounter;
 
 const READ_BYTES: usize = 256 << 10;
 
@@ -69,7 +69,7 @@ impl NatsClient {
     }
 
     /// Counts messages until the connection ends.
-    pub(crate) async fn count(mut self, arrived: Arc<Arrived>) -> io::Result<()> {
+    pub(crate) async fn count(mut self, arrived: Arc<ArrivalCounter>) -> io::Result<()> {
         let (mut line, mut body, mut received) = (String::new(), Vec::new(), 0);
         while self.stream.read_line(&mut line).await? > 0 {
             if line.starts_with("MSG ") || line.starts_with("HMSG ") {

@@ -1,7 +1,7 @@
 //! The cases and their targets.
 
-use weida_compat_tests::figures::{Aim, Better};
-use weida_testkit::load::Length;
+use weida_compat_tests::figures::{BenchTarget, Better};
+use weida_testkit::load::RunLength;
 
 use super::brokers::{self, MqBridge, Path};
 use super::harness::{Case, Contender};
@@ -9,7 +9,7 @@ use super::listener;
 
 /// The workload of a case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
+pub(crate) enum Workload {
     /// From one client of the MQTT listener through a route to another.
     ClientToClient { qos: u8 },
     /// From a client of the MQTT listener to a NATS subject.
@@ -20,85 +20,90 @@ pub(crate) enum Work {
     BrokerToBroker(Path),
 }
 
-const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) -> Case<Work> {
+const fn case(
+    name: &'static str,
+    peer: &'static str,
+    ratio: f64,
+    workload: Workload,
+) -> Case<Workload> {
     Case {
         name,
         unit: "µs",
         better: Better::Lower,
         peer,
         third: None,
-        aim: Aim {
+        aim: BenchTarget {
             ratio: Some(ratio),
             of_third: None,
             at_most: None,
         },
-        work,
+        workload,
     }
 }
 
-pub(crate) const CASES: &[Case<Work>] = &[
+pub(crate) const CASES: &[Case<Workload>] = &[
     case(
         "MQTT client to client, QoS 0",
         "no route",
         2.5,
-        Work::ClientToClient { qos: 0 },
+        Workload::ClientToClient { qos: 0 },
     ),
     case(
         "MQTT client to client, QoS 1",
         "no route",
         2.5,
-        Work::ClientToClient { qos: 1 },
+        Workload::ClientToClient { qos: 1 },
     ),
     case(
         "MQTT client to NATS subject, QoS 0",
         "nats-server's MQTT listener",
         3.0,
-        Work::ClientToSubject,
+        Workload::ClientToSubject,
     ),
     case(
         "one busy route among 1 000, QoS 1",
         "one route",
         1.2,
-        Work::ManyRoutes,
+        Workload::ManyRoutes,
     ),
     case(
         "NATS subject to NATS subject",
         "mq-bridge",
         1.0,
-        Work::BrokerToBroker(Path::SubjectToSubject),
+        Workload::BrokerToBroker(Path::SubjectToSubject),
     ),
     case(
         "Mosquitto to NATS subject, QoS 1",
         "mq-bridge",
         0.8,
-        Work::BrokerToBroker(Path::MqttToSubject),
+        Workload::BrokerToBroker(Path::MqttToSubject),
     ),
     case(
         "Mosquitto to JetStream stream, QoS 1",
         "mq-bridge",
         0.8,
-        Work::BrokerToBroker(Path::MqttToStream),
+        Workload::BrokerToBroker(Path::MqttToStream),
     ),
 ];
 
 /// Takes one sample, in microseconds of processor time per message.
 pub(crate) async fn run(
-    work: Work,
+    workload: Workload,
     contender: Contender,
-    length: Length,
+    length: RunLength,
     mq_bridge: &mut MqBridge,
 ) -> Result<Option<f64>, String> {
     use Contender::{Ours, Peer, Third};
-    let sample = match (work, contender) {
+    let sample = match (workload, contender) {
         (_, Third) => return Ok(None),
-        (Work::ClientToClient { qos }, Ours) => listener::through_route(qos, 0, length).await,
-        (Work::ClientToClient { qos }, Peer) => listener::without_route(qos, length).await,
-        (Work::ClientToSubject, Ours) => listener::to_subject(length).await,
-        (Work::ClientToSubject, Peer) => listener::nats_server_to_subject(length).await,
-        (Work::ManyRoutes, Ours) => listener::through_route(1, 999, length).await,
-        (Work::ManyRoutes, Peer) => listener::through_route(1, 0, length).await,
-        (Work::BrokerToBroker(path), Ours) => brokers::gateway(path, length).await,
-        (Work::BrokerToBroker(path), Peer) => mq_bridge.measure(path, length).await,
+        (Workload::ClientToClient { qos }, Ours) => listener::through_route(qos, 0, length).await,
+        (Workload::ClientToClient { qos }, Peer) => listener::without_route(qos, length).await,
+        (Workload::ClientToSubject, Ours) => listener::to_subject(length).await,
+        (Workload::ClientToSubject, Peer) => listener::nats_server_to_subject(length).await,
+        (Workload::ManyRoutes, Ours) => listener::through_route(1, 999, length).await,
+        (Workload::ManyRoutes, Peer) => listener::through_route(1, 0, length).await,
+        (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length).await,
+        (Workload::BrokerToBroker(path), Peer) => mq_bridge.measure(path, length).await,
     };
     Ok(Some(sample?.cpu_micros))
 }

@@ -1,4 +1,5 @@
-//! What is measured, once for each implementation: `imp` is the runtime under test, both ends in this process on one reactor.
+//! The cases, compiled once per implementation. `imp` is the runtime under test. Both ends run in
+//! this process.
 
 use super::imp;
 
@@ -18,5 +19,5 @@ pub(crate) use one_way::{push, stream};
 pub(crate) use publish::fan_out;
 pub(crate) use request::request_reply;
 
-/// Largest body a receiver takes.
+/// Maximum body size that a receiver reads.
 const MAX_BODY_BYTES: usize = 1 << 20;

@@ -1,4 +1,5 @@
-//! Memory of connections that do nothing: both ends live in a process of their own, so that nothing else is in the difference.
+//! Measures the memory of idle connections. Both ends run in a separate process, so that other
+//! cases do not affect the result.
 
 use std::process::Command;
 use std::time::Duration;
@@ -6,18 +7,18 @@ use std::time::Duration;
 use super::harness::Contender;
 use super::{limit, ours, published};
 
-/// Makes this program measure instead of compare; stands first.
+/// The first argument that runs this program as the measuring process.
 pub(crate) const FLAG: &str = "--idle";
-/// Connections made before the first look: code pages, pools and tables that the first ones bring are not theirs.
+/// Connections made before the baseline reading, so that one-time allocations are excluded.
 const WARM_UP: usize = 8;
-/// How long connections settle before they are looked at.
-const SETTLE: Duration = Duration::from_secs(1);
+/// Time to wait before each reading.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// KiB that one idle connection holds, measured in a new process of this program.
-pub(crate) fn in_a_process(contender: Contender, connections: usize) -> Result<f64, String> {
+/// Returns the KiB per idle connection, measured in a child process.
+pub(crate) fn measure_in_child(contender: Contender, connections: usize) -> Result<f64, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
-    command.args([FLAG, contender.word()]);
+    command.args([FLAG, contender.as_str()]);
     if connections < 256 {
         command.arg("--smoke");
     }
@@ -31,27 +32,28 @@ pub(crate) fn in_a_process(contender: Contender, connections: usize) -> Result<f
         .map_err(|error| format!("{text:?}: {error}"))
 }
 
-/// The same, in this process.
+/// Returns the KiB per idle connection, measured in this process.
 pub(crate) async fn measure(contender: Contender, connections: usize) -> Result<f64, String> {
     match contender {
-        Contender::Ours => grown(connections, ours::cases::idle).await,
-        Contender::Peer => grown(connections, published::cases::idle).await,
-        Contender::Third => grown(connections, limit::idle).await,
+        Contender::Ours => memory_per_connection(connections, ours::cases::idle).await,
+        Contender::Peer => memory_per_connection(connections, published::cases::idle).await,
+        Contender::Third => memory_per_connection(connections, limit::idle).await,
     }
 }
 
-/// Makes connections in two groups and looks how much the second one added.
-async fn grown<H>(
+/// Opens connections in two batches, and returns the memory per connection that the second one
+/// added.
+async fn memory_per_connection<H>(
     connections: usize,
-    mut more: impl AsyncFnMut(Option<H>, usize) -> H,
+    mut add_connections: impl AsyncFnMut(Option<H>, usize) -> H,
 ) -> Result<f64, String> {
-    let held = more(None, WARM_UP).await;
-    tokio::time::sleep(SETTLE).await;
+    let open = add_connections(None, WARM_UP).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let before = resident_kib()?;
-    let held = more(Some(held), connections).await;
-    tokio::time::sleep(SETTLE).await;
+    let open = add_connections(Some(open), connections).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let after = resident_kib()?;
-    drop(held);
+    drop(open);
     Ok((after - before) / connections as f64)
 }
 

@@ -1,11 +1,12 @@
-//! The limit: the bare transport doing the same, without heads, dispatch or endpoints.
+//! The upper bound for each case: the same work on the raw transport, without weida's framing and
+//! dispatch.
 
 use std::time::Duration;
 
-use weida_testkit::load::{Length, Run};
+use weida_testkit::load::{RunLength, RunResult};
 
 pub(crate) use crate::harness::load;
-use crate::plan::Over;
+use crate::plan::Transport;
 
 #[path = "limit/fan_out.rs"]
 mod fan_out;
@@ -19,44 +20,44 @@ pub(crate) use quic::{connect, idle, stream};
 
 /// Write size of the stream case.
 pub(crate) const STREAM_CHUNK_BYTES: usize = 256 * 1024;
-/// Writes that are 1 GiB.
+/// Number of writes that make 1 GiB.
 pub(crate) const STREAM_WRITES: u64 = 4096;
 
-/// Publishes that may be on their way to each subscriber, below every drop bound.
-pub(crate) const PUBLISHES_ON_THE_WAY: u64 = 64;
+/// Maximum number of undelivered publishes per subscriber. It is below every drop threshold.
+pub(crate) const MAX_PUBLISHES_IN_FLIGHT: u64 = 64;
 
-/// Messages on their way at most: the sender is paced by what the receiver has read, so a rate is a received rate. A message on a
-/// socket is a connection, and a listening socket holds only so many.
-pub(crate) fn on_the_way(over: Over) -> u64 {
-    match over {
-        Over::Quic => 2048,
-        Over::Unix => 64,
+/// Returns the maximum number of undelivered messages, so that the measured rate is the receiver's.
+/// Each Unix message is a connection, so the listen backlog limits them.
+pub(crate) fn max_in_flight(transport: Transport) -> u64 {
+    match transport {
+        Transport::Quic => 2048,
+        Transport::Unix => 64,
     }
 }
 
-/// Requests answered by an echo, with `in_flight` of them open.
+/// Measures requests to an echo server, with `in_flight` concurrent requests.
 pub(crate) async fn request_reply(
-    length: Length,
-    over: Over,
+    length: RunLength,
+    transport: Transport,
     body_bytes: usize,
     in_flight: usize,
-) -> Run {
-    match over {
-        Over::Quic => quic::request_reply(length, body_bytes, in_flight).await,
-        Over::Unix => unix::request_reply(length, body_bytes, in_flight).await,
+) -> RunResult {
+    match transport {
+        Transport::Quic => quic::request_reply(length, body_bytes, in_flight).await,
+        Transport::Unix => unix::request_reply(length, body_bytes, in_flight).await,
     }
 }
 
-/// Pushes, paced by what the receiver has read.
-pub(crate) async fn push(length: Length, over: Over, body_bytes: usize) -> Run {
-    match over {
-        Over::Quic => quic::push(length, body_bytes).await,
-        Over::Unix => unix::push(length, body_bytes).await,
+/// Measures pushes, paced by the receiver.
+pub(crate) async fn push(length: RunLength, transport: Transport, body_bytes: usize) -> RunResult {
+    match transport {
+        Transport::Quic => quic::push(length, body_bytes).await,
+        Transport::Unix => unix::push(length, body_bytes).await,
     }
 }
 
-/// The middle of some times.
-pub(crate) fn median_micros(mut taken: Vec<Duration>) -> f64 {
-    taken.sort();
-    taken[taken.len() / 2].as_nanos() as f64 / 1000.0
+/// Returns the median in microseconds.
+pub(crate) fn median_micros(mut samples: Vec<Duration>) -> f64 {
+    samples.sort();
+    samples[samples.len() / 2].as_nanos() as f64 / 1000.0
 }

@@ -1,10 +1,12 @@
-//! Our runtime, the published one, and the bare transport as the limit of both: same cases, one process, in turns.
+//! Benchmarks this runtime against the published `weida` crate, with the raw transport as an upper
+//! bound.
 //!
 //! ```text
 //! cargo bench -p weida-compat-tests --bench runtime -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer|third` runs one contender once, and `--operations N` so many operations, for a profiler.
+//! `--only ours|peer|third` runs one contender once. `--operations N` runs a fixed number of
+//! operations, for profiling.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 #![expect(
@@ -14,7 +16,7 @@
 
 use std::time::Duration;
 
-use weida_testkit::load::Length;
+use weida_testkit::load::RunLength;
 
 #[path = "../shared/harness.rs"]
 mod harness;
@@ -38,16 +40,16 @@ mod published {
     pub(crate) mod cases;
 }
 
-/// How much of a case is run.
+/// The size of each run.
 #[derive(Debug, Clone, Copy)]
-struct Plan {
+struct RunSize {
     window: Duration,
-    /// The window, or a number of operations for a profiler to divide by.
-    length: Length,
-    /// The figure of the one-way stream is of 1 GiB; a short run measures what it has time for.
+    /// The time window, or a fixed number of operations for profiling.
+    length: RunLength,
+    /// Whether the stream case sends a full 1 GiB. Otherwise it stops after the window.
     whole_stream: bool,
-    /// Connections that lie idle, subscribers that receive.
-    wide: usize,
+    /// Number of idle connections, and maximum number of subscribers.
+    connections: usize,
 }
 
 fn main() -> Result<(), String> {
@@ -55,29 +57,29 @@ fn main() -> Result<(), String> {
     let idle = match arguments.first() {
         Some(first) if first == idle::FLAG => {
             arguments.remove(0);
-            let who = arguments.drain(..1.min(arguments.len())).next();
-            Some(Contender::named(&who.unwrap_or_default())?)
+            let name = arguments.drain(..1.min(arguments.len())).next();
+            Some(Contender::parse(&name.unwrap_or_default())?)
         }
         _ => None,
     };
     let options = Options::parse(arguments.into_iter())?;
-    let plan = Plan {
+    let plan = RunSize {
         window: options.window,
         length: options.length(),
         whole_stream: options.window >= Duration::from_secs(3),
-        wide: if options.is_smoke { 16 } else { 256 },
+        connections: if options.is_smoke { 16 } else { 256 },
     };
-    let reactor = tokio::runtime::Builder::new_multi_thread()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    reactor.block_on(async {
+    runtime.block_on(async {
         if let Some(contender) = idle {
-            println!("{}", idle::measure(contender, plan.wide).await?);
+            println!("{}", idle::measure(contender, plan.connections).await?);
             return Ok(());
         }
-        let sample = async |case: &harness::Case<plan::Work>, contender| {
-            plan::run(case.work, contender, plan).await.map(Some)
+        let sample = async |case: &harness::Case<plan::Workload>, contender| {
+            plan::run(case.workload, contender, plan).await.map(Some)
         };
         harness::run(plan::CASES, &options, sample).await
     })

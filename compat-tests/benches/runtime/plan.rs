@@ -1,41 +1,49 @@
-//! The cases, what each must reach, and who runs them.
+//! The benchmark cases and their targets.
 
-use weida_compat_tests::figures::{Aim, Better, Third};
+use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
 use super::harness::{self, Contender, rate};
-use super::{Plan, idle, limit, ours, published};
+use super::{RunSize, idle, limit, ours, published};
 
-type Case = harness::Case<Work>;
+type Case = harness::Case<Workload>;
 
 /// Bytes of a MiB, for rates of streams.
 const MIB: f64 = (1u64 << 20) as f64;
 
-/// What a case does.
+/// The workload of a case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
-    RequestReply { over: Over, in_flight: usize },
-    Push { over: Over, body_bytes: usize },
+pub(crate) enum Workload {
+    RequestReply {
+        transport: Transport,
+        in_flight: usize,
+    },
+    Push {
+        transport: Transport,
+        body_bytes: usize,
+    },
     Stream,
-    FanOut { width: usize },
+    FanOut {
+        width: usize,
+    },
     Connect,
     Idle,
 }
 
-/// Which transport.
+/// The transport of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Over {
+pub(crate) enum Transport {
     Quic,
     Unix,
 }
 
-/// Whom ours is compared with.
+/// The label of the implementation to compare with.
 const PEER: &str = "published crate";
-const RAW_QUIC: Option<Third> = Some(Third::limit("raw QUIC"));
-const RAW_UNIX: Option<Third> = Some(Third::limit("raw sockets"));
+const RAW_QUIC: Option<ThirdContender> = Some(ThirdContender::limit("raw QUIC"));
+const RAW_UNIX: Option<ThirdContender> = Some(ThirdContender::limit("raw sockets"));
 
-/// An aim in hundredths, so that the table reads as it was asked for.
-const fn aim(ratio: Option<f64>, of_third: Option<f64>) -> Aim {
-    Aim {
+/// Creates a target from the ratios to the peer and to the raw transport.
+const fn aim(ratio: Option<f64>, of_third: Option<f64>) -> BenchTarget {
+    BenchTarget {
         ratio,
         of_third,
         at_most: None,
@@ -44,10 +52,10 @@ const fn aim(ratio: Option<f64>, of_third: Option<f64>) -> Aim {
 
 const fn requests(
     name: &'static str,
-    over: Over,
-    third: Option<Third>,
+    transport: Transport,
+    third: Option<ThirdContender>,
     in_flight: usize,
-    aim: Aim,
+    aim: BenchTarget,
 ) -> Case {
     Case {
         name,
@@ -56,16 +64,19 @@ const fn requests(
         peer: PEER,
         third,
         aim,
-        work: Work::RequestReply { over, in_flight },
+        workload: Workload::RequestReply {
+            transport,
+            in_flight,
+        },
     }
 }
 
 const fn pushes(
     name: &'static str,
-    over: Over,
-    third: Option<Third>,
+    transport: Transport,
+    third: Option<ThirdContender>,
     body_bytes: usize,
-    aim: Aim,
+    aim: BenchTarget,
 ) -> Case {
     Case {
         name,
@@ -74,7 +85,10 @@ const fn pushes(
         peer: PEER,
         third,
         aim,
-        work: Work::Push { over, body_bytes },
+        workload: Workload::Push {
+            transport,
+            body_bytes,
+        },
     }
 }
 
@@ -86,37 +100,43 @@ const fn fan_out(name: &'static str, width: usize) -> Case {
         peer: PEER,
         third: RAW_QUIC,
         aim: aim(Some(1.5), None),
-        work: Work::FanOut { width },
+        workload: Workload::FanOut { width },
     }
 }
 
-/// All of them.
+/// All cases.
 pub(crate) const CASES: &[Case] = &[
     requests(
         "request/reply 64 B, one in flight",
-        Over::Quic,
+        Transport::Quic,
         RAW_QUIC,
         1,
         aim(Some(1.0), Some(0.9)),
     ),
     requests(
         "request/reply 64 B, 16 in flight",
-        Over::Quic,
+        Transport::Quic,
         RAW_QUIC,
         16,
         aim(Some(1.15), Some(0.9)),
     ),
     requests(
         "request/reply 64 B, 256 in flight",
-        Over::Quic,
+        Transport::Quic,
         RAW_QUIC,
         256,
         aim(None, Some(0.9)),
     ),
-    pushes("push 64 B", Over::Quic, RAW_QUIC, 64, aim(None, Some(0.8))),
+    pushes(
+        "push 64 B",
+        Transport::Quic,
+        RAW_QUIC,
+        64,
+        aim(None, Some(0.8)),
+    ),
     pushes(
         "push 1 KiB",
-        Over::Quic,
+        Transport::Quic,
         RAW_QUIC,
         1024,
         aim(Some(1.5), None),
@@ -128,7 +148,7 @@ pub(crate) const CASES: &[Case] = &[
         peer: PEER,
         third: RAW_QUIC,
         aim: aim(Some(1.0), Some(0.95)),
-        work: Work::Stream,
+        workload: Workload::Stream,
     },
     fan_out("pub/sub 1 KiB to 8", 8),
     fan_out("pub/sub 1 KiB to 256", 256),
@@ -139,7 +159,7 @@ pub(crate) const CASES: &[Case] = &[
         peer: PEER,
         third: RAW_QUIC,
         aim: aim(Some(0.7), None),
-        work: Work::Idle,
+        workload: Workload::Idle,
     },
     Case {
         name: "cold connect",
@@ -148,26 +168,30 @@ pub(crate) const CASES: &[Case] = &[
         peer: PEER,
         third: RAW_QUIC,
         aim: aim(Some(1.0), None),
-        work: Work::Connect,
+        workload: Workload::Connect,
     },
     requests(
         "unix request/reply 64 B, one in flight",
-        Over::Unix,
+        Transport::Unix,
         RAW_UNIX,
         1,
         aim(Some(1.5), None),
     ),
     pushes(
         "unix push 64 B",
-        Over::Unix,
+        Transport::Unix,
         RAW_UNIX,
         64,
         aim(Some(2.0), None),
     ),
 ];
 
-/// One sample.
-pub(crate) async fn run(work: Work, contender: Contender, plan: Plan) -> Result<f64, String> {
+/// Takes one sample.
+pub(crate) async fn run(
+    workload: Workload,
+    contender: Contender,
+    plan: RunSize,
+) -> Result<f64, String> {
     let length = plan.length;
     macro_rules! run {
             ($run:ident ( $($argument:expr),* )) => {
@@ -178,21 +202,25 @@ pub(crate) async fn run(work: Work, contender: Contender, plan: Plan) -> Result<
                 }
             };
         }
-    match work {
-        Work::RequestReply { over, in_flight } => {
-            rate(&run!(request_reply(length, over, 64, in_flight)))
-        }
-        Work::Push { over, body_bytes } => rate(&run!(push(length, over, body_bytes))),
-        Work::Stream => {
+    match workload {
+        Workload::RequestReply {
+            transport,
+            in_flight,
+        } => rate(&run!(request_reply(length, transport, 64, in_flight))),
+        Workload::Push {
+            transport,
+            body_bytes,
+        } => rate(&run!(push(length, transport, body_bytes))),
+        Workload::Stream => {
             let run = run!(stream(length, plan.whole_stream));
             rate(&run).map(|_| run.bytes_per_second() / MIB)
         }
-        Work::FanOut { width } => {
-            let width = width.min(plan.wide);
+        Workload::FanOut { width } => {
+            let width = width.min(plan.connections);
             let run = run!(fan_out(length, 1024, width));
             rate(&run).map(|publishes| publishes * width as f64)
         }
-        Work::Connect => Ok(run!(connect(plan.window))),
-        Work::Idle => idle::in_a_process(contender, plan.wide),
+        Workload::Connect => Ok(run!(connect(plan.window))),
+        Workload::Idle => idle::measure_in_child(contender, plan.connections),
     }
 }

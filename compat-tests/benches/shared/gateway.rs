@@ -1,4 +1,4 @@
-//! The gateway as a process of its own, between whoever a case needs.
+//! Runs the gateway as a child process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,27 +6,27 @@ use std::time::Duration;
 
 use weida_testkit::{Process, Ready};
 
-const CONFIGURATION: &str = include_str!("gateway.toml");
+const BASE_CONFIG: &str = include_str!("gateway.toml");
 
-/// A running gateway; it ends when this is dropped.
+/// A running gateway, stopped on drop.
 pub(crate) struct Gateway {
     pub(crate) mqtt: SocketAddr,
-    /// The path that routes from and to weida use.
+    /// The weida URL that routes use.
     pub(crate) weida: String,
     pub(crate) admin: SocketAddr,
     pub(crate) process: Process,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 impl Gateway {
-    /// With more in its configuration: brokers and routes.
-    pub(crate) async fn start(more: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let text = format!("{CONFIGURATION}\n{more}\n");
-        std::fs::write(folder.path().join("gateway.toml"), text).unwrap();
+    /// Starts a gateway with additional brokers and routes.
+    pub(crate) async fn start(extra_config: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let text = format!("{BASE_CONFIG}\n{extra_config}\n");
+        std::fs::write(dir.path().join("gateway.toml"), text).unwrap();
         let process = Process::builder(super::program::gateway())
             .args(["quickstart", "--json", "--log", "error", "--data-dir"])
-            .args([folder.path()])
+            .args([dir.path()])
             .ready(Ready::Line("\"schema\"".to_owned()))
             .grace(Duration::from_secs(12))
             .spawn()
@@ -42,11 +42,11 @@ impl Gateway {
             weida: format!("{}/bench", text("weida")),
             admin: admin.parse().unwrap(),
             process,
-            folder,
+            dir,
         }
     }
 
-    pub(crate) fn configuration(&self) -> PathBuf {
-        self.folder.path().join("gateway.toml")
+    pub(crate) fn config_path(&self) -> PathBuf {
+        self.dir.path().join("gateway.toml")
     }
 }

@@ -1,11 +1,11 @@
-//! What every comparison does alike: options, rounds in turns, the report.
+//! The harness that all benchmarks share: command-line options, interleaved rounds and reporting.
 
 use std::time::Duration;
 
-use weida_compat_tests::figures::{Aim, Better, Figure, Samples, Third};
-use weida_testkit::load::{Length, Load, Machine, Run, Schedule};
+use weida_compat_tests::figures::{BenchTarget, Better, Figure, Samples, ThirdContender};
+use weida_testkit::load::{Load, Machine, RunLength, RunResult, Schedule};
 
-/// Who is measured.
+/// The implementation to measure: ours, the one to compare with, or an optional third.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contender {
     Ours,
@@ -16,8 +16,8 @@ pub(crate) enum Contender {
 impl Contender {
     const ALL: [Self; 3] = [Self::Ours, Self::Peer, Self::Third];
 
-    /// The word that stands for it on a command line.
-    pub(crate) const fn word(self) -> &'static str {
+    /// Returns the name used on the command line.
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Ours => "ours",
             Self::Peer => "peer",
@@ -25,36 +25,38 @@ impl Contender {
         }
     }
 
-    pub(crate) fn named(word: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|it| it.word() == word);
-        found.ok_or_else(|| format!("{word} is not ours, peer or third"))
+    pub(crate) fn parse(name: &str) -> Result<Self, String> {
+        let found = Self::ALL
+            .into_iter()
+            .find(|contender| contender.as_str() == name);
+        found.ok_or_else(|| format!("{name} is not ours, peer or third"))
     }
 }
 
-/// One figure and what it takes to measure it.
+/// A benchmark case: its name, unit, target and workload.
 #[derive(Debug)]
 pub(crate) struct Case<W> {
     pub(crate) name: &'static str,
     pub(crate) unit: &'static str,
     pub(crate) better: Better,
     pub(crate) peer: &'static str,
-    pub(crate) third: Option<Third>,
-    pub(crate) aim: Aim,
-    pub(crate) work: W,
+    pub(crate) third: Option<ThirdContender>,
+    pub(crate) aim: BenchTarget,
+    pub(crate) workload: W,
 }
 
-/// What to run and for how long.
+/// The command-line options.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    /// A case in full, or a part of the names of some.
+    /// The full name of a case, or a substring that selects several.
     pub(crate) case: Option<String>,
     pub(crate) only: Option<Contender>,
     pub(crate) rounds: usize,
     pub(crate) window: Duration,
-    /// Instead of the window: so many operations, for a profiler to divide by.
+    /// A fixed number of operations to run instead of the time window, for profiling.
     pub(crate) operations: Option<u64>,
     pub(crate) json: Option<String>,
-    /// Shows that every case still runs; figures of such a run mean nothing.
+    /// Only checks that every case runs. The results are meaningless.
     pub(crate) is_smoke: bool,
 }
 
@@ -74,21 +76,21 @@ impl Options {
                 let value = arguments.next();
                 value.ok_or_else(|| format!("{argument} takes a value"))
             };
-            let no_number = |error: &dyn std::fmt::Display| format!("{argument}: {error}");
+            let invalid_number = |error: &dyn std::fmt::Display| format!("{argument}: {error}");
             match argument.as_str() {
                 "--case" => options.case = Some(value()?),
-                "--only" => options.only = Some(Contender::named(&value()?)?),
+                "--only" => options.only = Some(Contender::parse(&value()?)?),
                 "--pairs" => {
-                    options.rounds = value()?.parse().map_err(|error| no_number(&error))?;
+                    options.rounds = value()?.parse().map_err(|error| invalid_number(&error))?;
                 }
                 "--seconds" => {
-                    let seconds = value()?.parse().map_err(|error| no_number(&error))?;
-                    options.window =
-                        Duration::try_from_secs_f64(seconds).map_err(|error| no_number(&error))?;
+                    let seconds = value()?.parse().map_err(|error| invalid_number(&error))?;
+                    options.window = Duration::try_from_secs_f64(seconds)
+                        .map_err(|error| invalid_number(&error))?;
                 }
                 "--operations" => {
-                    let all = value()?.parse().map_err(|error| no_number(&error))?;
-                    options.operations = Some(all);
+                    let total = value()?.parse().map_err(|error| invalid_number(&error))?;
+                    options.operations = Some(total);
                 }
                 "--json" => options.json = Some(value()?),
                 "--smoke" => {
@@ -96,7 +98,7 @@ impl Options {
                     options.rounds = 1;
                     options.window = Duration::from_millis(50);
                 }
-                // What cargo itself passes.
+                // Arguments that cargo adds.
                 "--bench" | "--test" => {}
                 other => return Err(format!("unknown argument {other}")),
             }
@@ -104,50 +106,52 @@ impl Options {
         Ok(options)
     }
 
-    /// What ends a run of a load.
-    pub(crate) fn length(&self) -> Length {
+    /// Returns the length of each run.
+    pub(crate) fn length(&self) -> RunLength {
         self.operations
-            .map_or(Length::Time(self.window), Length::Operations)
+            .map_or(RunLength::Time(self.window), RunLength::Operations)
     }
 }
 
-/// Runs the cases that are asked for, prints each figure when it is there, and writes all of them into the file asked for. `sample`
-/// runs a case once for a contender; `None` when that one has no such case.
+/// Runs the selected cases, prints each result, and writes all of them to the JSON file if one is
+/// given.
+///
+/// `sample` runs a case once, and returns `None` if the case does not apply to the contender.
 pub(crate) async fn run<W>(
     cases: &[Case<W>],
     options: &Options,
     mut sample: impl AsyncFnMut(&Case<W>, Contender) -> Result<Option<f64>, String>,
 ) -> Result<(), String> {
     let name = options.case.as_deref();
-    // A name in full means that case and not those it is a part of.
+    // An exact match takes precedence over substring matches.
     let exact = cases.iter().any(|case| Some(case.name) == name);
-    let wanted = |case: &&Case<W>| {
+    let is_selected = |case: &&Case<W>| {
         name.is_none_or(|name| case.name == name || !exact && case.name.contains(name))
     };
-    let mut take = async |case: &Case<W>, contender| {
+    let mut take_sample = async |case: &Case<W>, contender| {
         if contender == Contender::Third && case.third.is_none() {
             return Ok(None);
         }
-        let taken = sample(case, contender).await;
-        taken.map_err(|error| format!("{}, {}: {error}", case.name, contender.word()))
+        let result = sample(case, contender).await;
+        result.map_err(|error| format!("{}, {}: {error}", case.name, contender.as_str()))
     };
     let (mut figures, mut ran) = (Vec::new(), false);
-    for case in cases.iter().filter(wanted) {
+    for case in cases.iter().filter(is_selected) {
         ran = true;
         if let Some(contender) = options.only {
-            if let Some(sample) = take(case, contender).await? {
+            if let Some(sample) = take_sample(case, contender).await? {
                 println!(
                     "{}: {} {sample:.1} {}",
                     case.name,
-                    contender.word(),
+                    contender.as_str(),
                     case.unit
                 );
             }
             continue;
         }
-        let machine = Machine::look();
-        let samples = rounds(options.rounds, async |contender| {
-            take(case, contender).await
+        let machine = Machine::detect();
+        let samples = run_rounds(options.rounds, async |contender| {
+            take_sample(case, contender).await
         })
         .await?;
         let figure = Figure {
@@ -175,16 +179,17 @@ pub(crate) async fn run<W>(
     Ok(())
 }
 
-/// Who goes first moves on by one each round, so that neither the start of a round nor a machine that gets slower is anybody's.
-async fn rounds(
+/// Takes the samples. The order rotates each round, so that drift in machine speed affects all
+/// contenders equally.
+async fn run_rounds(
     rounds: usize,
-    mut take: impl AsyncFnMut(Contender) -> Result<Option<f64>, String>,
+    mut take_sample: impl AsyncFnMut(Contender) -> Result<Option<f64>, String>,
 ) -> Result<Samples, String> {
     let mut samples = Samples::default();
     for round in 0..rounds.max(1) {
-        for place in 0..Contender::ALL.len() {
-            let contender = Contender::ALL[(round + place) % Contender::ALL.len()];
-            let Some(sample) = take(contender).await? else {
+        for offset in 0..Contender::ALL.len() {
+            let contender = Contender::ALL[(round + offset) % Contender::ALL.len()];
+            let Some(sample) = take_sample(contender).await? else {
                 continue;
             };
             match contender {
@@ -197,20 +202,20 @@ async fn rounds(
     Ok(samples)
 }
 
-/// The rate of a run without a failure: one that failed has none.
-pub(crate) fn rate(run: &Run) -> Result<f64, String> {
+/// Returns a run's rate, or an error if any operation failed.
+pub(crate) fn rate(run: &RunResult) -> Result<f64, String> {
     match &run.first_error {
         Some(error) => Err(format!("{} operations failed: {error}", run.errors)),
         None => Ok(run.per_second()),
     }
 }
 
-/// One closed loop, for every contender.
-pub(crate) fn load(length: Length, payload_bytes: usize, workers: usize) -> Load {
+/// Returns the closed-loop load that all contenders use.
+pub(crate) fn load(length: RunLength, payload_bytes: usize, workers: usize) -> Load {
     let expected = match length {
-        Length::Time(time) => time,
-        // Whoever counts operations has a profiler below.
-        Length::Operations(_) => Duration::from_secs(3600),
+        RunLength::Time(time) => time,
+        // Runs with a fixed operation count are meant for profilers, which can be very slow.
+        RunLength::Operations(_) => Duration::from_secs(3600),
     };
     Load {
         schedule: Schedule::Closed,
@@ -218,6 +223,6 @@ pub(crate) fn load(length: Length, payload_bytes: usize, workers: usize) -> Load
         payload_bytes,
         warm_up: 200,
         length,
-        at_most: expected + Duration::from_secs(30),
+        timeout: expected + Duration::from_secs(30),
     }
 }

@@ -1,24 +1,24 @@
-//! Debian's Mosquitto as a process of its own.
+//! Runs the system's Mosquitto as a child process.
 
 use std::net::SocketAddr;
 
 use weida_testkit::{Process, Ready, free_address};
 
-/// A running broker; it ends when this is dropped.
+/// A running broker, stopped on drop.
 pub(crate) struct Mosquitto {
     pub(crate) address: SocketAddr,
     pub(crate) process: Process,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) dir: tempfile::TempDir,
 }
 
-/// With more lines in its configuration.
-pub(crate) async fn start(more: &str) -> Mosquitto {
+/// Starts Mosquitto with additional configuration lines.
+pub(crate) async fn start(extra_config: &str) -> Mosquitto {
     let address = free_address();
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("m.conf");
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("m.conf");
     let port = address.port();
     let text = format!(
-        "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\nmax_queued_messages 0\nmax_inflight_messages 100\nlog_dest none\n{more}"
+        "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\nmax_queued_messages 0\nmax_inflight_messages 100\nlog_dest none\n{extra_config}"
     );
     std::fs::write(&config, text).unwrap();
     let path = std::env::var("PATH").unwrap_or_default();
@@ -32,6 +32,6 @@ pub(crate) async fn start(more: &str) -> Mosquitto {
     Mosquitto {
         address,
         process,
-        folder,
+        dir,
     }
 }

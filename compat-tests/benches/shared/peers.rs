@@ -1,4 +1,4 @@
-//! Weida peers at the ends of a case, and how copies are sent and counted.
+//! The weida peers at the ends of a case, and helpers that send and count messages.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,44 +9,44 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weida_testkit::eventually;
-use weida_testkit::load::{Length, Load, Target};
+use weida_testkit::load::{Load, RunLength, Target};
 
-use super::client::Arrived;
+use super::client::ArrivalCounter;
 use super::harness;
 
-/// What weida publishers and clients of servers send to.
+/// The topic that benchmark clients publish on.
 pub(crate) const SUBJECT: &str = "bench.topic";
-/// Messages on their way at most, below every drop bound.
-const ON_THE_WAY: u64 = 256;
-/// How long the first message may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// Maximum number of undelivered messages. It is below every drop threshold.
+const MAX_IN_FLIGHT: u64 = 256;
+/// Timeout for the first message.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn runtime() -> weida::Runtime {
     weida::Runtime::new(weida::RuntimeConfig::default()).unwrap()
 }
 
-/// Listens for weida peers; the address names the path of the case.
+/// Binds a weida listener. The returned URL has the path `/bench`.
 pub(crate) async fn bind(runtime: &weida::Runtime) -> (weida::Listener, weida::Binding, String) {
     let listener = runtime.listener();
     let identity = weida::Identity::generate().unwrap();
     let fingerprint = identity.fingerprint().unwrap();
-    let anywhere = "127.0.0.1:0".parse().unwrap();
-    let binding = listener.bind_quic(anywhere, identity).await.unwrap();
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let binding = listener.bind_quic(any_port, identity).await.unwrap();
     let url = format!("weida://{fingerprint}@{}/bench", binding.local_addr());
     (listener, binding, url)
 }
 
-/// Whoever counts what arrives, until it is dropped.
+/// A task that counts arriving messages until it is dropped.
 pub(crate) struct Receiver {
-    pub(crate) arrived: Arc<Arrived>,
+    pub(crate) arrived: Arc<ArrivalCounter>,
     _counting: JoinSet<()>,
 }
 
 impl Receiver {
     pub(crate) fn new<C: Future<Output = ()> + Send + 'static>(
-        count: impl FnOnce(Arc<Arrived>) -> C,
+        count: impl FnOnce(Arc<ArrivalCounter>) -> C,
     ) -> Self {
-        let arrived = Arc::new(Arrived::default());
+        let arrived = Arc::new(ArrivalCounter::default());
         let mut counting = JoinSet::new();
         counting.spawn(count(arrived.clone()));
         Self {
@@ -55,7 +55,7 @@ impl Receiver {
         }
     }
 
-    /// At a weida publisher.
+    /// Subscribes to a weida publisher and counts its messages.
     pub(crate) async fn weida(runtime: &weida::Runtime, url: &str) -> Self {
         let subscriber = runtime.subscriber(weida::Trust::by_address());
         subscriber.subscribe("").await.unwrap();
@@ -68,8 +68,8 @@ impl Receiver {
         })
     }
 
-    /// Where others push to.
-    pub(crate) fn pulls(puller: weida::Puller) -> Self {
+    /// Counts the messages of a puller.
+    pub(crate) fn from_puller(puller: weida::Puller) -> Self {
         Self::new(async move |arrived| {
             while let Ok(transfer) = puller.recv().await {
                 transfer.collect(1 << 20).await.unwrap();
@@ -79,7 +79,7 @@ impl Receiver {
     }
 }
 
-/// Whoever sends copies to [`SUBJECT`].
+/// A client that publishes to [`SUBJECT`].
 pub(crate) trait Sender: Send + Sync + 'static {
     fn send(&self, payload: &Bytes) -> impl Future<Output = Result<(), String>> + Send;
 }
@@ -91,37 +91,37 @@ impl Sender for weida::Publisher {
     }
 }
 
-struct Paced<S> {
+struct PacedTarget<S> {
     sender: S,
     sent: u64,
-    arrived: Arc<Arrived>,
+    arrived: Arc<ArrivalCounter>,
 }
 
-impl<S: Sender> Target for Paced<S> {
+impl<S: Sender> Target for PacedTarget<S> {
     type Error = String;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
         self.sender.send(payload).await?;
         self.sent += 1;
-        let least = self.sent.saturating_sub(ON_THE_WAY);
-        self.arrived.reach(least).await;
+        let min_arrived = self.sent.saturating_sub(MAX_IN_FLIGHT);
+        self.arrived.wait_for(min_arrived).await;
         Ok(())
     }
 }
 
-/// Copies of so many bytes that arrive in a second.
-pub(crate) async fn copies(
+/// Returns the rate at which messages of `payload_bytes` arrive at `receiver`.
+pub(crate) async fn measure_publish_rate(
     sender: impl Sender,
     receiver: &Receiver,
     payload_bytes: usize,
-    length: Length,
+    length: RunLength,
 ) -> Result<f64, String> {
     let probe = Bytes::from_static(b"probe");
-    stands(&receiver.arrived, async || {
+    wait_until_flowing(&receiver.arrived, async || {
         sender.send(&probe).await.unwrap();
     })
     .await?;
-    let mut paced = Some(Paced {
+    let mut paced = Some(PacedTarget {
         sender,
         sent: 0,
         arrived: receiver.arrived.clone(),
@@ -133,30 +133,34 @@ pub(crate) async fn copies(
     harness::rate(&load.run(|_| paced.take().unwrap()).await)
 }
 
-/// Copies are lost until everybody has subscribed: sends until one arrives, and begins to count when none is on its way.
-pub(crate) async fn stands(arrived: &Arrived, mut probe: impl AsyncFnMut()) -> Result<(), String> {
+/// Sends probes until one arrives, because messages are lost until the path is connected. Then
+/// waits for the remaining probes and resets the counter.
+pub(crate) async fn wait_until_flowing(
+    arrived: &ArrivalCounter,
+    mut probe: impl AsyncFnMut(),
+) -> Result<(), String> {
     let arrives = async {
         while arrived.get() == 0 {
             probe().await;
             sleep(Duration::from_millis(20)).await;
         }
     };
-    let stands = timeout(PATIENCE, arrives).await;
-    stands.map_err(|_| "no message arrived".to_owned())?;
+    let result = timeout(TIMEOUT, arrives).await;
+    result.map_err(|_| "no message arrived".to_owned())?;
     let quiet = AtomicU64::new(u64::MAX);
     let is_quiet = || quiet.swap(arrived.get(), Ordering::Relaxed) == arrived.get();
-    eventually(is_quiet, PATIENCE).await;
+    eventually(is_quiet, TIMEOUT).await;
     arrived.reset();
     Ok(())
 }
 
-/// Between two weida peers.
-pub(crate) async fn weida_alone(payload_bytes: usize, length: Length) -> Result<f64, String> {
+/// Measures two weida peers without a gateway.
+pub(crate) async fn weida_direct(payload_bytes: usize, length: RunLength) -> Result<f64, String> {
     let (one, other) = (runtime(), runtime());
     let (listener, _binding, url) = bind(&one).await;
     let publisher = listener.publisher("/bench").unwrap();
     let receiver = Receiver::weida(&other, &url).await;
-    let rate = copies(publisher, &receiver, payload_bytes, length).await;
+    let rate = measure_publish_rate(publisher, &receiver, payload_bytes, length).await;
     drop(receiver);
     other.shutdown().await;
     one.shutdown().await;

@@ -1,8 +1,9 @@
-//! Which gateway is measured.
+//! Locates the gateway binary to measure.
 
 use std::path::PathBuf;
 
-/// The one of the image, where `compat-tests/bench` has built it; else the one beside this benchmark.
+/// Returns the container image's binary if `compat-tests/bench` built it, or else the one in the
+/// target directory.
 pub(crate) fn gateway() -> PathBuf {
     match std::env::var_os("WEIDA_IMAGE_CONTEXT") {
         Some(context) => PathBuf::from(context).join("image/weida-gateway"),

@@ -1,11 +1,13 @@
-//! weida-zmq beside libzmq and the `zeromq` crate: the same roles, each in a process of its own, in turns.
+//! Benchmarks `weida-zmq` against libzmq and the `zeromq` crate. Each socket runs in its own
+//! process.
 //!
 //! ```text
 //! cargo bench -p weida-compat-tests --bench zmq -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer|third` runs one contender once. `--play ours|third ROLE ENDPOINT BYTES SECONDS` is one role by itself, for a
-//! profiler; `libzmq.c` has the same words.
+//! `--only ours|peer|third` runs one contender once.
+//! `--play ours|third ROLE ENDPOINT BYTES SECONDS` runs a single role, for profiling. `libzmq.c`
+//! takes the same arguments.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 
 #[expect(dead_code, reason = "the child processes generate their own load")]
@@ -15,9 +17,9 @@ mod harness;
 mod idle;
 mod ours;
 mod plan;
-mod players;
+mod programs;
 mod role;
-mod third;
+mod zeromq_crate;
 
 use std::future::Future;
 use std::time::Duration;
@@ -27,36 +29,38 @@ use role::Role;
 
 fn main() -> Result<(), String> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if let [flag, words @ ..] = arguments.as_slice()
-        && flag == players::FLAG
+    if let [flag, role_arguments @ ..] = arguments.as_slice()
+        && flag == programs::FLAG
     {
-        return play(words);
+        return run_role(role_arguments);
     }
     let options = Options::parse(arguments.into_iter())?;
-    let players = players::Players::find()?;
-    reactor()?.block_on(harness::run(
+    let programs = programs::Programs::build()?;
+    new_runtime()?.block_on(harness::run(
         plan::CASES,
         &options,
-        async |case, contender| plan::run(case.work, contender, &players, &options).await,
+        async |case, contender| plan::run(case.workload, contender, &programs, &options).await,
     ))
 }
 
-/// One role of a library written in Rust. It runs as a task, as the work of a server does.
-fn play(words: &[String]) -> Result<(), String> {
-    let [who, role, endpoint, bytes, seconds] = words else {
+/// Runs one role of a Rust library in a spawned task, as a server would.
+fn run_role(role_arguments: &[String]) -> Result<(), String> {
+    let [contender, role, endpoint, bytes, seconds] = role_arguments else {
         return Err("--play ours|third ROLE ENDPOINT BYTES SECONDS".to_owned());
     };
-    let role = Role::named(role)?;
+    let role = Role::parse(role)?;
     let endpoint = endpoint.clone();
     let bytes = bytes.parse().map_err(|error| format!("{bytes}: {error}"))?;
     let seconds = seconds
         .parse()
         .map_err(|error| format!("{seconds}: {error}"))?;
     let window = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
-    let measured = match Contender::named(who)? {
-        Contender::Ours => finish(async move { ours::play(role, &endpoint, bytes, window).await }),
+    let measured = match Contender::parse(contender)? {
+        Contender::Ours => {
+            run_spawned(async move { ours::run(role, &endpoint, bytes, window).await })
+        }
         Contender::Third => {
-            finish(async move { third::play(role, &endpoint, bytes, window).await })
+            run_spawned(async move { zeromq_crate::run(role, &endpoint, bytes, window).await })
         }
         Contender::Peer => Err("libzmq's roles are implemented in libzmq.c".to_owned()),
     }?;
@@ -64,18 +68,18 @@ fn play(words: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-fn finish<E: std::fmt::Display + Send + 'static>(
-    playing: impl Future<Output = Result<f64, E>> + Send + 'static,
+fn run_spawned<E: std::fmt::Display + Send + 'static>(
+    role: impl Future<Output = Result<f64, E>> + Send + 'static,
 ) -> Result<f64, String> {
-    let reactor = reactor()?;
-    let done = reactor.block_on(reactor.spawn(playing));
-    // Whoever still sends is not waited for.
-    reactor.shutdown_background();
+    let runtime = new_runtime()?;
+    let done = runtime.block_on(runtime.spawn(role));
+    // Do not wait for senders that are still running.
+    runtime.shutdown_background();
     done.map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())
 }
 
-fn reactor() -> Result<tokio::runtime::Runtime, String> {
+fn new_runtime() -> Result<tokio::runtime::Runtime, String> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

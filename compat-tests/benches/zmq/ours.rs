@@ -1,4 +1,4 @@
-//! weida-zmq in every role of the comparison.
+//! The benchmark roles implemented with `weida-zmq`.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use weida_zmq::{
     ReqSocket, Security, SocketOptions, SubSocket,
 };
 
-use super::role::{self, Meter, Role, SUBSCRIBERS, Together, Watch};
+use super::role::{self, RateMeter, Role, RoundTripTimer, SUBSCRIBERS, SubscriberGroup};
 
-/// Plays a role until it has measured, or for ever.
-pub(crate) async fn play(
+/// Runs a role. Measuring roles return their result, and the others run forever.
+pub(crate) async fn run(
     role: Role,
     endpoint: &str,
     bytes: usize,
     window: Duration,
 ) -> Result<f64, Error> {
     let context = Context::new();
-    // Constant data, as the other players have it: no count that two cores would fight for.
+    // Use static data like the other implementations, to avoid contention on a reference count.
     let body = Bytes::from_static(vec![0; bytes].leak());
     match role {
         Role::Pull { curve } => {
-            let pull = PullSocket::with_options(&context, secured(curve, role))?;
-            role::say(pull.bind(endpoint)?);
-            rate(&pull, Meter::new(bytes, window)).await
+            let pull = PullSocket::with_options(&context, security_options(curve, role))?;
+            role::print_endpoint(pull.bind(endpoint)?);
+            rate(&pull, RateMeter::new(bytes, window)).await
         }
         Role::Push { curve } => {
-            let push = PushSocket::with_options(&context, secured(curve, role))?;
+            let push = PushSocket::with_options(&context, security_options(curve, role))?;
             push.connect(endpoint)?;
             loop {
                 push.send(body.clone()).await?;
@@ -41,11 +41,11 @@ pub(crate) async fn play(
             push.connect("inproc://bench")?;
             let mut sending = JoinSet::new();
             sending.spawn(async move { while push.send(body.clone()).await.is_ok() {} });
-            rate(&pull, Meter::new(bytes, window)).await
+            rate(&pull, RateMeter::new(bytes, window)).await
         }
         Role::Pub => {
             let publisher = publisher(&context)?;
-            role::say(publisher.bind(endpoint)?);
+            role::print_endpoint(publisher.bind(endpoint)?);
             publisher.wait_for_subscribers(b"", SUBSCRIBERS).await?;
             loop {
                 publisher.send(body.clone()).await?;
@@ -53,26 +53,26 @@ pub(crate) async fn play(
         }
         Role::Idle => {
             let publisher = publisher(&context)?;
-            role::say(publisher.bind(endpoint)?);
+            role::print_endpoint(publisher.bind(endpoint)?);
             std::future::pending().await
         }
         Role::Sub => {
-            let (together, rates) = Together::new();
+            let (group, rates) = SubscriberGroup::new();
             let mut subscribers = JoinSet::new();
             for _ in 0..SUBSCRIBERS {
                 let subscriber = SubSocket::new(&context)?;
                 subscriber.subscribe("")?;
                 subscriber.connect(endpoint)?;
-                let together = together.clone();
+                let group = group.clone();
                 subscribers.spawn(async move {
-                    let mut meter = Meter::new(bytes, window);
+                    let mut meter = RateMeter::new(bytes, window);
                     if subscriber.recv().await.is_ok() {
-                        together.begin().await;
+                        group.wait_for_all().await;
                     }
                     while subscriber.recv().await.is_ok() {
                         if let Some(rate) = meter.count() {
-                            together.measured(rate).await;
-                            meter = Meter::new(bytes, Duration::MAX);
+                            group.report(rate).await;
+                            meter = RateMeter::new(bytes, Duration::MAX);
                         }
                     }
                 });
@@ -81,7 +81,7 @@ pub(crate) async fn play(
         }
         Role::Rep => {
             let mut rep = RepSocket::new(&context)?;
-            role::say(rep.bind(endpoint)?);
+            role::print_endpoint(rep.bind(endpoint)?);
             loop {
                 let request = rep.recv().await?;
                 rep.send(request).await?;
@@ -90,11 +90,11 @@ pub(crate) async fn play(
         Role::Req => {
             let mut req = ReqSocket::new(&context)?;
             req.connect(endpoint)?;
-            let mut watch = Watch::new(window);
+            let mut timer = RoundTripTimer::new(window);
             loop {
                 req.send(body.clone()).await?;
                 req.recv().await?;
-                if let Some(median) = watch.lap() {
+                if let Some(median) = timer.lap() {
                     return Ok(median);
                 }
             }
@@ -102,7 +102,7 @@ pub(crate) async fn play(
     }
 }
 
-async fn rate(pull: &PullSocket, mut meter: Meter) -> Result<f64, Error> {
+async fn rate(pull: &PullSocket, mut meter: RateMeter) -> Result<f64, Error> {
     loop {
         pull.recv().await?;
         if let Some(rate) = meter.count() {
@@ -119,8 +119,9 @@ fn publisher(context: &Context) -> Result<PubSocket, Error> {
     PubSocket::with_options(context, options)
 }
 
-/// The one that pulls is the server; any client may come, as libzmq has it without a handler.
-fn secured(curve: bool, role: Role) -> SocketOptions {
+/// Returns the options for a role. PULL is the CURVE server and accepts any client, like libzmq
+/// without a ZAP handler.
+fn security_options(curve: bool, role: Role) -> SocketOptions {
     let mut options = SocketOptions::default();
     if curve {
         let server = CurveSecret::from_bytes([7; 32]);

@@ -1,38 +1,38 @@
-//! The cases and what each must reach.
+//! The benchmark cases and their targets.
 
-use weida_compat_tests::figures::{Aim, Better, Third};
+use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
 use super::harness::{self, Contender, Options};
 use super::idle;
-use super::players::{Part, Players};
+use super::programs::{Programs, SampleParams};
 use super::role::Role;
 
-type Case = harness::Case<Work>;
+type Case = harness::Case<Workload>;
 
-/// What a case does.
+/// The workload of a case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
+pub(crate) enum Workload {
     /// One process binds, another connects.
-    Meet {
+    Tcp {
         binds: Role,
         connects: Role,
         bytes: usize,
     },
     /// Both ends in one process, without a connection.
     Inproc { bytes: usize },
-    /// What a subscriber that does nothing costs its publisher.
+    /// The publisher's memory per idle subscriber.
     Idle,
 }
 
 const LIBZMQ: &str = "libzmq";
-const ZEROMQ: Option<Third> = Some(Third::peer("zeromq crate"));
+const ZEROMQ: Option<ThirdContender> = Some(ThirdContender::peer("zeromq crate"));
 
 const fn case(
     name: &'static str,
     (unit, better): (&'static str, Better),
-    third: Option<Third>,
+    third: Option<ThirdContender>,
     aim: (f64, Option<f64>),
-    work: Work,
+    workload: Workload,
 ) -> Case {
     Case {
         name,
@@ -40,17 +40,17 @@ const fn case(
         better,
         peer: LIBZMQ,
         third,
-        aim: Aim {
+        aim: BenchTarget {
             ratio: Some(aim.0),
             of_third: aim.1,
             at_most: None,
         },
-        work,
+        workload,
     }
 }
 
-const fn push(curve: bool, bytes: usize) -> Work {
-    Work::Meet {
+const fn push(curve: bool, bytes: usize) -> Workload {
+    Workload::Tcp {
         binds: Role::Pull { curve },
         connects: Role::Push { curve },
         bytes,
@@ -59,7 +59,7 @@ const fn push(curve: bool, bytes: usize) -> Work {
 
 const MESSAGES: (&str, Better) = ("messages/s", Better::Higher);
 
-/// All of them.
+/// All cases.
 pub(crate) const CASES: &[Case] = &[
     case(
         "PUSH to PULL, 64 B",
@@ -87,7 +87,7 @@ pub(crate) const CASES: &[Case] = &[
         ("copies/s", Better::Higher),
         None,
         (1.0, None),
-        Work::Meet {
+        Workload::Tcp {
             binds: Role::Pub,
             connects: Role::Sub,
             bytes: 64,
@@ -98,7 +98,7 @@ pub(crate) const CASES: &[Case] = &[
         ("µs", Better::Lower),
         ZEROMQ,
         (0.5, Some(0.9)),
-        Work::Meet {
+        Workload::Tcp {
             binds: Role::Rep,
             connects: Role::Req,
             bytes: 64,
@@ -109,7 +109,7 @@ pub(crate) const CASES: &[Case] = &[
         MESSAGES,
         None,
         (1.0, None),
-        Work::Inproc { bytes: 64 },
+        Workload::Inproc { bytes: 64 },
     ),
     case(
         "PUSH to PULL with CURVE, 1 KiB",
@@ -123,32 +123,32 @@ pub(crate) const CASES: &[Case] = &[
         ("KiB", Better::Lower),
         None,
         (1.0, None),
-        Work::Idle,
+        Workload::Idle,
     ),
 ];
 
-/// One sample.
+/// Takes one sample.
 pub(crate) async fn run(
-    work: Work,
+    workload: Workload,
     contender: Contender,
-    players: &Players,
+    programs: &Programs,
     options: &Options,
 ) -> Result<Option<f64>, String> {
-    let part = |bytes| Part {
+    let params = |bytes| SampleParams {
         contender,
         bytes,
         window: options.window,
     };
-    match work {
-        Work::Meet {
+    match workload {
+        Workload::Tcp {
             binds,
             connects,
             bytes,
-        } => players.meet(part(bytes), binds, connects).await,
-        Work::Inproc { bytes } => players.alone(part(bytes), Role::Inproc).await,
-        Work::Idle => {
+        } => programs.run_pair(params(bytes), binds, connects).await,
+        Workload::Inproc { bytes } => programs.run_single(params(bytes), Role::Inproc).await,
+        Workload::Idle => {
             let count = if options.is_smoke { 100 } else { 10_000 };
-            idle::memory(players, part(0), count).await
+            idle::memory(programs, params(0), count).await
         }
     }
     .map(Some)

@@ -1,4 +1,4 @@
-//! The roles that the players of all libraries know, and how those that measure do it.
+//! The roles that every implementation provides, and their measurement helpers.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -7,11 +7,14 @@ use std::time::Duration;
 use tokio::sync::{Barrier, mpsc};
 use tokio::time::Instant;
 
-/// Subscribers of the one publisher.
+/// Number of subscribers in the fan-out case.
 pub(crate) const SUBSCRIBERS: usize = 8;
 const WARM_UP: Duration = Duration::from_millis(300);
 
-/// What a player does. Those that bind say where; `Pull`, `Sub`, `Req` and `Inproc` measure, the others go on for ever.
+/// The role of a benchmark process.
+///
+/// Roles that bind print their endpoint. `Pull`, `Sub`, `Req` and `Inproc` print a result and exit;
+/// the others run until they are killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Pull { curve: bool },
@@ -25,7 +28,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Pull { curve: false } => "pull",
             Self::Pull { curve: true } => "curve-pull",
@@ -40,7 +43,7 @@ impl Role {
         }
     }
 
-    /// Whether it ends with a figure.
+    /// Returns whether the role prints a result.
     pub(crate) const fn measures(self) -> bool {
         matches!(
             self,
@@ -48,7 +51,7 @@ impl Role {
         )
     }
 
-    pub(crate) fn named(word: &str) -> Result<Self, String> {
+    pub(crate) fn parse(name: &str) -> Result<Self, String> {
         let all = [
             Self::Pull { curve: false },
             Self::Pull { curve: true },
@@ -61,19 +64,20 @@ impl Role {
             Self::Req,
             Self::Idle,
         ];
-        let found = all.into_iter().find(|role| role.word() == word);
-        found.ok_or_else(|| format!("no role {word}"))
+        let found = all.into_iter().find(|role| role.as_str() == name);
+        found.ok_or_else(|| format!("no role {name}"))
     }
 }
 
-/// Tells the harness where a player is bound.
-pub(crate) fn say(endpoint: impl Display) {
+/// Prints the bound endpoint for the parent process.
+pub(crate) fn print_endpoint(endpoint: impl Display) {
     println!("{endpoint}");
 }
 
-/// Counts what arrives: the rate after a warm-up, over a window. The clock is read once for a few hundred messages.
+/// Measures the message rate over a window, after a warm-up. It reads the clock only once per
+/// `stride` messages.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct RateMeter {
     window: Duration,
     stride: u32,
     arrived: u32,
@@ -82,7 +86,7 @@ pub(crate) struct Meter {
     counted: u64,
 }
 
-impl Meter {
+impl RateMeter {
     pub(crate) const fn new(bytes: usize, window: Duration) -> Self {
         Self {
             window,
@@ -94,7 +98,7 @@ impl Meter {
         }
     }
 
-    /// One message more; what comes back once the window has passed is their rate in a second.
+    /// Counts a message. Returns the messages per second once the window has passed.
     pub(crate) fn count(&mut self) -> Option<f64> {
         self.arrived += 1;
         if self.arrived < self.stride {
@@ -108,73 +112,74 @@ impl Meter {
             return None;
         };
         self.counted += u64::from(self.stride);
-        let passed = now - start;
-        (passed >= self.window).then(|| self.counted as f64 / passed.as_secs_f64())
+        let elapsed = now - start;
+        (elapsed >= self.window).then(|| self.counted as f64 / elapsed.as_secs_f64())
     }
 }
 
-/// Takes the time of round trips, one after the other.
+/// Measures the duration of consecutive round trips.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct RoundTripTimer {
     begin: Instant,
     last: Instant,
     window: Duration,
-    taken: Vec<Duration>,
+    samples: Vec<Duration>,
 }
 
-impl Watch {
+impl RoundTripTimer {
     pub(crate) fn new(window: Duration) -> Self {
         let now = Instant::now();
         Self {
             begin: now,
             last: now,
             window,
-            taken: Vec::new(),
+            samples: Vec::new(),
         }
     }
 
-    /// A round trip has ended and the next one begins; what comes back once the window has passed is their median in microseconds.
+    /// Ends a round trip and starts the next. Returns the median in microseconds once the window
+    /// has passed.
     pub(crate) fn lap(&mut self) -> Option<f64> {
         let now = Instant::now();
         let start = std::mem::replace(&mut self.last, now);
         if start >= self.begin + WARM_UP {
-            self.taken.push(now - start);
+            self.samples.push(now - start);
         }
         if now < self.begin + WARM_UP + self.window {
             return None;
         }
-        self.taken.sort_unstable();
-        let middle = self.taken.get(self.taken.len() / 2)?;
+        self.samples.sort_unstable();
+        let middle = self.samples.get(self.samples.len() / 2)?;
         Some(middle.as_secs_f64() * 1e6)
     }
 }
 
-/// The subscribers of one publisher: they begin when all have heard it, and none stops receiving before all have measured, because a full
-/// queue would hold the publisher back.
+/// Coordinates the subscribers of one publisher. They start measuring together, and keep receiving
+/// until all have finished, because a full queue would block the publisher.
 #[derive(Debug, Clone)]
-pub(crate) struct Together {
+pub(crate) struct SubscriberGroup {
     start: Arc<Barrier>,
     rates: mpsc::Sender<f64>,
 }
 
-impl Together {
+impl SubscriberGroup {
     pub(crate) fn new() -> (Self, mpsc::Receiver<f64>) {
-        let (rates, all) = mpsc::channel(SUBSCRIBERS);
+        let (rates, receiver) = mpsc::channel(SUBSCRIBERS);
         let start = Arc::new(Barrier::new(SUBSCRIBERS));
-        (Self { start, rates }, all)
+        (Self { start, rates }, receiver)
     }
 
-    pub(crate) async fn begin(&self) {
+    pub(crate) async fn wait_for_all(&self) {
         self.start.wait().await;
     }
 
-    pub(crate) async fn measured(&self, rate: f64) {
-        // Nobody listens any more when all is over.
+    pub(crate) async fn report(&self, rate: f64) {
+        // The receiver is dropped once all results are in.
         let _: Result<(), _> = self.rates.send(rate).await;
     }
 }
 
-/// What all of them together receive in a second.
+/// Returns the sum of all subscribers' rates.
 pub(crate) async fn sum(mut rates: mpsc::Receiver<f64>) -> f64 {
     let mut sum = 0.0;
     for _ in 0..SUBSCRIBERS {

@@ -1,4 +1,4 @@
-//! Addresses of every scheme.
+//! Fuzzes the address parser for every scheme.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_protocol::fuzzing::address(data));

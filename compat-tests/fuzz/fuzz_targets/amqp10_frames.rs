@@ -1,4 +1,4 @@
-//! Any bytes as AMQP 1.0 frames.
+//! Fuzzes the AMQP 1.0 frame decoder.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_amqp::amqp10::codec::fuzzing::amqp10_frames(data));

@@ -1,4 +1,4 @@
-//! Any bytes as an AMQP 1.0 message.
+//! Fuzzes the AMQP 1.0 message decoder.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_amqp::amqp10::codec::fuzzing::amqp10_message(data));

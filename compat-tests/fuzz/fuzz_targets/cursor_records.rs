@@ -1,4 +1,4 @@
-//! Records of a CURSOR stream.
+//! Fuzzes the record decoder of CURSOR streams.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_protocol::fuzzing::cursor_records(data));

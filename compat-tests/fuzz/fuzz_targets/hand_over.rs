@@ -1,4 +1,4 @@
-//! The bytes a binding leaves for its successor.
+//! Fuzzes the decoder of the state that a binding hands over to its successor.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida::fuzzing::hand_over(data));

@@ -1,4 +1,4 @@
-//! One header of the kind the first byte chooses.
+//! Fuzzes the header decoders. The first byte selects the frame kind.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_protocol::fuzzing::header(data));

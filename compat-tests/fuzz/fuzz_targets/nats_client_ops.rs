@@ -1,4 +1,4 @@
-//! Operations of NATS clients that decode are written and read the same again.
+//! Checks that decoded NATS client operations survive encoding and decoding again.
 #![no_main]
 
 use weida_testkit::nats_wire::{ClientOp, assert_round_trips};

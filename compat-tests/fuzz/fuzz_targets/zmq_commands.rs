@@ -1,4 +1,4 @@
-//! Any bytes as the body of a ZMTP command.
+//! Fuzzes the ZMTP command decoder.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_zmq::zmtp::fuzzing::commands(data));

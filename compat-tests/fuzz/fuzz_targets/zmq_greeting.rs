@@ -1,4 +1,4 @@
-//! Any bytes as a ZMTP greeting.
+//! Fuzzes the ZMTP greeting decoder.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_zmq::zmtp::fuzzing::greeting(data));

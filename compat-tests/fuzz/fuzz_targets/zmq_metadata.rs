@@ -1,4 +1,4 @@
-//! Any bytes as ZMTP metadata.
+//! Fuzzes the ZMTP metadata decoder.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_zmq::zmtp::fuzzing::metadata(data));

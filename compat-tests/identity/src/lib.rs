@@ -1,2 +1,5 @@
-//! What must never become a peer identity, as a compile-fail suite. The cases are `tests/ui/from_*.rs`, one per foreign-id
-//! newtype and claim; a crate of its own, so that compiling them needs no more of the workspace than they name.
+//! Compile-fail tests that show that no unauthenticated value converts into a `PeerIdentity`. See
+//! `docs/decisions/0006-peer-identity.md`.
+//!
+//! The cases are in `tests/ui/from_*.rs`. They have their own crate so that compiling them needs
+//! only the crates that they use.

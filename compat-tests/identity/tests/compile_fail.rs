@@ -1,21 +1,19 @@
-//! Runs the cases, and their valid neighbour.
+//! Runs the compile-fail cases, and one that must compile.
 
 use weida_core::{Fingerprint, PeerIdentity};
 
-/// One case per foreign-id newtype and claim: none converts into the type that names a proved peer.
 #[test]
-fn s8_31_no_claim_compiles_into_a_peer_identity() {
+fn unauthenticated_values_do_not_convert_to_a_peer_identity() {
     trybuild::TestCases::new().compile_fail("tests/ui/from_*.rs");
 }
 
-/// The valid neighbour compiles: who holds a proved identity may read it, compare it and hand it over.
 #[test]
-fn a_proved_peer_can_be_passed_on() {
-    fn name_of(peer: Option<PeerIdentity>) -> Option<Fingerprint> {
+fn authenticated_identity_can_be_read() {
+    fn fingerprint_of(peer: Option<PeerIdentity>) -> Option<Fingerprint> {
         match peer {
             Some(PeerIdentity::Key(fingerprint)) => Some(*fingerprint),
             _ => None,
         }
     }
-    assert_eq!(name_of(None), None);
+    assert_eq!(fingerprint_of(None), None);
 }

@@ -1,57 +1,61 @@
-//! The snippets of the README and the book, for the tests that hold them against what would read them.
+//! Extracts code blocks and shell commands from the README and `docs/`, so that tests can validate
+//! them.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// One fenced block.
+/// A fenced code block.
 #[derive(Debug)]
 pub struct Snippet {
-    /// Page and line.
-    pub place: String,
-    /// What stands behind the fence; `console` is `sh` here.
+    /// The file and line, as `path:line`.
+    pub location: String,
+    /// The block's language. `console` is reported as `sh`.
     pub language: String,
-    /// Of a `console` block only what is typed.
+    /// The content. For a `console` block, only the commands.
     pub text: String,
 }
 
-/// Every block of every page.
+/// Returns all code blocks of all Markdown pages.
 ///
 /// # Errors
-/// When a page cannot be read.
+///
+/// Fails if a page cannot be read.
 pub fn snippets() -> io::Result<Vec<Snippet>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut left = vec![PathBuf::from("README.md"), PathBuf::from("docs")];
+    let mut pending = vec![PathBuf::from("README.md"), PathBuf::from("docs")];
     let mut found = Vec::new();
-    while let Some(name) = left.pop() {
+    while let Some(name) = pending.pop() {
         let path = root.join(&name);
         if path.is_dir() {
             for entry in path.read_dir()? {
-                left.push(name.join(entry?.file_name()));
+                pending.push(name.join(entry?.file_name()));
             }
-        } else if name.extension().is_some_and(|it| it == "md") {
+        } else if name.extension().is_some_and(|extension| extension == "md") {
             found.extend(blocks(&name, &std::fs::read_to_string(path)?));
         }
     }
     Ok(found)
 }
 
-/// The place and the words of each call of `program` in a shell block, also through `cargo run` or `docker`.
+/// Returns the location and arguments of each invocation of `program` in a shell block, including
+/// those through `cargo run` or `docker`.
 ///
 /// # Errors
-/// When a page cannot be read, or bash objects to a block.
+///
+/// Fails if a page cannot be read or bash rejects a block.
 pub fn calls(program: &str) -> io::Result<Vec<(String, Vec<String>)>> {
     let mut found = Vec::new();
     for Snippet {
-        place,
+        location,
         language,
         text,
     } in snippets()?
     {
         if language == "sh" {
             let calls = calls_in(&text, program)
-                .map_err(|error| io::Error::other(format!("{place}: {error}")))?;
-            found.extend(calls.into_iter().map(|words| (place.clone(), words)));
+                .map_err(|error| io::Error::other(format!("{location}: {error}")))?;
+            found.extend(calls.into_iter().map(|words| (location.clone(), words)));
         }
     }
     Ok(found)
@@ -65,15 +69,15 @@ fn blocks(name: &Path, page: &str) -> Vec<Snippet> {
             continue;
         };
         let mut text = String::new();
-        for (line, _) in lines.by_ref().take_while(|(it, _)| it.trim() != "```") {
-            let typed = match language == "console" && !text.ends_with("\\\n") {
+        for (line, _) in lines.by_ref().take_while(|(next, _)| next.trim() != "```") {
+            let command_line = match language == "console" && !text.ends_with("\\\n") {
                 true => line.trim_start().strip_prefix("$ "),
                 false => Some(line),
             };
-            text.extend(typed.map(|it| format!("{it}\n")));
+            text.extend(command_line.map(|command| format!("{command}\n")));
         }
         found.push(Snippet {
-            place: format!("{}:{number}", name.display()),
+            location: format!("{}:{number}", name.display()),
             language: language.replace("console", "sh"),
             text,
         });
@@ -81,7 +85,8 @@ fn blocks(name: &Path, page: &str) -> Vec<Snippet> {
     found
 }
 
-/// A bash that finds no program and may write no file: it only says the words of each command.
+/// A preamble that makes bash print each command instead of running it. Restricted mode prevents
+/// file writes.
 const DRY_RUN: &str = r#"
 command_not_found_handle() { IFS=$'\t'; echo "CALL$IFS$*" >&2; }
 enable -n kill
@@ -90,14 +95,14 @@ set -fr
 "#;
 
 fn calls_in(script: &str, program: &str) -> io::Result<Vec<Vec<String>>> {
-    // This bash refuses a command with a slash.
+    // Restricted bash rejects commands that contain a slash.
     let script = script.replace("compat-tests/run", "run");
     let mut bash = Command::new("bash");
     let output = bash.args(["-c", &format!("{DRY_RUN}{script}")]).output()?;
     let mut found = Vec::new();
     for line in String::from_utf8_lossy(&output.stderr).lines() {
         let words: Vec<_> = line.split('\t').collect();
-        // A command that bash refuses would go unchecked.
+        // Treat bash errors as failures, because the rejected command would go unchecked.
         let ["CALL", words @ ..] = &words[..] else {
             return Err(io::Error::other(line.to_owned()));
         };
@@ -115,13 +120,16 @@ fn calls_in(script: &str, program: &str) -> io::Result<Vec<Vec<String>>> {
 }
 
 fn arguments<'a>(words: &'a [&'a str], program: &str) -> Option<&'a [&'a str]> {
-    let behind = |word: &str| words.get(words.iter().rposition(|it| *it == word)? + 1..);
+    let after =
+        |word: &str| words.get(words.iter().rposition(|candidate| *candidate == word)? + 1..);
     match words {
         [first, rest @ ..] | ["sudo", first, rest @ ..] if *first == program => Some(rest),
-        ["cargo", "run", ..] if words.contains(&program) => behind("--"),
-        // Without arguments the image has its own.
-        ["docker", "run", ..] => behind(&format!("{program}:local")).filter(|it| !it.is_empty()),
-        ["docker", ..] if words.contains(&"exec") => behind(program),
+        ["cargo", "run", ..] if words.contains(&program) => after("--"),
+        // Without arguments, the image runs its default command.
+        ["docker", "run", ..] => {
+            after(&format!("{program}:local")).filter(|arguments| !arguments.is_empty())
+        }
+        ["docker", ..] if words.contains(&"exec") => after(program),
         _ => None,
     }
 }
@@ -131,22 +139,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_is_found_however_it_is_written() {
-        for typed in [
+    fn invocation_is_found_in_every_form() {
+        for command_line in [
             "ours a 'b c' # ours d",
             "B=b; printf x | ours a \\\n \"$B c\" &",
             "cargo run -p ours -- a 'b c'",
             "docker exec ours ours a 'b c' && docker rm ours",
             "f() { docker run -u $(id -u) ours:local \"$@\"; }; f a 'b c'",
         ] {
-            let page = format!("```console\n$ {typed}\nours answers\n```\n");
+            let page = format!("```console\n$ {command_line}\nours answers\n```\n");
             let script = &blocks(Path::new("page"), &page)[0].text;
             assert_eq!(calls_in(script, "ours").unwrap(), [["ours", "a", "b c"]]);
         }
     }
 
     #[test]
-    fn nothing_is_run_and_nothing_is_passed_over() {
+    fn rejected_scripts_are_errors() {
         for script in ["/bin/true", "ours >/dev/null", "ours 'a"] {
             assert!(calls_in(script, "ours").is_err(), "{script}");
         }

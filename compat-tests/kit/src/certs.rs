@@ -1,4 +1,4 @@
-//! Certificates for tests: one authority, servers and clients below it, all of a few minutes' worth.
+//! A certificate authority that issues server and client certificates for tests.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,7 +10,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-/// A certificate authority of one test.
+/// A self-signed certificate authority.
 #[derive(Debug)]
 pub struct TestCa {
     issuer: Issuer<'static, KeyPair>,
@@ -18,24 +18,25 @@ pub struct TestCa {
     der: Vec<u8>,
 }
 
-/// A certificate with its key, signed by a [`TestCa`].
+/// A certificate and its key, signed by a [`TestCa`].
 #[derive(Clone)]
 pub struct TestCert {
-    /// The certificate.
+    /// The certificate in PEM format.
     pub cert_pem: String,
-    /// Its key, PKCS #8.
+    /// The PKCS #8 key in PEM format.
     pub key_pem: String,
-    /// The certificate.
+    /// The certificate in DER format.
     pub cert_der: Vec<u8>,
-    /// Its key, PKCS #8.
+    /// The PKCS #8 key in DER format.
     pub key_der: Vec<u8>,
 }
 
 impl TestCa {
-    /// A new authority with a key of its own.
+    /// Creates an authority with a new key.
     ///
     /// # Errors
-    /// When the key or certificate cannot be made.
+    ///
+    /// Fails if the key or certificate cannot be generated.
     pub fn new() -> Result<Self, rcgen::Error> {
         let mut params = CertificateParams::new(Vec::new())?;
         params
@@ -53,10 +54,11 @@ impl TestCa {
         })
     }
 
-    /// A server certificate for these names; text that is an address becomes one.
+    /// Issues a server certificate for these DNS names or IP addresses.
     ///
     /// # Errors
-    /// When a name cannot stand in a certificate.
+    ///
+    /// Fails if a name is invalid.
     pub fn server(&self, names: &[&str]) -> Result<TestCert, rcgen::Error> {
         self.issue(
             names,
@@ -66,38 +68,41 @@ impl TestCa {
         )
     }
 
-    /// A server certificate for this name whose time is over.
+    /// Issues a server certificate that has already expired.
     ///
     /// # Errors
-    /// When the name is none, or no key can be made.
+    ///
+    /// Fails if the name is invalid.
     pub fn expired_server(&self, name: &str) -> Result<TestCert, rcgen::Error> {
         self.issue(&[name], name, ExtendedKeyUsagePurpose::ServerAuth, true)
     }
 
-    /// A client certificate with this common name.
+    /// Issues a client certificate with this common name.
     ///
     /// # Errors
-    /// When the name cannot stand in a certificate.
+    ///
+    /// Fails if the certificate cannot be generated.
     pub fn client(&self, name: &str) -> Result<TestCert, rcgen::Error> {
         self.issue(&[], name, ExtendedKeyUsagePurpose::ClientAuth, false)
     }
 
-    /// The authority's certificate.
+    /// Returns the CA certificate in PEM format.
     #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// The authority's certificate.
+    /// Returns the CA certificate in DER format.
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// Writes `ca.pem` into `dir` and gives its path.
+    /// Writes `ca.pem` into `dir` and returns its path.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    ///
+    /// Fails if the file cannot be written.
     pub fn write_to(&self, dir: &Path) -> io::Result<PathBuf> {
         let path = dir.join("ca.pem");
         fs::write(&path, &self.pem)?;
@@ -107,13 +112,15 @@ impl TestCa {
     fn issue(
         &self,
         names: &[&str],
-        common: &str,
+        common_name: &str,
         usage: ExtendedKeyUsagePurpose,
         is_expired: bool,
     ) -> Result<TestCert, rcgen::Error> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names)?;
-        params.distinguished_name.push(DnType::CommonName, common);
+        params
+            .distinguished_name
+            .push(DnType::CommonName, common_name);
         params.extended_key_usages = vec![usage];
         if is_expired {
             params.not_after = rcgen::date_time_ymd(2001, 1, 1);
@@ -131,10 +138,11 @@ impl TestCa {
 }
 
 impl TestCert {
-    /// Writes `NAME.pem` and, for its owner only, `NAME.key` into `dir` and gives their paths.
+    /// Writes `NAME.pem` and `NAME.key` (mode 0600) into `dir` and returns their paths.
     ///
     /// # Errors
-    /// When a file cannot be written.
+    ///
+    /// Fails if a file cannot be written.
     pub fn write_to(&self, dir: &Path, name: &str) -> io::Result<(PathBuf, PathBuf)> {
         let (cert, key) = (
             dir.join(format!("{name}.pem")),
@@ -182,9 +190,13 @@ mod tests {
             fs::read_to_string(ca.write_to(dir.path()).unwrap()).unwrap(),
             ca.pem()
         );
-        // The common name stands in the client's certificate, the address in the server's.
-        let holds = |der: &[u8], part: &[u8]| der.windows(part.len()).any(|window| window == part);
-        assert!(holds(&client.cert_der, b"sensor-7") && holds(&server.cert_der, &[127, 0, 0, 1]));
+        // The client certificate contains the common name, and the server certificate the IP
+        // address.
+        let contains =
+            |der: &[u8], part: &[u8]| der.windows(part.len()).any(|window| window == part);
+        assert!(
+            contains(&client.cert_der, b"sensor-7") && contains(&server.cert_der, &[127, 0, 0, 1])
+        );
         assert!(!format!("{server:?}").contains("PRIVATE"));
     }
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 /// Returns `true` if the calling test is the only one in its process. Otherwise, runs the test in a
-/// child process and returns `false`, and the caller should return at once.
+/// child process and returns `false`, and the caller should return immediately.
 ///
 /// `cargo test` runs tests as threads of one process, where they share the allocator's counters,
 /// the panic hook and `tracing`'s callsite cache.

@@ -1,19 +1,20 @@
-//! Test kit: processes that die on drop, relays that break things, transcripts, certificates, one load generator.
+//! Test utilities shared by the workspace: child processes, fault-injecting relays, certificates
+//! and a load generator.
 //!
-//! It knows weida's words and no adapter, so adapters may use it in their tests. Everything here listens on loopback, takes
-//! its ports from the system, and is gone when its value is dropped.
+//! This crate depends on no adapter, so adapters can use it in their tests. Servers listen on
+//! loopback, use system-assigned ports, and stop when dropped.
 //!
-//! | Need | Use |
+//! | Task | API |
 //! | --- | --- |
-//! | run a real server or a command of ours | [`Process`], [`bin`]; a NATS server: [`NatsServer`] |
-//! | script a NATS server or client | [`nats_wire`] |
-//! | wait for something | [`eventually`] |
-//! | a port for a server that starts late, restarts or is absent | [`free_port`], [`free_address`] |
-//! | a bad network | [`TcpRelay`], [`UdpRelay`] |
-//! | see what happened | [`Transcript`] |
-//! | certificates | [`TestCa`] |
-//! | what the book tells its readers to type | [`book`] |
-//! | measure, ours and theirs alike | [`load`] |
+//! | Run a server or a workspace binary | [`Process`], [`bin`], [`NatsServer`] |
+//! | Script a NATS server or client | [`nats_wire`] |
+//! | Wait for a condition | [`eventually`] |
+//! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
+//! | Inject network faults | [`TcpRelay`], [`UdpRelay`] |
+//! | Record events for failure output | [`Transcript`] |
+//! | Generate certificates | [`TestCa`] |
+//! | Extract commands from the documentation | [`book`] |
+//! | Benchmark and compare implementations | [`load`] |
 
 pub mod book;
 pub mod certs;

@@ -1,7 +1,7 @@
-//! One load generator, used alike for ours and for every peer.
+//! A load generator that measures all implementations in the same way.
 //!
-//! A peer is a [`Target`]: one operation, whatever that is there. Everything else (schedule, workers, payloads, warm-up,
-//! latency, report) is the same code for both sides of a comparison.
+//! Each implementation provides a [`Target`], which performs one operation. Scheduling, workers,
+//! payloads, warm-up, latency recording and reporting are shared.
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,12 +17,12 @@ mod machine;
 pub use compare::{Comparison, alternate};
 pub use machine::Machine;
 
-/// One worker's connection to what is measured.
+/// One worker's connection to the system under test.
 pub trait Target: Send + 'static {
-    /// What a failed operation says.
+    /// The error of a failed operation.
     type Error: std::fmt::Display + Send;
 
-    /// Does the operation once, until whatever counts as done there. `sequence` is unique in a run.
+    /// Performs one operation and waits for it to complete. `sequence` is unique within a run.
     fn op(
         &mut self,
         payload: &Bytes,
@@ -30,47 +30,49 @@ pub trait Target: Send + 'static {
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
-/// When operations start.
+/// The policy for starting operations.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Schedule {
-    /// Each worker starts the next one when the last is done: finds the highest rate.
+    /// Closed loop: each worker starts an operation when its previous one completes. Measures peak
+    /// throughput.
     Closed,
-    /// So many per second start whatever the target does; latency counts from when an operation *should* have started, so
-    /// a stall is not hidden by the operations that it kept from starting.
+    /// Open loop: operations start at a fixed rate. Latency is measured from the scheduled start,
+    /// which avoids coordinated omission.
     Open {
-        /// Of all workers together.
+        /// The total rate across all workers.
         per_second: f64,
     },
 }
 
-/// What ends a run.
+/// The length of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Length {
-    /// This many operations of all workers together.
+pub enum RunLength {
+    /// A total number of operations across all workers.
     Operations(u64),
-    /// This long.
+    /// A duration.
     Time(Duration),
 }
 
-/// One run to make.
+/// The parameters of a run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Load {
-    /// When operations start.
+    /// The policy for starting operations.
     pub schedule: Schedule,
-    /// Operations in flight at most; each worker has a target of its own.
+    /// Number of concurrent workers. Each has its own target.
     pub workers: usize,
-    /// Payload of each operation.
+    /// Payload size of each operation.
     pub payload_bytes: usize,
-    /// Done first, by every worker, and not measured: this many operations each.
+    /// Number of unmeasured operations that each worker performs first.
     pub warm_up: u64,
-    /// What ends it.
-    pub length: Length,
-    /// What ends it at the latest; operations still in flight then count as errors.
-    pub at_most: Duration,
+    /// The length of the run.
+    pub length: RunLength,
+    /// Timeout for the run. Operations still in flight then count as errors.
+    pub timeout: Duration,
 }
 
 impl Load {
-    /// A closed loop of one worker, 64 bytes, 10 000 operations after 100 of warm-up, at most a minute.
+    /// Returns a closed loop with one worker, 64-byte payloads, 100 warm-up and 10 000 measured
+    /// operations, and a one-minute timeout.
     #[must_use]
     pub const fn closed() -> Self {
         Self {
@@ -78,64 +80,71 @@ impl Load {
             workers: 1,
             payload_bytes: 64,
             warm_up: 100,
-            length: Length::Operations(10_000),
-            at_most: Duration::from_secs(60),
+            length: RunLength::Operations(10_000),
+            timeout: Duration::from_secs(60),
         }
     }
 
-    /// Makes the run with one target per worker.
+    /// Runs the load with one target per worker.
     ///
-    /// All workers warm up; the clock starts when the last of them is done. The first error ends its worker: a target that
-    /// fails at once must not look fast.
+    /// The clock starts when all workers have warmed up. A worker stops at its first error, so that
+    /// a failing target does not appear fast.
     ///
     /// # Panics
-    /// When a worker panics, with its panic.
-    pub async fn run<T: Target>(&self, mut target: impl FnMut(usize) -> T) -> Run {
+    ///
+    /// Propagates the panic of a worker.
+    pub async fn run<T: Target>(&self, mut target: impl FnMut(usize) -> T) -> RunResult {
         let payload = Bytes::from(vec![0x77; self.payload_bytes]);
         let workers = self.workers.max(1);
         let barrier = std::sync::Arc::new(tokio::sync::Barrier::new(workers + 1));
-        let (go, started) = tokio::sync::watch::channel(None::<Instant>);
+        let (start_signal, started) = tokio::sync::watch::channel(None::<Instant>);
         let mut tasks = JoinSet::new();
         for worker in 0..workers {
             let (load, payload, target) = (self.clone(), payload.clone(), target(worker));
             let (barrier, started) = (std::sync::Arc::clone(&barrier), started.clone());
             tasks.spawn(async move {
-                let mut work = Worker {
+                let mut state = Worker {
                     load,
                     payload,
                     target,
-                    report: Report::new(worker),
+                    report: WorkerReport::new(worker),
                 };
-                work.warm_up().await;
+                state.warm_up().await;
                 barrier.wait().await;
                 let mut started = started;
-                let begun = match started.wait_for(Option::is_some).await {
-                    Ok(at) => *at,
+                let start_time = match started.wait_for(Option::is_some).await {
+                    Ok(instant) => *instant,
                     Err(_) => None,
                 };
-                if let Some(begun) = begun {
-                    // One timer for the whole run: one per operation would be measured with it.
-                    let deadline = begun + work.load.at_most;
-                    if let Err(late) = tokio::time::timeout_at(deadline, work.measure(begun)).await
+                if let Some(start_time) = start_time {
+                    // Use one timer for the whole run. A timer per operation would distort the
+                    // measurement.
+                    let deadline = start_time + state.load.timeout;
+                    if let Err(elapsed) =
+                        tokio::time::timeout_at(deadline, state.measure(start_time)).await
                     {
-                        work.report.fail(&late);
+                        state.report.record_error(&elapsed);
                     }
                 }
-                work.report
+                state.report
             });
         }
         barrier.wait().await;
-        let begun = Instant::now();
-        go.send_replace(Some(begun));
-        let mut run = Run::new(self.payload_bytes);
+        let start_time = Instant::now();
+        start_signal.send_replace(Some(start_time));
+        let mut run = RunResult::new(self.payload_bytes);
         while let Some(joined) = tasks.join_next().await {
             match joined {
                 Ok(report) => run.add(report),
-                Err(failed) if failed.is_panic() => std::panic::resume_unwind(failed.into_panic()),
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                 Err(_) => {}
             }
         }
-        run.elapsed = run.ended.map_or(Duration::ZERO, |ended| ended - begun);
+        run.elapsed = run
+            .last_completion
+            .map_or(Duration::ZERO, |last_completion| {
+                last_completion - start_time
+            });
         run
     }
 }
@@ -144,16 +153,16 @@ struct Worker<T> {
     load: Load,
     payload: Bytes,
     target: T,
-    report: Report,
+    report: WorkerReport,
 }
 
-struct Report {
+struct WorkerReport {
     worker: u64,
     operations: u64,
     errors: u64,
     first_error: Option<String>,
     latency: Histogram<u64>,
-    ended: Option<Instant>,
+    last_completion: Option<Instant>,
 }
 
 impl<T: Target> Worker<T> {
@@ -161,47 +170,47 @@ impl<T: Target> Worker<T> {
         let base = u64::MAX / 2 + self.report.worker * self.load.warm_up;
         for sequence in 0..self.load.warm_up {
             if let Err(error) = self.target.op(&self.payload, base + sequence).await {
-                self.report.fail(&error);
+                self.report.record_error(&error);
                 return;
             }
         }
     }
 
-    async fn measure(&mut self, begun: Instant) {
+    async fn measure(&mut self, start_time: Instant) {
         let workers = self.load.workers.max(1) as u64;
-        // Worker k takes operations k, k + workers, k + 2 workers … of one numbering.
+        // Worker k performs operations k, k + workers, k + 2 * workers, and so on.
         let mut sequence = self.report.worker;
         while self.report.errors == 0 {
             let planned = match self.load.schedule {
                 Schedule::Closed => None,
                 Schedule::Open { per_second } => Some(
-                    begun
+                    start_time
                         + Duration::from_secs_f64(
                             sequence as f64 / per_second.max(f64::MIN_POSITIVE),
                         ),
                 ),
             };
-            let over = match self.load.length {
-                Length::Operations(all) => sequence >= all,
-                Length::Time(time) => planned.unwrap_or_else(Instant::now) >= begun + time,
+            let is_finished = match self.load.length {
+                RunLength::Operations(total) => sequence >= total,
+                RunLength::Time(time) => planned.unwrap_or_else(Instant::now) >= start_time + time,
             };
-            if over {
+            if is_finished {
                 return;
             }
-            if let Some(at) = planned {
-                sleep_until(at).await;
+            if let Some(instant) = planned {
+                sleep_until(instant).await;
             }
             let start = planned.unwrap_or_else(Instant::now);
             match self.target.op(&self.payload, sequence).await {
-                Ok(()) => self.report.done(start),
-                Err(error) => self.report.fail(&error),
+                Ok(()) => self.report.record_success(start),
+                Err(error) => self.report.record_error(&error),
             }
             sequence += workers;
         }
     }
 }
 
-impl Report {
+impl WorkerReport {
     fn new(worker: usize) -> Self {
         Self {
             worker: worker as u64,
@@ -209,43 +218,43 @@ impl Report {
             errors: 0,
             first_error: None,
             latency: histogram(),
-            ended: None,
+            last_completion: None,
         }
     }
 
-    fn done(&mut self, start: Instant) {
+    fn record_success(&mut self, start: Instant) {
         let now = Instant::now();
         self.operations += 1;
         self.latency
             .saturating_record(u64::try_from((now - start).as_nanos()).unwrap_or(u64::MAX));
-        self.ended = Some(now);
+        self.last_completion = Some(now);
     }
 
-    fn fail(&mut self, error: &dyn std::fmt::Display) {
+    fn record_error(&mut self, error: &dyn std::fmt::Display) {
         self.errors += 1;
         self.first_error.get_or_insert_with(|| error.to_string());
     }
 }
 
-/// What a run gave.
+/// The results of a run.
 #[derive(Debug, Clone)]
-pub struct Run {
-    /// Operations that were done.
+pub struct RunResult {
+    /// Number of completed operations.
     pub operations: u64,
-    /// Operations that failed; each ended its worker.
+    /// Number of failed operations.
     pub errors: u64,
-    /// What the first of them said.
+    /// The message of the first error.
     pub first_error: Option<String>,
-    /// From the end of the warm-up to the last operation that was done.
+    /// Time from the end of the warm-up to the last completed operation.
     pub elapsed: Duration,
-    /// Of single operations, in nanoseconds, three digits.
+    /// Operation latencies in nanoseconds, with three significant digits.
     pub latency: Histogram<u64>,
-    /// Payload of each operation.
+    /// Payload size of each operation.
     pub payload_bytes: usize,
-    ended: Option<Instant>,
+    last_completion: Option<Instant>,
 }
 
-impl Run {
+impl RunResult {
     fn new(payload_bytes: usize) -> Self {
         Self {
             operations: 0,
@@ -254,20 +263,20 @@ impl Run {
             elapsed: Duration::ZERO,
             latency: histogram(),
             payload_bytes,
-            ended: None,
+            last_completion: None,
         }
     }
 
-    fn add(&mut self, report: Report) {
+    fn add(&mut self, report: WorkerReport) {
         self.operations += report.operations;
         self.errors += report.errors;
         self.first_error = self.first_error.take().or(report.first_error);
-        self.ended = self.ended.max(report.ended);
-        // Both have the same bounds, so nothing can be out of range.
+        self.last_completion = self.last_completion.max(report.last_completion);
+        // Cannot fail, because both histograms have the same bounds.
         let _: Result<(), _> = self.latency.add(&report.latency);
     }
 
-    /// Operations per second; 0 when nothing was done.
+    /// Returns the operations per second, or 0 if none completed.
     #[must_use]
     pub fn per_second(&self) -> f64 {
         let seconds = self.elapsed.as_secs_f64();
@@ -278,19 +287,19 @@ impl Run {
         }
     }
 
-    /// Payload bytes per second.
+    /// Returns the payload bytes per second.
     #[must_use]
     pub fn bytes_per_second(&self) -> f64 {
         self.per_second() * self.payload_bytes as f64
     }
 
-    /// A latency quantile, 0 to 1.
+    /// Returns the latency at a quantile between 0 and 1.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Duration {
         Duration::from_nanos(self.latency.value_at_quantile(quantile))
     }
 
-    /// For a report file.
+    /// Converts the results to JSON for a report file.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         let micros = |quantile| self.quantile(quantile).as_nanos() as f64 / 1000.0;
@@ -309,7 +318,7 @@ impl Run {
     }
 }
 
-impl std::fmt::Display for Run {
+impl std::fmt::Display for RunResult {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -330,7 +339,7 @@ impl std::fmt::Display for Run {
     }
 }
 
-/// 1 ns to 10 minutes, three digits.
+/// Creates a histogram for 1 ns to 10 minutes with three significant digits.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 600_000_000_000, 3).expect("constant bounds are valid")
 }

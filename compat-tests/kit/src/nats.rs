@@ -14,18 +14,18 @@ use tempfile::TempDir;
 use crate::{Process, Ready, Signal, eventually, free_port};
 
 /// How long a server may take to start.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which server; they differ in what they know and in how they say no.
+/// The nats-server version to run. Versions differ in features and error replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NatsVersion {
     /// The system's package, of any version. See [`NatsServer::version`].
     System,
-    /// The first that knows several filters of a consumer.
+    /// Version 2.10, the first with multiple filter subjects per consumer.
     V2_10,
-    /// Between that and the current one.
+    /// Version 2.12.
     V2_12,
-    /// A current one.
+    /// The latest version.
     Current,
 }
 
@@ -34,70 +34,79 @@ impl NatsVersion {
     pub const ALL: [Self; 4] = [Self::System, Self::V2_10, Self::V2_12, Self::Current];
 
     fn program(self) -> PathBuf {
-        let folder = |name| std::env::var_os(name).map(PathBuf::from);
-        let home = || folder("HOME").unwrap_or_default().join(".cache");
-        let cache = folder("XDG_CACHE_HOME").unwrap_or_else(home).join("weida");
+        let env_path = |name| std::env::var_os(name).map(PathBuf::from);
+        let home = || env_path("HOME").unwrap_or_default().join(".cache");
+        let cache = env_path("XDG_CACHE_HOME")
+            .unwrap_or_else(home)
+            .join("weida");
         let server = match self {
             Self::System => return "/usr/sbin/nats-server".into(),
             Self::V2_10 => cache.join("nats-server-2.10"),
             Self::V2_12 => cache.join("nats-server-2.12"),
-            Self::Current => folder("WEIDA_VENV").unwrap_or_else(|| cache.join("venv")),
+            Self::Current => env_path("WEIDA_VENV").unwrap_or_else(|| cache.join("venv")),
         };
         server.join("bin/nats-server")
     }
 }
 
-/// A server with JetStream; it ends, and its folder goes, when this is dropped.
+/// A server with JetStream. Dropping it stops the process and removes its directory.
 #[derive(Debug)]
 pub struct NatsServer {
-    /// The process, for whoever kills or freezes it.
+    /// The server process, for tests that kill or suspend it.
     pub process: Process,
-    /// Where clients find it, on 127.0.0.1; the same after a restart.
+    /// The client port on 127.0.0.1. It stays the same across restarts.
     pub port: u16,
-    folder: TempDir,
+    dir: TempDir,
     version: NatsVersion,
-    more: String,
+    extra_config: String,
 }
 
 impl NatsServer {
-    /// Starts one.
+    /// Starts a server.
     ///
     /// # Panics
-    /// Without the server, or when it does not start.
+    ///
+    /// Panics if the server is not installed or does not start.
     pub async fn start(version: NatsVersion) -> Self {
         Self::start_with(version, "").await
     }
 
-    /// Starts one with configuration of its own; `jetstream: disabled` leaves that out.
+    /// Starts a server with additional configuration. `jetstream: disabled` turns JetStream off.
     ///
     /// # Panics
-    /// As [`start`](Self::start).
-    pub async fn start_with(version: NatsVersion, more: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+    ///
+    /// See [`start`](Self::start).
+    pub async fn start_with(version: NatsVersion, extra_config: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let port = free_port();
-        let process = run(version, folder.path(), port, more).await;
+        let process = run(version, dir.path(), port, extra_config).await;
         Self {
             process,
             port,
-            folder,
+            dir,
             version,
-            more: more.to_owned(),
+            extra_config: extra_config.to_owned(),
         }
     }
 
-    /// Servers of one cluster, named `s0`, `s1` and so on; `more` is for each of them.
+    /// Starts a cluster of servers named `s0`, `s1` and so on, each with `extra_config`.
     ///
     /// # Panics
-    /// As [`start`](Self::start).
-    pub async fn start_cluster(version: NatsVersion, count: usize, more: &str) -> Vec<Self> {
+    ///
+    /// See [`start`](Self::start).
+    pub async fn start_cluster(
+        version: NatsVersion,
+        count: usize,
+        extra_config: &str,
+    ) -> Vec<Self> {
         let port = |_| free_port();
         let ports: Vec<u16> = (0..count).map(port).collect();
         let routes = ports.iter().map(|port| format!("nats://127.0.0.1:{port}"));
         let routes = routes.collect::<Vec<_>>().join(", ");
         let mut servers = Vec::new();
-        for (at, port) in ports.iter().enumerate() {
+        for (index, port) in ports.iter().enumerate() {
             let member = format!(
-                "server_name: s{at}\n{more}\n\
+                "server_name: s{index}\n{extra_config}\n\
                  cluster {{ name: c, listen: 127.0.0.1:{port}, routes: [{routes}] }}"
             );
             servers.push(Self::start_with(version, &member).await);
@@ -105,10 +114,10 @@ impl NatsServer {
         servers
     }
 
-    /// Where its files are; there is room for others.
+    /// Returns the server's directory. Tests may add files to it.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Returns the major and minor version that the server logged at startup.
@@ -124,81 +133,84 @@ impl NatsServer {
         (next(), next())
     }
 
-    /// `nats://127.0.0.1:PORT`.
+    /// Returns `nats://127.0.0.1:PORT`.
     #[must_use]
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
     }
 
-    /// Other configuration of its own, from its next start on.
-    pub fn reconfigure(&mut self, more: &str) {
-        more.clone_into(&mut self.more);
+    /// Replaces the additional configuration for the next start.
+    pub fn reconfigure(&mut self, extra_config: &str) {
+        extra_config.clone_into(&mut self.extra_config);
     }
 
-    /// Other configuration of its own, taken up while it runs.
+    /// Replaces the additional configuration and reloads the running server.
     ///
     /// # Panics
-    /// When it does not take it.
-    pub async fn reload(&mut self, more: &str) {
-        self.reconfigure(more);
-        write_config(self.folder.path(), self.port, more);
+    ///
+    /// Panics if the server does not reload.
+    pub async fn reload(&mut self, extra_config: &str) {
+        self.reconfigure(extra_config);
+        write_config(self.dir.path(), self.port, extra_config);
         let reloads = |process: &Process| {
             let lines = process.stderr();
-            let told = lines.iter().filter(|it| it.contains("Reloaded server"));
-            told.count()
+            let reloaded = lines.iter().filter(|line| line.contains("Reloaded server"));
+            reloaded.count()
         };
         let before = reloads(&self.process);
         self.process.signal(Signal::Hup).unwrap();
-        let is_taken = eventually(|| reloads(&self.process) > before, PATIENCE).await;
-        assert!(is_taken, "{:#?}", self.process.stderr());
+        let has_reloaded = eventually(|| reloads(&self.process) > before, TIMEOUT).await;
+        assert!(has_reloaded, "{:#?}", self.process.stderr());
     }
 
-    /// Ends it with SIGKILL and starts another one in its place.
+    /// Kills the server with SIGKILL and restarts it with the same port and directory.
     ///
     /// # Panics
-    /// As [`start`](Self::start).
-    pub async fn kill_and_start_again(&mut self) {
+    ///
+    /// See [`start`](Self::start).
+    pub async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
-        self.process = run(self.version, self.folder.path(), self.port, &self.more).await;
+        self.process = run(self.version, self.dir.path(), self.port, &self.extra_config).await;
     }
 
-    /// Has it say that it will close.
+    /// Puts the server into lame duck mode, in which it announces its shutdown to clients.
     ///
     /// # Panics
-    /// When it can't be told.
+    ///
+    /// Panics if the signal cannot be sent.
     pub async fn lame_duck(&self) {
         let signal = format!("ldm={}", self.process.pid());
         let program = Process::builder(self.version.program());
-        let mut said = program.args(["--signal", &signal]).spawn().await.unwrap();
-        assert!(said.wait(PATIENCE).await.unwrap().unwrap().success());
+        let mut signaller = program.args(["--signal", &signal]).spawn().await.unwrap();
+        assert!(signaller.wait(TIMEOUT).await.unwrap().unwrap().success());
     }
 }
 
-async fn run(version: NatsVersion, folder: &Path, port: u16, more: &str) -> Process {
+async fn run(version: NatsVersion, dir: &Path, port: u16, extra_config: &str) -> Process {
     let program = version.program();
-    let there = program.exists();
+    let is_installed = program.exists();
     assert!(
-        there,
+        is_installed,
         "{} is missing: run compat-tests/install",
         program.display()
     );
-    let file = write_config(folder, port, more);
+    let file = write_config(dir, port, extra_config);
     let started = Process::builder(program)
         .arg("-c")
         .arg(&file)
         .ready(Ready::Line("Server is ready".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn();
     started.await.unwrap()
 }
 
-fn write_config(folder: &Path, port: u16, more: &str) -> PathBuf {
-    let mut config = format!("listen: 127.0.0.1:{port}\n{more}\n");
-    if !more.contains("jetstream:") {
-        let store = folder.join("js");
+fn write_config(dir: &Path, port: u16, extra_config: &str) -> PathBuf {
+    let mut config = format!("listen: 127.0.0.1:{port}\n{extra_config}\n");
+    if !extra_config.contains("jetstream:") {
+        let store = dir.join("js");
         writeln!(config, "jetstream {{ store_dir: {store:?} }}").unwrap();
     }
-    let file = folder.join("nats.conf");
+    let file = dir.join("nats.conf");
     std::fs::write(&file, config).unwrap();
     file
 }

@@ -55,7 +55,7 @@ pub enum Violation {
     Arguments,
     /// An argument is not UTF-8, or contains a control character.
     #[error("invalid token in control line")]
-    BadWord,
+    InvalidToken,
     /// A message is too large.
     #[error("message of {got_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     PayloadTooLarge {

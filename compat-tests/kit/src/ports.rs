@@ -11,7 +11,7 @@ const PORTS: Range<u16> = 11_000..32_000;
 /// The distance from a port in [`PORTS`] to the ephemeral port that reserves it.
 const OFFSET: u16 = 30_000;
 
-/// Returns a loopback port, for TCP and UDP, that no other test gets until this process exits.
+/// Returns a loopback port for TCP and UDP that is reserved until this process exits.
 ///
 /// Use it for a server that cannot report its port, starts late or restarts, and for an address
 /// that must refuse connections. Port 0 does not work there: once its socket closes, the system may
@@ -21,7 +21,8 @@ const OFFSET: u16 = 30_000;
 /// moved out of the ephemeral range, so it is unique across processes.
 ///
 /// # Panics
-/// If the system has no port left.
+///
+/// Panics if no port is available.
 #[must_use]
 pub fn free_port() -> u16 {
     static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());

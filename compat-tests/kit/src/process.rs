@@ -1,4 +1,5 @@
-//! Real processes: started ready, recorded, and gone on drop.
+//! Runs child processes in tests: waits until they are ready, records their output, and stops them
+//! on drop.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -19,11 +20,10 @@ mod binary;
 
 pub use binary::{MissingBin, bin};
 
-/// A running child with its output recorded. Dropping it sends SIGTERM, waits, sends SIGKILL to that very process, and
-/// waits again: afterwards its pid is gone.
+/// A running child process whose output is recorded.
 ///
-/// Its working directory is a temporary one of its own unless another was given. When a test panics, its transcript is
-/// printed.
+/// Dropping it sends SIGTERM, then SIGKILL after a grace period, and reaps the process. If the test
+/// is panicking, the output is printed. By default, the process runs in a new temporary directory.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -36,7 +36,7 @@ pub struct Process {
     cwd: PathBuf,
 }
 
-/// How to start a process. Made by [`Process::builder`].
+/// A builder for a [`Process`], returned by [`Process::builder`].
 #[must_use]
 pub struct ProcessBuilder {
     program: OsString,
@@ -48,20 +48,20 @@ pub struct ProcessBuilder {
     grace: Duration,
 }
 
-/// When a started process counts as ready.
+/// The condition under which a started process counts as ready.
 pub enum Ready {
-    /// At once.
+    /// The process is ready as soon as it has started.
     Started,
-    /// A line of stdout or stderr holds this text.
+    /// A line of stdout or stderr contains this text.
     Line(String),
-    /// A TCP connect succeeds.
+    /// A TCP connection to this address succeeds.
     Port(SocketAddr),
-    /// The check says so; it sees what was printed so far.
+    /// This function returns `true` for the output so far.
     Check(Box<dyn FnMut(&Transcript) -> bool + Send>),
 }
 
 impl Process {
-    /// Starts to describe a process; arguments go in as they are, no shell reads them.
+    /// Returns a builder for running `program`. Arguments are not interpreted by a shell.
     pub fn builder(program: impl AsRef<OsStr>) -> ProcessBuilder {
         ProcessBuilder {
             program: program.as_ref().to_owned(),
@@ -74,38 +74,38 @@ impl Process {
         }
     }
 
-    /// Its process id. Valid while this value lives: the process is reaped only here.
+    /// Returns the process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its working directory.
+    /// Returns the working directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.cwd
     }
 
-    /// What it printed, with sides `out` and `err`.
+    /// Returns the recorded output, with the sides `out` and `err`.
     #[must_use]
     pub const fn transcript(&self) -> &Transcript {
         &self.transcript
     }
 
-    /// The lines of its stdout so far.
+    /// Returns the lines written to stdout so far.
     #[must_use]
     pub fn stdout(&self) -> Vec<String> {
         self.transcript.frames(OUT)
     }
 
-    /// The lines of its stderr so far.
+    /// Returns the lines written to stderr so far.
     #[must_use]
     pub fn stderr(&self) -> Vec<String> {
         self.transcript.frames(ERR)
     }
 
-    /// The first line, of either output, that holds `text`; `None` when there is none within the time.
-    pub async fn line(&self, text: &str, within: Duration) -> Option<String> {
+    /// Waits for a line of stdout or stderr that contains `text`. Returns `None` on timeout.
+    pub async fn line(&self, text: &str, timeout: Duration) -> Option<String> {
         eventually_some(
             || {
                 let found = self
@@ -113,30 +113,32 @@ impl Process {
                     .find(|entry| entry.side != KIT && entry.frame.contains(text));
                 std::future::ready(found.map(|entry| entry.frame))
             },
-            within,
+            timeout,
         )
         .await
     }
 
-    /// Writes to its stdin.
+    /// Writes to the process's stdin.
     ///
     /// # Errors
-    /// When it was closed, by us or by the process.
+    ///
+    /// Fails if stdin is closed.
     pub fn write_stdin(&mut self, bytes: &[u8]) -> io::Result<()> {
         let stdin = self.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
         stdin.write_all(bytes)?;
         stdin.flush()
     }
 
-    /// Closes its stdin.
+    /// Closes the process's stdin.
     pub fn close_stdin(&mut self) {
         self.stdin = None;
     }
 
-    /// Sends a signal to this very process.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// When it ended already, or the signal cannot be sent.
+    ///
+    /// Fails if the process has exited or the signal cannot be sent.
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
         if self.child.try_wait()?.is_some() {
             return Err(io::Error::new(
@@ -145,7 +147,8 @@ impl Process {
             ));
         }
         self.transcript.note(KIT, format!("SIG{}", signal.name()));
-        // Not reaped yet, so the pid cannot be somebody else's. The shell has `kill` built in everywhere.
+        // The child has not been reaped, so its PID cannot have been reused. Every shell has a
+        // `kill` builtin.
         let sent = Command::new("/bin/sh")
             .args([
                 "-c",
@@ -165,12 +168,13 @@ impl Process {
         }
     }
 
-    /// Its exit status once it ended; `None` when it runs on after the time.
+    /// Waits for the process to exit. Returns `None` on timeout.
     ///
     /// # Errors
-    /// When the system cannot say.
-    pub async fn wait(&mut self, within: Duration) -> io::Result<Option<ExitStatus>> {
-        let deadline = Instant::now() + within;
+    ///
+    /// Fails if the exit status cannot be queried.
+    pub async fn wait(&mut self, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.child.try_wait()? {
                 self.join_readers();
@@ -183,27 +187,29 @@ impl Process {
         }
     }
 
-    /// True while it runs.
+    /// Returns whether the process is running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Asks it to end with SIGTERM and waits; SIGKILL after `within`. The status says which of the two ended it.
+    /// Sends SIGTERM and waits for the process to exit. Sends SIGKILL after `timeout`.
     ///
     /// # Errors
-    /// When it ended before, or cannot be signalled.
-    pub async fn stop(&mut self, within: Duration) -> io::Result<ExitStatus> {
+    ///
+    /// Fails if the process has already exited or cannot be signalled.
+    pub async fn stop(&mut self, timeout: Duration) -> io::Result<ExitStatus> {
         self.signal(Signal::Term)?;
-        if let Some(status) = self.wait(within).await? {
+        if let Some(status) = self.wait(timeout).await? {
             return Ok(status);
         }
         self.kill()
     }
 
-    /// Ends it with SIGKILL.
+    /// Kills the process with SIGKILL and reaps it.
     ///
     /// # Errors
-    /// When the system cannot say how it ended.
+    ///
+    /// Fails if the process cannot be killed or reaped.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         self.transcript.note(KIT, "SIGKILL");
         self.child.kill()?;
@@ -212,34 +218,37 @@ impl Process {
         Ok(status)
     }
 
-    /// The largest resident set it ever had, in bytes.
+    /// Returns the peak resident set size in bytes.
     ///
     /// # Errors
-    /// When the system does not say; after it ended it never does.
+    ///
+    /// Fails if the process has exited or `/proc` is unavailable.
     pub fn peak_resident_bytes(&self) -> io::Result<u64> {
         self.status_kib("VmHWM:").map(|kib| kib * 1024)
     }
 
-    /// The resident set it has now, in bytes.
+    /// Returns the current resident set size in bytes.
     ///
     /// # Errors
-    /// As [`peak_resident_bytes`](Self::peak_resident_bytes).
+    ///
+    /// See [`peak_resident_bytes`](Self::peak_resident_bytes).
     pub fn resident_bytes(&self) -> io::Result<u64> {
         self.status_kib("VmRSS:").map(|kib| kib * 1024)
     }
 
-    /// What all its threads have run so far, as the scheduler counts it: in nanoseconds, where `stat` has ticks.
+    /// Returns the CPU time of all threads. Uses `schedstat`, which has nanosecond resolution.
     ///
     /// # Errors
-    /// As [`peak_resident_bytes`](Self::peak_resident_bytes).
-    pub fn processor_time(&self) -> io::Result<Duration> {
-        let mut all = Duration::ZERO;
+    ///
+    /// See [`peak_resident_bytes`](Self::peak_resident_bytes).
+    pub fn cpu_time(&self) -> io::Result<Duration> {
+        let mut total = Duration::ZERO;
         for thread in std::fs::read_dir(format!("/proc/{}/task", self.pid()))? {
             let text = std::fs::read_to_string(thread?.path().join("schedstat"))?;
             let run = text.split(' ').next().and_then(|word| word.parse().ok());
-            all += Duration::from_nanos(run.unwrap_or(0));
+            total += Duration::from_nanos(run.unwrap_or(0));
         }
-        Ok(all)
+        Ok(total)
     }
 
     fn status_kib(&self, key: &str) -> io::Result<u64> {
@@ -256,30 +265,31 @@ impl Process {
 
     fn join_readers(&mut self) {
         for reader in self.readers.drain(..) {
-            // A grandchild may hold the pipe open; its output is not worth hanging for.
-            let waited = Duration::from_millis(500);
-            let mut left = waited.as_millis() / POLL.as_millis();
-            while !reader.is_finished() && left > 0 {
+            // Limit the wait, because a grandchild may keep the pipe open.
+            let max_wait = Duration::from_millis(500);
+            let mut polls_left = max_wait.as_millis() / POLL.as_millis();
+            while !reader.is_finished() && polls_left > 0 {
                 std::thread::park_timeout(POLL);
-                left -= 1;
+                polls_left -= 1;
             }
             if reader.is_finished() {
-                let _: Result<(), _> = reader.join(); // a reader that panicked has nothing more to say
+                let _: Result<(), _> = reader.join(); // ignore a panicked reader
             }
         }
     }
 
-    fn end(&mut self) {
+    fn terminate(&mut self) {
         self.stdin = None;
         if matches!(self.child.try_wait(), Ok(None)) && self.signal(Signal::Term).is_ok() {
-            let _: io::Result<()> = self.signal(Signal::Cont); // a frozen process hears SIGTERM only when it goes on
-            let mut left = self.grace.as_millis() / POLL.as_millis();
-            while left > 0 && matches!(self.child.try_wait(), Ok(None)) {
+            // a stopped process cannot handle SIGTERM
+            let _: io::Result<()> = self.signal(Signal::Cont);
+            let mut polls_left = self.grace.as_millis() / POLL.as_millis();
+            while polls_left > 0 && matches!(self.child.try_wait(), Ok(None)) {
                 std::thread::park_timeout(POLL);
-                left -= 1;
+                polls_left -= 1;
             }
         }
-        let _: io::Result<()> = self.child.kill(); // ended already, or ends now
+        let _: io::Result<()> = self.child.kill(); // fails if it has already exited
         let _: io::Result<ExitStatus> = self.child.wait();
         self.join_readers();
     }
@@ -287,14 +297,14 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.end();
+        self.terminate();
         self.transcript.print_if_panicking();
         if let Some(dir) = self.dir.take()
-            && let Err(left) = dir.close()
+            && let Err(error) = dir.close()
         {
             self.transcript.note(
                 KIT,
-                format!("failed to remove the working directory: {left}"),
+                format!("failed to remove the working directory: {error}"),
             );
         }
     }
@@ -314,44 +324,47 @@ impl ProcessBuilder {
         self
     }
 
-    /// Sets a variable of its environment, which is ours otherwise.
+    /// Sets an environment variable. Other variables are inherited.
     pub fn env(mut self, key: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
         self.envs
             .push((key.as_ref().to_owned(), value.as_ref().to_owned()));
         self
     }
 
-    /// Sets its working directory instead of a temporary one.
+    /// Sets the working directory, instead of a temporary one.
     pub fn current_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.cwd = Some(dir.into());
         self
     }
 
-    /// When it counts as ready; by default at once.
+    /// Sets the readiness condition. The default is [`Ready::Started`].
     pub fn ready(mut self, ready: Ready) -> Self {
         self.ready = ready;
         self
     }
 
-    /// How long it may take to become ready; 10 s by default.
-    pub fn ready_within(mut self, within: Duration) -> Self {
-        self.ready_within = within;
+    /// Sets how long the process may take to become ready. The default is 10 s.
+    pub fn ready_within(mut self, timeout: Duration) -> Self {
+        self.ready_within = timeout;
         self
     }
 
-    /// How long it has between SIGTERM and SIGKILL on drop; 3 s by default.
+    /// Sets the time between SIGTERM and SIGKILL on drop. The default is 3 s.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
 
-    /// Starts it and waits until it is ready.
+    /// Starts the process and waits until it is ready.
     ///
     /// # Errors
-    /// [`SpawnError`]; what the process printed is in its text.
+    ///
+    /// Fails if the process cannot start, exits, or is not ready in time. The error includes its
+    /// output.
     ///
     /// # Cancel safety
-    /// Dropped before it is done, the process is ended.
+    ///
+    /// Dropping the future stops the process.
     pub async fn spawn(self) -> Result<Process, SpawnError> {
         let name = Path::new(&self.program)
             .file_name()
@@ -391,13 +404,13 @@ impl ProcessBuilder {
             child
                 .stdout
                 .take()
-                .map(|pipe| record(pipe, OUT, transcript.clone())),
+                .map(|pipe| spawn_recorder(pipe, OUT, transcript.clone())),
         );
         readers.extend(
             child
                 .stderr
                 .take()
-                .map(|pipe| record(pipe, ERR, transcript.clone())),
+                .map(|pipe| spawn_recorder(pipe, ERR, transcript.clone())),
         );
         transcript.note(KIT, format!("pid {}", child.id()));
         let mut process = Process {
@@ -410,13 +423,19 @@ impl ProcessBuilder {
             dir,
             cwd,
         };
-        process.become_ready(self.ready, self.ready_within).await?;
+        process
+            .wait_until_ready(self.ready, self.ready_within)
+            .await?;
         Ok(process)
     }
 }
 
 impl Process {
-    async fn become_ready(&mut self, mut ready: Ready, within: Duration) -> Result<(), SpawnError> {
+    async fn wait_until_ready(
+        &mut self,
+        mut ready: Ready,
+        within: Duration,
+    ) -> Result<(), SpawnError> {
         let deadline = Instant::now() + within;
         loop {
             let is_ready = match &mut ready {
@@ -435,7 +454,7 @@ impl Process {
             if let Ok(Some(status)) = self.child.try_wait() {
                 self.join_readers();
                 let (program, transcript) = (self.name.clone(), self.transcript.to_string());
-                return Err(SpawnError::Ended {
+                return Err(SpawnError::Exited {
                     program,
                     status,
                     transcript,
@@ -472,22 +491,22 @@ impl fmt::Debug for Ready {
     }
 }
 
-/// A signal of a test.
+/// A Unix signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// Please end.
+    /// SIGTERM.
     Term,
-    /// As Ctrl-C.
+    /// SIGINT.
     Int,
-    /// Reload.
+    /// SIGHUP.
     Hup,
-    /// End with a dump.
+    /// SIGQUIT.
     Quit,
-    /// Freeze.
+    /// SIGSTOP.
     Stop,
-    /// Go on.
+    /// SIGCONT.
     Cont,
-    /// End now.
+    /// SIGKILL.
     Kill,
 }
 
@@ -505,41 +524,41 @@ impl Signal {
     }
 }
 
-/// A process that did not become ready.
+/// Error returned when a process does not become ready.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpawnError {
-    /// It could not be started; not installed, most often.
+    /// The process could not be started, usually because it is not installed.
     #[error("{program} cannot be started")]
     Start {
         /// File name of the program.
         program: String,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// It ended before it was ready.
+    /// The process exited before it was ready.
     #[error("{program} ended before it was ready: {status}\n{transcript}")]
-    Ended {
+    Exited {
         /// File name of the program.
         program: String,
-        /// How it ended.
+        /// The exit status.
         status: ExitStatus,
-        /// What it printed.
+        /// The process's output.
         transcript: String,
     },
-    /// It runs and is not ready; it was ended.
+    /// The process did not become ready in time and was stopped.
     #[error("{program} is not ready after {within:?}\n{transcript}")]
     NotReady {
         /// File name of the program.
         program: String,
-        /// The time it had.
+        /// The timeout.
         within: Duration,
-        /// What it printed.
+        /// The process's output.
         transcript: String,
     },
 }
 
-fn record(
+fn spawn_recorder(
     pipe: impl Read + Send + 'static,
     side: &'static str,
     transcript: Transcript,
@@ -547,7 +566,7 @@ fn record(
     std::thread::spawn(move || {
         let mut lines = BufReader::new(pipe);
         let mut line = Vec::new();
-        // Bounded per line: a process that never ends one must not fill our memory.
+        // Limit the line length, so that output without line breaks cannot exhaust memory.
         while let Ok(1..) = lines.by_ref().take(64 * 1024).read_until(b'\n', &mut line) {
             let text = String::from_utf8_lossy(&line);
             transcript.note(side, text.trim_end_matches(['\n', '\r']));
@@ -556,10 +575,10 @@ fn record(
     })
 }
 
-/// Waits until no process with this pid is there; for tests that an end was an end.
+/// Waits until no process with this PID exists. Returns `false` on timeout.
 #[must_use = "returns whether the process is gone"]
-pub async fn is_gone(pid: u32, within: Duration) -> bool {
-    eventually(|| !Path::new(&format!("/proc/{pid}")).exists(), within).await
+pub async fn is_gone(pid: u32, timeout: Duration) -> bool {
+    eventually(|| !Path::new(&format!("/proc/{pid}")).exists(), timeout).await
 }
 
 const OUT: &str = "out";

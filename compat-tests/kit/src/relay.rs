@@ -1,14 +1,15 @@
-//! Relays between a client and a server that break the network on purpose, seeded and steerable while a test runs.
+//! Relays that inject network faults between a client and a server. Faults are seeded and can be
+//! changed at run time.
 
-mod dice;
+mod rng;
 mod tcp;
 mod udp;
 
-pub use dice::{Dice, Fate};
+pub use rng::{DatagramFaults, FaultRng};
 pub use tcp::{TcpFaults, TcpRelay};
 pub use udp::{UdpCounts, UdpFaults, UdpRelay};
 
-/// One of the two ways through a relay.
+/// A direction of traffic through a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// Client to server.
@@ -18,7 +19,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// Both.
+    /// Both directions.
     pub const BOTH: [Self; 2] = [Self::Up, Self::Down];
 
     const fn index(self) -> usize {

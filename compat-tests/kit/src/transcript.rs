@@ -1,4 +1,4 @@
-//! What happened in a test: time, side, frame. Printed when the test fails.
+//! A timestamped log of a test's events, printed when the test fails.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A shared record of one test; clones write into the same one.
+/// A shared log of one test. Clones write to the same log.
 ///
-/// # Limits
-/// The last [`Transcript::MAX_ENTRIES`] entries are kept, each cut at [`Transcript::MAX_FRAME_BYTES`].
+/// It keeps the last [`Transcript::MAX_ENTRIES`] entries, each truncated to
+/// [`Transcript::MAX_FRAME_BYTES`].
 #[derive(Clone)]
 pub struct Transcript {
     inner: Arc<Inner>,
@@ -18,39 +18,39 @@ pub struct Transcript {
 
 struct Inner {
     name: String,
-    begun: Instant,
+    started: Instant,
     entries: Mutex<Entries>,
 }
 
 #[derive(Default)]
 struct Entries {
-    kept: VecDeque<Entry>,
-    forgotten: u64,
+    retained: VecDeque<Entry>,
+    evicted: u64,
 }
 
 /// One line of a transcript.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Since the transcript began.
-    pub at: Duration,
-    /// Who did it.
+    /// Time since the transcript was created.
+    pub elapsed: Duration,
+    /// The party that produced the entry, such as `client` or `err`.
     pub side: String,
-    /// What it was.
+    /// The recorded text.
     pub frame: String,
 }
 
 impl Transcript {
-    /// Entries kept.
+    /// Maximum number of entries.
     pub const MAX_ENTRIES: usize = 20_000;
-    /// Bytes kept of one entry.
+    /// Maximum size of an entry's text.
     pub const MAX_FRAME_BYTES: usize = 4096;
 
-    /// An empty transcript; `name` is its heading.
+    /// Creates an empty transcript with `name` as its heading.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         let inner = Inner {
             name: name.into(),
-            begun: Instant::now(),
+            started: Instant::now(),
             entries: Mutex::default(),
         };
         Self {
@@ -58,7 +58,7 @@ impl Transcript {
         }
     }
 
-    /// Writes text down.
+    /// Records text.
     pub fn note(&self, side: &str, frame: impl Into<String>) {
         let mut frame: String = frame.into();
         if frame.len() > Self::MAX_FRAME_BYTES {
@@ -70,55 +70,59 @@ impl Transcript {
             frame.push('…');
         }
         let mut entries = self.lock();
-        if entries.kept.len() >= Self::MAX_ENTRIES {
-            entries.kept.pop_front();
-            entries.forgotten += 1;
+        if entries.retained.len() >= Self::MAX_ENTRIES {
+            entries.retained.pop_front();
+            entries.evicted += 1;
         }
-        // Read under the lock, so that times rise in the order of the entries.
-        let at = self.inner.begun.elapsed();
-        entries.kept.push_back(Entry {
-            at,
+        // Read the clock under the lock, so that timestamps are monotonic.
+        let elapsed = self.inner.started.elapsed();
+        entries.retained.push_back(Entry {
+            elapsed,
             side: side.to_owned(),
             frame,
         });
     }
 
-    /// Writes bytes down as hex.
+    /// Records bytes in hexadecimal.
     pub fn bytes(&self, side: &str, bytes: &[u8]) {
-        let shown = &bytes[..bytes.len().min((Self::MAX_FRAME_BYTES - 64) / 3)];
-        let hex: Vec<String> = shown.iter().map(|byte| format!("{byte:02x}")).collect();
-        let more = if shown.len() < bytes.len() {
+        let prefix = &bytes[..bytes.len().min((Self::MAX_FRAME_BYTES - 64) / 3)];
+        let hex: Vec<String> = prefix.iter().map(|byte| format!("{byte:02x}")).collect();
+        let suffix = if prefix.len() < bytes.len() {
             format!(" … {} bytes", bytes.len())
         } else {
             String::new()
         };
-        self.note(side, format!("{}{more}", hex.join(" ")));
+        self.note(side, format!("{}{suffix}", hex.join(" ")));
     }
 
-    /// Every entry that is kept.
+    /// Returns all retained entries.
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
-        self.lock().kept.iter().cloned().collect()
+        self.lock().retained.iter().cloned().collect()
     }
 
-    /// The frames of one side, in order.
+    /// Returns the text of one side's entries, in order.
     #[must_use]
     pub fn frames(&self, side: &str) -> Vec<String> {
         self.lock()
-            .kept
+            .retained
             .iter()
             .filter(|entry| entry.side == side)
             .map(|entry| entry.frame.clone())
             .collect()
     }
 
-    /// The first frame that `wanted` takes, of any side.
+    /// Returns the first entry that matches `predicate`.
     #[must_use]
-    pub fn find(&self, wanted: impl Fn(&Entry) -> bool) -> Option<Entry> {
-        self.lock().kept.iter().find(|entry| wanted(entry)).cloned()
+    pub fn find(&self, predicate: impl Fn(&Entry) -> bool) -> Option<Entry> {
+        self.lock()
+            .retained
+            .iter()
+            .find(|entry| predicate(entry))
+            .cloned()
     }
 
-    /// Prints the transcript when the test that holds this guard panics.
+    /// Returns a guard that prints the transcript if it is dropped during a panic.
     #[must_use = "the guard prints the transcript when dropped during a panic"]
     pub fn print_on_failure(&self) -> PrintOnFailure {
         PrintOnFailure(self.clone())
@@ -146,14 +150,19 @@ impl fmt::Display for Transcript {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let entries = self.lock();
         writeln!(f, "--- transcript of {} ---", self.inner.name)?;
-        if entries.forgotten > 0 {
-            writeln!(f, "({} earlier entries are gone)", entries.forgotten)?;
+        if entries.evicted > 0 {
+            writeln!(f, "({} earlier entries are gone)", entries.evicted)?;
         }
-        for Entry { at, side, frame } in &entries.kept {
+        for Entry {
+            elapsed,
+            side,
+            frame,
+        } in &entries.retained
+        {
             writeln!(
                 f,
                 "{:>10.3} ms  {side:<12} {frame}",
-                at.as_secs_f64() * 1000.0
+                elapsed.as_secs_f64() * 1000.0
             )?;
         }
         write!(f, "--- end of {} ---", self.inner.name)
@@ -164,12 +173,12 @@ impl fmt::Debug for Transcript {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Transcript")
             .field("name", &self.inner.name)
-            .field("entries", &self.lock().kept.len())
+            .field("entries", &self.lock().retained.len())
             .finish()
     }
 }
 
-/// Prints its transcript when it is dropped while a test panics.
+/// A guard that prints its transcript if it is dropped during a panic.
 #[derive(Debug)]
 pub struct PrintOnFailure(Transcript);
 
@@ -184,7 +193,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn it_shows_time_side_and_frame() {
+    async fn display_shows_time_side_and_text() {
         let transcript = Transcript::new("a test");
         transcript.note("client", "CONNECT");
         tokio::time::advance(Duration::from_millis(1500)).await;
@@ -198,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn entries_and_their_size_are_bounded() {
         let transcript = Transcript::new("bounded");
         for number in 0..Transcript::MAX_ENTRIES + 3 {
             transcript.note("a", number.to_string());

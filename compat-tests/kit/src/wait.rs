@@ -1,16 +1,16 @@
-//! Waiting for a condition instead of for a while.
+//! Helpers that poll for a condition, to use instead of fixed sleeps.
 
 use std::future::Future;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Pause between two looks.
-const STEP: Duration = Duration::from_millis(5);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// True as soon as `condition` holds; false when it still does not after `within`.
+/// Polls `condition` until it is true. Returns `false` if `timeout` expires first.
 ///
-/// The caller asserts, so that the assertion stays in the test:
+/// The caller asserts on the result, so that a failure points to the test:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -18,25 +18,24 @@ const STEP: Duration = Duration::from_millis(5);
 /// assert!(weida_testkit::eventually(|| true, Duration::from_secs(1)).await);
 /// # }
 /// ```
-pub async fn eventually(mut condition: impl FnMut() -> bool, within: Duration) -> bool {
-    eventually_some(|| std::future::ready(condition().then_some(())), within)
+pub async fn eventually(mut condition: impl FnMut() -> bool, timeout: Duration) -> bool {
+    eventually_some(|| std::future::ready(condition().then_some(())), timeout)
         .await
         .is_some()
 }
 
-/// The first value that `look` finds; `None` when it finds none within the time.
-///
-/// A look that hangs ends with the time, too.
-pub async fn eventually_some<T, F>(mut look: impl FnMut() -> F, within: Duration) -> Option<T>
+/// Polls `poll` until it returns a value. Returns `None` if `timeout` expires first, even if a poll
+/// hangs.
+pub async fn eventually_some<T, F>(mut poll: impl FnMut() -> F, timeout: Duration) -> Option<T>
 where
     F: Future<Output = Option<T>>,
 {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     loop {
-        let found = tokio::time::timeout_at(deadline, look()).await;
+        let found = tokio::time::timeout_at(deadline, poll()).await;
         match found {
             Ok(Some(value)) => return Some(value),
-            Ok(None) if Instant::now() < deadline => sleep(STEP).await,
+            Ok(None) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             Ok(None) | Err(_) => return None,
         }
     }
@@ -47,14 +46,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn it_waits_no_longer_than_needed_and_no_longer_than_allowed() {
-        let begun = Instant::now();
-        let at = begun + Duration::from_millis(200);
-        assert!(eventually(|| Instant::now() >= at, Duration::from_secs(5)).await);
-        assert!(begun.elapsed() < Duration::from_millis(250));
-        let begun = Instant::now();
+    async fn eventually_returns_early_or_at_the_timeout() {
+        let started = Instant::now();
+        let ready_at = started + Duration::from_millis(200);
+        assert!(eventually(|| Instant::now() >= ready_at, Duration::from_secs(5)).await);
+        assert!(started.elapsed() < Duration::from_millis(250));
+        let started = Instant::now();
         assert!(!eventually(|| false, Duration::from_secs(2)).await);
-        assert!(begun.elapsed() < Duration::from_millis(2100));
+        assert!(started.elapsed() < Duration::from_millis(2100));
         let hangs =
             eventually_some(std::future::pending::<Option<()>>, Duration::from_secs(2)).await;
         assert!(hangs.is_none());

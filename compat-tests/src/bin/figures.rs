@@ -1,4 +1,5 @@
-//! `figures DOCS NAME=FILE...`: writes the page of figures and its pictures from what the benchmarks left as JSON.
+//! `figures DOCS NAME=FILE...`: generates `benchmarks.md` and its charts from the JSON results of
+//! the benchmarks.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -27,8 +28,8 @@ fn main() -> ExitCode {
 }
 
 fn write(docs: &Path, benchmarks: &[String]) -> Result<(), Box<dyn Error>> {
-    let pictures = docs.join("benchmarks");
-    std::fs::create_dir_all(&pictures)?;
+    let charts = docs.join("benchmarks");
+    std::fs::create_dir_all(&charts)?;
     let mut sections = Vec::new();
     for benchmark in benchmarks {
         let (name, file) = benchmark
@@ -37,8 +38,8 @@ fn write(docs: &Path, benchmarks: &[String]) -> Result<(), Box<dyn Error>> {
         let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
         let figures: Vec<Figure> =
             serde_json::from_str(&text).map_err(|error| format!("{file}: {error}"))?;
-        for (picture, svg) in plots(name, &figures)? {
-            std::fs::write(pictures.join(picture), svg)?;
+        for (chart, svg) in plots(name, &figures)? {
+            std::fs::write(charts.join(chart), svg)?;
         }
         sections.push((name, figures));
     }

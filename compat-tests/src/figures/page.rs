@@ -1,8 +1,8 @@
-//! `docs/benchmarks.md`.
+//! Generates `docs/benchmarks.md`.
 
 use std::fmt::Write as _;
 
-use super::{Aim, Better, Figure, Ratio, Role, Verdict, amount, median};
+use super::{BenchTarget, Better, Figure, Ratio, Role, Verdict, format_amount, median};
 
 /// The sections of the page, in order.
 const SECTIONS: [&str; 6] = ["runtime", "mqtt", "zmq", "gateway", "routes", "amqp"];
@@ -105,7 +105,7 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
     );
     let named = figures.iter().find(|figure| figure.third.is_some());
     let role = third_role(named.unwrap_or(first));
-    let third = role.word();
+    let third = role.label();
     let column = match role {
         Role::Limit => "Baseline",
         Role::Peer => "Second peer",
@@ -129,34 +129,34 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
 
 fn row(page: &mut String, figure: &Figure) {
     let samples = &figure.samples;
-    let middle = |values: &[f64]| median(values.to_vec()).map_or_else(dash, amount);
+    let format_median = |values: &[f64]| median(values.to_vec()).map_or_else(dash, format_amount);
     let third = match &figure.third {
         Some(third) if !samples.third.is_empty() => {
-            format!("{} ({})", middle(&samples.third), third.name)
+            format!("{} ({})", format_median(&samples.third), third.name)
         }
         Some(_) | None => dash(),
     };
     let verdict = match figure.verdict() {
         Verdict::Met => "met",
         Verdict::Missed => "**missed**",
-        Verdict::Shown => "",
+        Verdict::NoTarget => "",
     };
     let _: std::fmt::Result = writeln!(
         page,
         "| {} | {} | {} | {} | {} {} | {} ({}) | {third} | {verdict} |",
         figure.name,
-        asked(figure),
+        format_target(figure),
         figure.ratio().map_or_else(dash, |ratio| ratio.to_string()),
         figure.of_third().map_or_else(dash, percent),
-        middle(&samples.ours),
+        format_median(&samples.ours),
         figure.unit,
-        middle(&samples.peer),
+        format_median(&samples.peer),
         figure.peer,
     );
 }
 
-fn asked(figure: &Figure) -> String {
-    let Aim {
+fn format_target(figure: &Figure) -> String {
+    let BenchTarget {
         ratio,
         of_third,
         at_most,
@@ -165,11 +165,11 @@ fn asked(figure: &Figure) -> String {
         Better::Higher => '≥',
         Better::Lower => '≤',
     };
-    let third = third_role(figure).word();
+    let third = third_role(figure).label();
     let parts = [
         ratio.map(|ratio| format!("{sign} {ratio} x peer")),
         of_third.map(|share| format!("{sign} {:.0} % of {third}", 100.0 * share)),
-        at_most.map(|most| format!("≤ {most} {}", figure.unit)),
+        at_most.map(|limit| format!("≤ {limit} {}", figure.unit)),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
     if parts.is_empty() {

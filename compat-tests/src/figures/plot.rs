@@ -1,4 +1,4 @@
-//! The figures as pictures: one bar each, with its spread and its aim.
+//! Draws benchmark results as bar charts, with each bar's range and target.
 
 use std::error::Error;
 
@@ -8,7 +8,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::{Better, Figure, Ratio, Role, Verdict};
 
-/// Why a picture could not be drawn.
+/// The error for a chart that could not be drawn.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot draw {name}")]
 pub struct PlotError {
@@ -17,13 +17,13 @@ pub struct PlotError {
     source: Box<dyn Error + Send + Sync>,
 }
 
-/// The pictures of one benchmark: file name and SVG. One of ours over the peer, and one of ours over the third where a third was
-/// measured.
+/// Returns the file name and SVG of each chart of a benchmark: the ratios to the peer, and to the
+/// third contender if one was measured.
 ///
 /// # Errors
-/// When the drawing library refuses.
+/// Fails if the drawing library reports an error.
 pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)>, PlotError> {
-    let mut drawn = Vec::new();
+    let mut charts = Vec::new();
     let named = figures.iter().find_map(|figure| figure.third.as_ref());
     let third = match named {
         Some(third) if third.is == Role::Peer => format!("ratio to {}", third.name),
@@ -40,7 +40,7 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
         let bars: Vec<Bar<'_>> = figures
             .iter()
             .filter_map(|figure| {
-                let aim = match suffix {
+                let target = match suffix {
                     "peer" => figure.aim.ratio,
                     _ => figure.aim.of_third,
                 };
@@ -48,7 +48,7 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
                     label: &figure.name,
                     better: figure.better,
                     ratio: of(figure)?,
-                    aim,
+                    target,
                 })
             })
             .collect();
@@ -61,23 +61,23 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
             name: name.clone(),
             source: source.to_string().into(),
         })?;
-        drawn.push((name, svg));
+        charts.push((name, svg));
     }
-    Ok(drawn)
+    Ok(charts)
 }
 
 struct Bar<'a> {
     label: &'a str,
     better: Better,
     ratio: Ratio,
-    aim: Option<f64>,
+    target: Option<f64>,
 }
 
 impl Bar<'_> {
     fn verdict(&self) -> Verdict {
-        match self.aim {
-            None => Verdict::Shown,
-            Some(aim) if self.better.reaches(self.ratio.median, aim) => Verdict::Met,
+        match self.target {
+            None => Verdict::NoTarget,
+            Some(target) if self.better.reaches(self.ratio.median, target) => Verdict::Met,
             Some(_) => Verdict::Missed,
         }
     }
@@ -86,25 +86,25 @@ impl Bar<'_> {
         match self.verdict() {
             Verdict::Met => RGBColor(0x2e, 0x8b, 0x57),
             Verdict::Missed => RGBColor(0xc0, 0x39, 0x2b),
-            Verdict::Shown => RGBColor(0x7f, 0x8c, 0x8d),
+            Verdict::NoTarget => RGBColor(0x7f, 0x8c, 0x8d),
         }
     }
 }
 
 const WIDTH: i32 = 960;
-/// Left of the bars, for the names.
-const NAMES: i32 = 330;
-/// Right of the bars, for the numbers.
-const NUMBERS: i32 = 170;
+/// The width of the label column, left of the bars.
+const LABEL_WIDTH: i32 = 330;
+/// The width of the value column, right of the bars.
+const VALUE_WIDTH: i32 = 170;
 const TOP: i32 = 56;
-const ROW: i32 = 34;
-const FOOT: i32 = 56;
+const ROW_HEIGHT: i32 = 34;
+const FOOTER_HEIGHT: i32 = 56;
 const INK: RGBColor = RGBColor(0x2c, 0x3e, 0x50);
 
-type Drawn = Result<(), Box<dyn Error>>;
+type DrawResult = Result<(), Box<dyn Error>>;
 
 fn draw(title: &str, bars: &[Bar<'_>]) -> Result<String, Box<dyn Error>> {
-    let height = TOP + ROW * bars.len() as i32 + FOOT;
+    let height = TOP + ROW_HEIGHT * bars.len() as i32 + FOOTER_HEIGHT;
     let mut svg = String::new();
     {
         let area =
@@ -114,7 +114,7 @@ fn draw(title: &str, bars: &[Bar<'_>]) -> Result<String, Box<dyn Error>> {
         let scale = Scale::of(bars);
         axis(&area, &scale, bars.len() as i32)?;
         for (row, bar) in bars.iter().enumerate() {
-            draw_bar(&area, &scale, bar, TOP + ROW * row as i32)?;
+            draw_bar(&area, &scale, bar, TOP + ROW_HEIGHT * row as i32)?;
         }
         let legend = "green: target met, red: missed, grey: no target, black mark: target. For time and memory, lower is better.";
         write(&area, legend, (WIDTH / 2, height - 14), 12, HPos::Center)?;
@@ -123,7 +123,7 @@ fn draw(title: &str, bars: &[Bar<'_>]) -> Result<String, Box<dyn Error>> {
     Ok(svg)
 }
 
-/// Where a ratio lies.
+/// The mapping from ratios to x coordinates.
 struct Scale {
     highest: f64,
     step: f64,
@@ -133,7 +133,7 @@ impl Scale {
     fn of(bars: &[Bar<'_>]) -> Self {
         let highest = bars
             .iter()
-            .flat_map(|bar| [bar.ratio.highest, bar.aim.unwrap_or(0.0), 1.0])
+            .flat_map(|bar| [bar.ratio.highest, bar.target.unwrap_or(0.0), 1.0])
             .fold(0.0, f64::max);
         let step = [0.25, 0.5, 1.0, 2.0, 5.0, 10.0]
             .into_iter()
@@ -146,24 +146,24 @@ impl Scale {
     }
 
     fn x(&self, ratio: f64) -> i32 {
-        let room = f64::from(WIDTH - NAMES - NUMBERS);
-        NAMES + (ratio / self.highest * room).round() as i32
+        let width = f64::from(WIDTH - LABEL_WIDTH - VALUE_WIDTH);
+        LABEL_WIDTH + (ratio / self.highest * width).round() as i32
     }
 }
 
-fn axis(area: &DrawingArea<SVGBackend<'_>, Shift>, scale: &Scale, rows: i32) -> Drawn {
-    let foot = TOP + ROW * rows;
-    let mut at = 0.0;
-    while at <= scale.highest {
-        let x = scale.x(at);
-        let line = if (at - 1.0_f64).abs() < 1e-9 {
+fn axis(area: &DrawingArea<SVGBackend<'_>, Shift>, scale: &Scale, rows: i32) -> DrawResult {
+    let bottom = TOP + ROW_HEIGHT * rows;
+    let mut tick = 0.0;
+    while tick <= scale.highest {
+        let x = scale.x(tick);
+        let line = if (tick - 1.0_f64).abs() < 1e-9 {
             INK.mix(0.7)
         } else {
             INK.mix(0.15)
         };
-        area.draw(&PathElement::new(vec![(x, TOP - 6), (x, foot)], line))?;
-        write(area, &format!("{at}"), (x, foot + 12), 12, HPos::Center)?;
-        at += scale.step;
+        area.draw(&PathElement::new(vec![(x, TOP - 6), (x, bottom)], line))?;
+        write(area, &format!("{tick}"), (x, bottom + 12), 12, HPos::Center)?;
+        tick += scale.step;
     }
     Ok(())
 }
@@ -173,12 +173,12 @@ fn draw_bar(
     scale: &Scale,
     bar: &Bar<'_>,
     top: i32,
-) -> Drawn {
-    let middle = top + ROW / 2;
-    write(area, bar.label, (NAMES - 10, middle), 14, HPos::Right)?;
+) -> DrawResult {
+    let middle = top + ROW_HEIGHT / 2;
+    write(area, bar.label, (LABEL_WIDTH - 10, middle), 14, HPos::Right)?;
     let body = [
         (scale.x(0.0), top + 8),
-        (scale.x(bar.ratio.median), top + ROW - 8),
+        (scale.x(bar.ratio.median), top + ROW_HEIGHT - 8),
     ];
     area.draw(&Rectangle::new(body, bar.colour().filled()))?;
     let (lowest, highest) = (scale.x(bar.ratio.lowest), scale.x(bar.ratio.highest));
@@ -191,20 +191,20 @@ fn draw_bar(
         area.draw(&PathElement::new(cap, INK.stroke_width(2)))?;
     }
     let mut number = format!("{:.2}", bar.ratio.median);
-    if let Some(aim) = bar.aim {
-        let x = scale.x(aim);
-        let mark = vec![(x, top + 3), (x, top + ROW - 3)];
+    if let Some(target) = bar.target {
+        let x = scale.x(target);
+        let mark = vec![(x, top + 3), (x, top + ROW_HEIGHT - 3)];
         area.draw(&PathElement::new(mark, BLACK.stroke_width(3)))?;
         let sign = match bar.better {
             Better::Higher => '≥',
             Better::Lower => '≤',
         };
-        number += &format!("   (target {sign} {aim})");
+        number += &format!("   (target {sign} {target})");
     }
     write(
         area,
         &number,
-        (WIDTH - NUMBERS + 14, middle),
+        (WIDTH - VALUE_WIDTH + 14, middle),
         14,
         HPos::Left,
     )
@@ -213,14 +213,14 @@ fn draw_bar(
 fn write(
     area: &DrawingArea<SVGBackend<'_>, Shift>,
     text: &str,
-    at: (i32, i32),
+    position: (i32, i32),
     size: u32,
     horizontal: HPos,
-) -> Drawn {
+) -> DrawResult {
     let style = ("sans-serif", size)
         .into_text_style(area)
         .color(&INK)
         .pos(Pos::new(horizontal, VPos::Center));
-    area.draw_text(text, &style, at)?;
+    area.draw_text(text, &style, position)?;
     Ok(())
 }

@@ -1,13 +1,15 @@
+//! Tests of benchmark verdicts, the page and the charts.
+
 use super::*;
 
-fn figure(better: Better, aim: Aim, samples: Samples) -> Figure {
+fn figure(better: Better, target: BenchTarget, samples: Samples) -> Figure {
     Figure {
         name: "push 64 B".to_owned(),
         unit: "messages/s".to_owned(),
         better,
         peer: "published".to_owned(),
-        third: Some(Third::limit("raw QUIC")),
-        aim,
+        third: Some(ThirdContender::limit("raw QUIC")),
+        aim: target,
         samples,
         machine: "2 x a processor".to_owned(),
         load: 0.5,
@@ -23,75 +25,79 @@ fn samples(ours: &[f64], peer: &[f64], third: &[f64]) -> Samples {
     }
 }
 
-/// The median of the ratios, not the ratio of the medians: a round that a busy machine spoiled for one side is one round.
+/// Using the median of the ratios keeps one disturbed round from skewing the result.
 #[test]
-fn a_ratio_is_of_the_rounds() {
+fn ratio_is_the_median_of_per_round_ratios() {
     let rounds = samples(&[100.0, 300.0, 90.0], &[50.0, 100.0, 90.0], &[]);
-    let figure = figure(Better::Higher, Aim::default(), rounds);
+    let figure = figure(Better::Higher, BenchTarget::default(), rounds);
     let ratio = figure.ratio().unwrap();
     assert_eq!((ratio.lowest, ratio.median, ratio.highest), (1.0, 2.0, 3.0));
     assert_eq!(figure.of_third(), None);
-    assert_eq!(figure.verdict(), Verdict::Shown);
+    assert_eq!(figure.verdict(), Verdict::NoTarget);
 }
 
 #[test]
-fn an_aim_is_met_within_the_tolerance_in_its_own_direction() {
+fn target_is_met_within_the_tolerance() {
     let rounds = samples(&[98.0], &[100.0], &[120.0]);
-    let judge = |better, ratio, of_third| {
-        let aim = Aim {
+    let verdict = |better, ratio, of_third| {
+        let target = BenchTarget {
             ratio,
             of_third,
             at_most: None,
         };
-        figure(better, aim, rounds.clone()).verdict()
+        figure(better, target, rounds.clone()).verdict()
     };
-    assert_eq!(judge(Better::Higher, Some(1.0), None), Verdict::Met);
-    assert_eq!(judge(Better::Higher, Some(1.02), None), Verdict::Missed);
-    assert_eq!(judge(Better::Lower, Some(0.96), None), Verdict::Met);
-    assert_eq!(judge(Better::Lower, Some(0.9), None), Verdict::Missed);
-    assert_eq!(judge(Better::Higher, Some(1.0), Some(0.9)), Verdict::Missed);
-    assert_eq!(judge(Better::Higher, Some(1.0), Some(0.8)), Verdict::Met);
+    assert_eq!(verdict(Better::Higher, Some(1.0), None), Verdict::Met);
+    assert_eq!(verdict(Better::Higher, Some(1.02), None), Verdict::Missed);
+    assert_eq!(verdict(Better::Lower, Some(0.96), None), Verdict::Met);
+    assert_eq!(verdict(Better::Lower, Some(0.9), None), Verdict::Missed);
+    assert_eq!(
+        verdict(Better::Higher, Some(1.0), Some(0.9)),
+        Verdict::Missed
+    );
+    assert_eq!(verdict(Better::Higher, Some(1.0), Some(0.8)), Verdict::Met);
 }
 
-/// A bound of its own holds whatever the others need, and whichever way is good.
 #[test]
-fn an_absolute_bound_is_judged_by_ours_alone() {
-    let judge = |at_most| {
-        let aim = Aim {
+fn absolute_bound_ignores_the_other_contenders() {
+    let verdict = |at_most| {
+        let target = BenchTarget {
             at_most: Some(at_most),
-            ..Aim::default()
+            ..BenchTarget::default()
         };
         figure(
             Better::Lower,
-            aim,
+            target,
             samples(&[5.0, 7.0, 6.0], &[1.0; 3], &[]),
         )
         .verdict()
     };
-    assert_eq!(judge(6.0), Verdict::Met);
-    assert_eq!(judge(5.5), Verdict::Missed);
+    assert_eq!(verdict(6.0), Verdict::Met);
+    assert_eq!(verdict(5.5), Verdict::Missed);
 }
 
-/// What was asked and not measured, or failed, is never met.
 #[test]
-fn what_was_not_measured_is_missed() {
-    let aim = Aim {
+fn unmeasured_target_counts_as_missed() {
+    let target = BenchTarget {
         ratio: Some(1.0),
         of_third: Some(0.9),
         at_most: None,
     };
     let missing = samples(&[100.0], &[50.0], &[]);
     assert_eq!(
-        figure(Better::Higher, aim, missing).verdict(),
+        figure(Better::Higher, target, missing).verdict(),
         Verdict::Missed
     );
     let idle = samples(&[100.0], &[0.0], &[100.0]);
-    assert_eq!(figure(Better::Higher, aim, idle).verdict(), Verdict::Missed);
+    assert_eq!(
+        figure(Better::Higher, target, idle).verdict(),
+        Verdict::Missed
+    );
 }
 
 #[test]
-fn amounts_read_well() {
-    let read = |value| amount(value);
+fn amounts_are_rounded_and_grouped() {
+    let read = |value| format_amount(value);
     assert_eq!(read(1234567.8), "1 234 568");
     assert_eq!(read(999.6), "1 000");
     assert_eq!(read(45.26), "45.3");
@@ -99,13 +105,13 @@ fn amounts_read_well() {
 }
 
 #[test]
-fn the_page_says_what_was_missed_and_where_it_was_measured() {
-    let aim = Aim {
+fn page_shows_missed_targets_and_the_machine() {
+    let target = BenchTarget {
         ratio: Some(1.0),
         of_third: Some(0.9),
         at_most: None,
     };
-    let missed = figure(Better::Higher, aim, samples(&[80.0], &[40.0], &[100.0]));
+    let missed = figure(Better::Higher, target, samples(&[80.0], &[40.0], &[100.0]));
     let page = page("", &[("runtime", vec![missed])]);
     assert!(page.contains("| push 64 B |"), "{page}");
     assert!(page.contains("missed"), "{page}");
@@ -118,7 +124,10 @@ fn the_page_says_what_was_missed_and_where_it_was_measured() {
 fn sections_that_were_not_measured_are_kept() {
     let measured = |name, ours| {
         let samples = samples(&[ours], &[40.0], &[]);
-        (name, vec![figure(Better::Higher, Aim::default(), samples)])
+        (
+            name,
+            vec![figure(Better::Higher, BenchTarget::default(), samples)],
+        )
     };
     let [runtime, amqp] = [measured("runtime", 10.0), measured("amqp", 20.0)];
     let previous = page("", &[runtime.clone(), measured("mqtt", 30.0), amqp.clone()]);
@@ -132,7 +141,7 @@ fn sections_that_were_not_measured_are_kept() {
 fn a_plot_names_every_figure() {
     let met = figure(
         Better::Higher,
-        Aim {
+        BenchTarget {
             ratio: Some(1.0),
             of_third: None,
             at_most: None,

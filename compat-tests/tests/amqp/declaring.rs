@@ -5,10 +5,12 @@ use tokio::time::timeout;
 use weida_amqp::amqp091::{ConnectorConfig, ExchangeSink, QueueSource};
 use weida_amqp::{AMQP, URLS};
 use weida_bridge::config::Secret;
-use weida_bridge::{MemoryFabric, Outcome, Pattern, Template};
+use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Template};
 
+use crate::harness::{
+    DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, route, sink, source, table,
+};
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{DRAIN, PATIENCE, World, broker, envelope, route, sink, source, table};
 
 pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
     destination_queue_is_declared_whenever_it_is_missing(rabbit, client).await;
@@ -29,17 +31,17 @@ fn from(toml: &str) -> QueueSource {
 }
 
 async fn destination_queue_is_declared_whenever_it_is_missing(rabbit: &Rabbit, client: &Client) {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 1);
-    let world = World::start(
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 1);
+    let harness = Harness::start(
         broker(&rabbit.url()),
-        fabric,
+        route_table,
         vec![],
         vec![to_queue("made")],
     )
     .await;
     let push = async |text| {
-        timeout(PATIENCE, out.push(envelope("plant.7", text)))
+        timeout(TIMEOUT, out.push(envelope("plant.7", text)))
             .await
             .unwrap()
     };
@@ -58,7 +60,7 @@ async fn destination_queue_is_declared_whenever_it_is_missing(rabbit: &Rabbit, c
     assert_eq!(push("2").await, Outcome::Unavailable);
     assert_eq!(push("2").await, Outcome::Accepted);
     assert_eq!(client.take("made").await.data, b"2");
-    world.stop().await;
+    harness.stop().await;
 }
 
 async fn existing_queue_is_used_as_it_is(rabbit: &Rabbit, client: &Client) {
@@ -69,48 +71,43 @@ async fn existing_queue_is_used_as_it_is(rabbit: &Rabbit, client: &Client) {
     );
     arguments.insert("x-max-length".into(), AMQPValue::LongInt(10));
     client.queue_with("existing", arguments).await;
-    let fabric = MemoryFabric::new();
+    let route_table = MemoryRouteTable::new();
     let (out, arrived) = (
-        fabric.add_egress("out", 1),
-        fabric.add_ingress("in", Outcome::Receipt),
+        route_table.add_egress("out", 1),
+        route_table.add_ingress("in", Outcome::Receipt),
     );
     let (sources, sinks) = (vec![from("queue = 'existing'")], vec![to_queue("existing")]);
-    let world = World::start(broker(&rabbit.url()), fabric, sources, sinks).await;
+    let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     assert_eq!(
-        timeout(PATIENCE, out.push(envelope("a", "1")))
+        timeout(TIMEOUT, out.push(envelope("a", "1")))
             .await
             .unwrap(),
         Outcome::Accepted
     );
-    assert_eq!(
-        timeout(PATIENCE, arrived.next()).await.unwrap().payload,
-        "1"
-    );
-    world.stop().await;
+    assert_eq!(timeout(TIMEOUT, arrived.next()).await.unwrap().payload, "1");
+    harness.stop().await;
 }
 
 async fn source_binds_a_queue_with_each_key(rabbit: &Rabbit) {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("amq.topic", 1);
-    let arrived = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("amq.topic", 1);
+    let arrived = route_table.add_ingress("in", Outcome::Receipt);
     let sources = vec![from(
         "queue = 'keys'\nexchange = 'amq.topic'\ntopic = ['a.#', 'b.*']",
     )];
-    let world = World::start(
+    let harness = Harness::start(
         broker(&rabbit.url()),
-        fabric,
+        route_table,
         sources,
         vec![sink("amq.topic")],
     )
     .await;
     for key in ["a.1.2", "b.1.2", "b.1"] {
-        timeout(PATIENCE, out.push(envelope(key, "")))
-            .await
-            .unwrap();
+        timeout(TIMEOUT, out.push(envelope(key, ""))).await.unwrap();
     }
     for key in ["a.1.2", "b.1"] {
         assert_eq!(
-            timeout(PATIENCE, arrived.next())
+            timeout(TIMEOUT, arrived.next())
                 .await
                 .unwrap()
                 .topic
@@ -118,10 +115,10 @@ async fn source_binds_a_queue_with_each_key(rabbit: &Rabbit) {
             key
         );
     }
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// Returns what the probe says, one text for each step.
+/// Returns the probe's message for each step.
 async fn probe(config: &ConnectorConfig) -> Vec<String> {
     let results = config.probe().await.into_iter();
     let texts = results.map(|step| {
@@ -137,7 +134,7 @@ async fn probe_reports_each_object_and_declares_nothing(rabbit: &Rabbit, client:
         broker: broker(&rabbit.url()),
         sources: vec![source("probed"), from("queue = 'absent'")],
         sinks: vec![to_queue("absent"), sink("amq.topic"), sink("absent")],
-        drain_timeout: DRAIN,
+        drain_timeout: DRAIN_TIMEOUT,
     };
     let expected = [
         "connected, AMQP 0-9-1",
@@ -163,7 +160,7 @@ async fn probe_explains_a_wrong_login_and_virtual_host(rabbit: &Rabbit) {
         broker: broker(&rabbit.url()),
         sources: Vec::new(),
         sinks: Vec::new(),
-        drain_timeout: DRAIN,
+        drain_timeout: DRAIN_TIMEOUT,
     };
     config.broker.urls = vec![URLS.parse(&format!("{}/absent", rabbit.url())).unwrap()];
     let texts = probe(&config).await;

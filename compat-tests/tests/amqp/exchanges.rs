@@ -1,4 +1,4 @@
-//! From weida into exchanges: what the broker's word is worth, and what it refuses.
+//! Publishing to exchanges: publisher confirms and the broker's rejections.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,30 +11,32 @@ use weida_amqp::AMQP;
 use weida_amqp::amqp091::ExchangeSink;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::memory::EgressProbe;
-use weida_bridge::{ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Refusal, Template};
+use weida_bridge::{
+    ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, RouteTable, Template,
+};
 use weida_testkit::eventually;
 
+use crate::harness::{Harness, TIMEOUT, broker, by_tier, envelope, sink, source, table};
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{PATIENCE, World, broker, envelope, figure, sink, source, table};
-use crate::{complaints, queues};
+use crate::{queues, regressions};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exchanges() {
     let rabbit = Rabbit::start().await;
     let client = rabbit.client().await;
-    amqp_a06_every_refusal_is_told_apart(&rabbit, &client).await;
-    amqp_a15_headers_of_every_type_cross_both_ways(&rabbit, &client).await;
-    amqp_20_02_a_missing_exchange_breaks_its_route_alone(&rabbit, &client).await;
-    amqp_5_2_the_word_for_disk_needs_a_queue_of_ours(&rabbit, &client).await;
+    each_rejection_has_its_own_outcome(&rabbit, &client).await;
+    headers_of_every_type_round_trip(&rabbit, &client).await;
+    missing_exchange_fails_only_its_route(&rabbit, &client).await;
+    stored_outcome_needs_a_declared_queue(&rabbit, &client).await;
     denied_routing_keys_hold_up_no_other_message(&rabbit, &client).await;
     // These only need some broker.
-    queues::amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(&rabbit, &client).await;
-    queues::amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(&rabbit, &client).await;
-    complaints::amqp_20_13_an_early_stop_loses_nothing(&rabbit, &client).await;
+    queues::slow_route_holds_at_most_its_prefetch(&rabbit, &client).await;
+    queues::shutdown_loses_nothing(&rabbit, &client).await;
+    regressions::early_shutdown_loses_nothing(&rabbit, &client).await;
     client.close().await;
 }
 
-/// A route straight into one queue.
+/// Returns a sink that publishes directly to one queue.
 fn into_queue(queue: &str) -> ExchangeSink {
     let mut sink = sink(queue);
     sink.exchange = "".into();
@@ -44,65 +46,63 @@ fn into_queue(queue: &str) -> ExchangeSink {
 
 async fn push(probe: &EgressProbe, topic: &str, text: &str) -> Outcome {
     let settled = probe.push(envelope(topic, text));
-    timeout(PATIENCE, settled).await.unwrap()
+    timeout(TIMEOUT, settled).await.unwrap()
 }
 
-/// [amqp 21 A-6]
-async fn amqp_a06_every_refusal_is_told_apart(rabbit: &Rabbit, client: &Client) {
+async fn each_rejection_has_its_own_outcome(rabbit: &Rabbit, client: &Client) {
     client.exchange("a06", "eu.#").await;
     let mut small = FieldTable::default();
     small.insert("x-max-length".into(), AMQPValue::LongInt(1));
     let overflow = AMQPValue::LongString("reject-publish".into());
     small.insert("x-overflow".into(), overflow);
     client.queue_with("a06-small", small).await;
-    let fabric = MemoryFabric::new();
-    let wide = fabric.add_egress("a06", 8);
-    let narrow = fabric.add_egress("a06-small", 8);
+    let route_table = MemoryRouteTable::new();
+    let exchange = route_table.add_egress("a06", 8);
+    let small_queue = route_table.add_egress("a06-small", 8);
     let sinks = vec![sink("a06"), into_queue("a06-small")];
-    let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), sinks).await;
-    assert_eq!(push(&wide, "eu.new", "1").await, Outcome::Accepted);
-    let unbound = push(&wide, "us.new", "2").await;
+    let harness = Harness::start(broker(&rabbit.url()), route_table, Vec::new(), sinks).await;
+    assert_eq!(push(&exchange, "eu.new", "1").await, Outcome::Accepted);
+    let unbound = push(&exchange, "us.new", "2").await;
     assert_eq!(unbound, Outcome::Dropped(DropCause::NoSubscriber));
-    assert_eq!(world.metrics.unroutable.get(), 1);
-    // Many at once: each hears its own end, and not that of its neighbour. [amqp 20.3]
+    assert_eq!(harness.metrics.unroutable.get(), 1);
+    // With many messages in flight, each gets its own outcome.
     let mut waiting = Vec::new();
     for number in 0..300 {
         let region = if number % 3 == 0 { "us" } else { "eu" };
         let message = envelope(&format!("{region}.{number}"), "x");
-        waiting.push((region, wide.push(message)));
+        waiting.push((region, exchange.push(message)));
     }
     for (region, settled) in waiting {
-        let taken = timeout(PATIENCE, settled).await.unwrap() == Outcome::Accepted;
-        assert_eq!(taken, region == "eu");
+        let is_accepted = timeout(TIMEOUT, settled).await.unwrap() == Outcome::Accepted;
+        assert_eq!(is_accepted, region == "eu");
     }
-    let long = "x".repeat(figure(140 << 20, (1 << 20) + 1));
-    let long = push(&wide, "eu.new", &long).await;
+    let long = "x".repeat(by_tier(140 << 20, (1 << 20) + 1));
+    let long = push(&exchange, "eu.new", &long).await;
     assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
-    let first = push(&narrow, "a", "1").await;
+    let first = push(&small_queue, "a", "1").await;
     assert_eq!(first, Outcome::Accepted);
-    let full = push(&narrow, "a", "2").await;
+    let full = push(&small_queue, "a", "2").await;
     assert_eq!(full, Outcome::Refused(Refusal::QueueFull));
-    let after = push(&wide, "eu.old", "3").await;
+    let after = push(&exchange, "eu.old", "3").await;
     assert_eq!(after, Outcome::Accepted, "the other route is untouched");
-    world.stop().await;
-    let taken = client.take("a06").await;
+    harness.stop().await;
+    let message = client.take("a06").await;
     assert_eq!(
-        (&*taken.data, taken.routing_key.as_str()),
+        (&*message.data, message.routing_key.as_str()),
         (&b"1"[..], "eu.new")
     );
-    let persistent = *taken.properties.delivery_mode();
+    let persistent = *message.properties.delivery_mode();
     assert_eq!(persistent, Some(2));
 }
 
-/// [amqp 21 A-15]
-async fn amqp_a15_headers_of_every_type_cross_both_ways(rabbit: &Rabbit, client: &Client) {
+async fn headers_of_every_type_round_trip(rabbit: &Rabbit, client: &Client) {
     client.queue("a15").await;
     client.exchange("a15-out", "#").await;
-    let fabric = MemoryFabric::new();
-    let arriving = fabric.add_ingress("a15", Outcome::Receipt);
-    let leaving = fabric.add_egress("a15-out", 8);
+    let route_table = MemoryRouteTable::new();
+    let ingress = route_table.add_ingress("a15", Outcome::Receipt);
+    let egress = route_table.add_egress("a15-out", 8);
     let (sources, sinks) = (vec![source("a15")], vec![sink("a15-out")]);
-    let world = World::start(broker(&rabbit.url()), fabric, sources, sinks).await;
+    let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     let mut inner = FieldTable::default();
     inner.insert("a".into(), AMQPValue::LongLongInt(-5));
     let mut headers = FieldTable::default();
@@ -136,35 +136,34 @@ async fn amqp_a15_headers_of_every_type_cross_both_ways(rabbit: &Rabbit, client:
         .with_message_id("id-1".into())
         .with_headers(headers);
     client.put_with("a15", b"{}", sent.clone()).await;
-    let arrived = timeout(PATIENCE, arriving.next()).await.unwrap();
-    let settled = leaving.push(arrived);
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
-    let taken = client.take("a15-out").await;
-    assert_eq!(taken.properties, sent);
-    world.stop().await;
+    let arrived = timeout(TIMEOUT, ingress.next()).await.unwrap();
+    let settled = egress.push(arrived);
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
+    let message = client.take("a15-out").await;
+    assert_eq!(message.properties, sent);
+    harness.stop().await;
 }
 
-/// [amqp 20.2]
-async fn amqp_20_02_a_missing_exchange_breaks_its_route_alone(rabbit: &Rabbit, client: &Client) {
+async fn missing_exchange_fails_only_its_route(rabbit: &Rabbit, client: &Client) {
     client.exchange("here", "#").await;
-    let fabric = MemoryFabric::new();
-    let good = fabric.add_egress("here", 8);
-    let late = fabric.add_egress("nowhere", 8);
+    let route_table = MemoryRouteTable::new();
+    let good = route_table.add_egress("here", 8);
+    let late = route_table.add_egress("nowhere", 8);
     let sinks = vec![sink("here"), sink("nowhere")];
-    let world = World::begin(broker(&rabbit.url()), fabric, Vec::new(), sinks);
-    world.here("here").await;
-    let broken = || {
+    let harness = Harness::spawn(broker(&rabbit.url()), route_table, Vec::new(), sinks);
+    harness.wait_connected("here").await;
+    let has_failed = || {
         matches!(
-            world.fabric.state_of("nowhere"),
+            harness.route_table.state_of("nowhere"),
             Some(ConnectionState::Failed(_))
         )
     };
-    assert!(eventually(broken, Duration::from_secs(5)).await);
+    assert!(eventually(has_failed, Duration::from_secs(5)).await);
     assert_eq!(push(&good, "a", "1").await, Outcome::Accepted);
     client.exchange("nowhere", "#").await;
-    world.here("nowhere").await;
+    harness.wait_connected("nowhere").await;
     assert_eq!(push(&late, "a", "1").await, Outcome::Accepted);
-    world.stop().await;
+    harness.stop().await;
 }
 
 async fn denied_routing_keys_hold_up_no_other_message(rabbit: &Rabbit, client: &Client) {
@@ -172,13 +171,13 @@ async fn denied_routing_keys_hold_up_no_other_message(rabbit: &Rabbit, client: &
     rabbit
         .ctl(&["set_topic_permissions", "guest", "deny", "^ok", ".*"])
         .await;
-    let fabric = MemoryFabric::new();
-    fabric.add_route("deny", RouteSettings::default());
-    fabric.keep_letters();
-    let mut source = fabric.source(&"deny".into()).unwrap();
-    let world = World::start(
+    let route_table = MemoryRouteTable::new();
+    route_table.add_route("deny", RouteSettings::default());
+    route_table.store_dead_letters();
+    let mut source = route_table.source(&"deny".into()).unwrap();
+    let harness = Harness::start(
         broker(&rabbit.url()),
-        fabric,
+        route_table,
         Vec::new(),
         vec![sink("deny")],
     )
@@ -192,39 +191,46 @@ async fn denied_routing_keys_hold_up_no_other_message(rabbit: &Rabbit, client: &
         source.push(Some(number), envelope(&key, &number.to_string()));
     }
     while source.outstanding() > 0 {
-        timeout(PATIENCE, source.acks(&mut Vec::new()))
+        timeout(TIMEOUT, source.acks(&mut Vec::new()))
             .await
             .unwrap();
     }
-    let causes = world.fabric.buried().into_iter().map(|(_, cause)| cause);
+    let causes = harness
+        .route_table
+        .dead_letters()
+        .into_iter()
+        .map(|(_, cause)| cause);
     assert_eq!(causes.collect::<Vec<_>>(), [DropCause::NotAuthorized; 20]);
-    world.stop().await;
+    harness.stop().await;
     let allowed: Vec<_> = (0..200).filter(|number| number % 10 != 5).collect();
     assert!(
         client.ready("deny").await <= 185,
         "only the first five can be duplicated"
     );
-    assert_eq!(client.first_copies("deny").await, allowed);
+    assert_eq!(client.take_distinct("deny").await, allowed);
 }
 
-/// Only of a durable queue that we declared do we know what a confirmation means. [amqp 5.2]
-async fn amqp_5_2_the_word_for_disk_needs_a_queue_of_ours(rabbit: &Rabbit, client: &Client) {
+/// A confirm counts as stored only for a durable queue that the gateway declared.
+async fn stored_outcome_needs_a_declared_queue(rabbit: &Rabbit, client: &Client) {
     client.queue("theirs").await;
-    let fabric = MemoryFabric::new();
-    let (ours, theirs) = (fabric.add_egress("ours", 8), fabric.add_egress("theirs", 8));
+    let route_table = MemoryRouteTable::new();
+    let (declared_probe, existing_probe) = (
+        route_table.add_egress("ours", 8),
+        route_table.add_egress("theirs", 8),
+    );
     let to = table("exchange = ''\ntopic = 'ours'\ntopology = 'declare'");
     let declared = ExchangeSink::from_config(into_queue("ours").route, &to, 256);
     let sinks = vec![declared, into_queue("theirs")];
-    let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), sinks).await;
-    assert_eq!(push(&ours, "a", "1").await, Outcome::Stored);
-    assert_eq!(push(&theirs, "a", "1").await, Outcome::Accepted);
-    world.stop().await;
+    let harness = Harness::start(broker(&rabbit.url()), route_table, Vec::new(), sinks).await;
+    assert_eq!(push(&declared_probe, "a", "1").await, Outcome::Stored);
+    assert_eq!(push(&existing_probe, "a", "1").await, Outcome::Accepted);
+    harness.stop().await;
     assert_eq!(client.ready("ours").await, 1);
 }
 
 impl Client {
-    /// Empties a queue of numbers, and returns them in the order of their first copies.
-    pub(crate) async fn first_copies(&self, queue: &str) -> Vec<usize> {
+    /// Empties a queue of numbers, and returns them in order of first occurrence.
+    pub(crate) async fn take_distinct(&self, queue: &str) -> Vec<usize> {
         let messages = self
             .take_many(queue, self.ready(queue).await as usize)
             .await;

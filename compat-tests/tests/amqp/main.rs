@@ -1,17 +1,17 @@
-//! AMQP against real peers: RabbitMQ 3 of Debian and RabbitMQ 4, python-qpid-proton and rhea as clients of the 1.0 listener and as nodes.
-//! [amqp 21] [amqp 20]
+//! AMQP against real peers: RabbitMQ 3 and 4 as brokers, and python-qpid-proton and rhea as AMQP
+//! 1.0 clients and brokers.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod clients;
-mod complaints;
 mod declaring;
 mod exchanges;
+mod harness;
 mod nodes;
 mod outages;
 mod queues;
 mod rabbit;
+mod regressions;
 mod relay;
 mod requests;
 mod tls;
-mod world;

@@ -1,4 +1,5 @@
-//! RabbitMQ as a child with its own epmd, Debian's or the newer one, and a client that looks at its queues.
+//! Runs RabbitMQ 3 or 4 as a child process with its own epmd, and provides a client to inspect its
+//! queues.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,10 +15,11 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, Exchange
 use tempfile::TempDir;
 use weida_testkit::{Process, Ready, eventually_some, free_port};
 
-use crate::world::PATIENCE;
+/// Timeout for each operation on the broker.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A broker has to start an Erlang machine, read its plugins and open its port.
-const BOOT: Duration = Duration::from_secs(150);
+/// The start-up timeout. The broker must boot an Erlang VM, load its plugins and open its port.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
 
 pub(crate) struct Rabbit {
     pub(crate) process: Process,
@@ -26,13 +28,13 @@ pub(crate) struct Rabbit {
     epmd_port: u16,
     dist_port: u16,
     folder: TempDir,
-    /// Where its programs are.
+    /// The directory of its executables.
     programs: PathBuf,
-    more: String,
+    extra_config: String,
 }
 
-/// The system's package, of any version.
-const SYSTEM: &str = "/usr/lib/rabbitmq/bin";
+/// The executables of the system's package, of any version.
+const SYSTEM_BIN: &str = "/usr/lib/rabbitmq/bin";
 
 impl Rabbit {
     pub(crate) async fn start() -> Self {
@@ -40,13 +42,13 @@ impl Rabbit {
         Self::start_with(port, "").await
     }
 
-    /// With the plugin that speaks 1.0, for whoever does.
+    /// Starts the system's broker with the AMQP 1.0 plugin.
     pub(crate) async fn start_with_plugin() -> Self {
         let port = free_port();
         Self::start_with(port, "amqp1_0.default_user = guest").await
     }
 
-    /// The one that speaks 1.0 by itself, as `compat-tests/install` gets it.
+    /// Starts RabbitMQ 4, as installed by `compat-tests/install`.
     pub(crate) async fn start_version_4() -> Self {
         let port = free_port();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
@@ -55,15 +57,15 @@ impl Rabbit {
         Self::start_from(programs, port, "").await
     }
 
-    /// `more` stands below the listener in its configuration.
-    pub(crate) async fn start_with(port: u16, more: &str) -> Self {
-        Self::start_from(SYSTEM.into(), port, more).await
+    /// Starts the system's broker, with `extra_config` appended to its configuration.
+    pub(crate) async fn start_with(port: u16, extra_config: &str) -> Self {
+        Self::start_from(SYSTEM_BIN.into(), port, extra_config).await
     }
 
-    async fn start_from(programs: PathBuf, port: u16, more: &str) -> Self {
+    async fn start_from(programs: PathBuf, port: u16, extra_config: &str) -> Self {
         let (epmd_port, dist_port) = (free_port(), free_port());
         let folder = tempfile::tempdir().unwrap();
-        // In the foreground and ours, or the broker would leave one behind.
+        // Run epmd as our own child, or the broker would start a daemon that outlives the test.
         let epmd = Process::builder("epmd")
             .env("PATH", format!("{}:/usr/bin", programs.display()))
             .args(["-port", &epmd_port.to_string()])
@@ -71,8 +73,8 @@ impl Rabbit {
             .spawn()
             .await
             .unwrap();
-        let places = (&*programs, folder.path());
-        let process = boot(places, port, epmd_port, dist_port, more).await;
+        let directories = (&*programs, folder.path());
+        let process = boot(directories, port, epmd_port, dist_port, extra_config).await;
         Self {
             process,
             _epmd: epmd,
@@ -81,28 +83,28 @@ impl Rabbit {
             dist_port,
             folder,
             programs,
-            more: more.to_owned(),
+            extra_config: extra_config.to_owned(),
         }
     }
 
-    /// Ends the broker without a word, and starts it again with what is on its disk.
-    pub(crate) async fn crash_and_return(&mut self) {
+    /// Kills the broker, and restarts it on the same data.
+    pub(crate) async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
         let (epmd, dist) = (self.epmd_port, self.dist_port);
-        let places = (&*self.programs, self.folder.path());
-        self.process = boot(places, self.port, epmd, dist, &self.more).await;
+        let directories = (&*self.programs, self.folder.path());
+        self.process = boot(directories, self.port, epmd, dist, &self.extra_config).await;
     }
 
     pub(crate) fn url(&self) -> String {
         format!("amqp://127.0.0.1:{}", self.port)
     }
 
-    /// A channel of a client that is not ours.
+    /// Connects an independent client.
     pub(crate) async fn client(&self) -> Client {
         Client::connect(self.port).await
     }
 
-    /// Runs `rabbitmqctl` against this very broker; what it prints.
+    /// Runs `rabbitmqctl` against this broker, and returns its output.
     pub(crate) async fn ctl(&self, args: &[&str]) -> String {
         let mut command = tokio::process::Command::new(self.programs.join("rabbitmqctl"));
         command.args(args);
@@ -115,14 +117,14 @@ impl Rabbit {
         ) {
             command.env(key, value);
         }
-        let ended = command.output().await.unwrap();
-        assert!(ended.status.success(), "{args:?}: {ended:?}");
-        String::from_utf8(ended.stdout).unwrap()
+        let output = command.output().await.unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 }
 
 fn environment(folder: &Path, port: u16, epmd: u16, dist: u16) -> Vec<(&'static str, String)> {
-    let place = |name: &str| folder.join(name).display().to_string();
+    let path = |name: &str| folder.join(name).display().to_string();
     vec![
         ("HOME", folder.display().to_string()),
         ("RABBITMQ_NODENAME", format!("t{port}@localhost")),
@@ -130,12 +132,12 @@ fn environment(folder: &Path, port: u16, epmd: u16, dist: u16) -> Vec<(&'static 
         ("RABBITMQ_NODE_PORT", port.to_string()),
         ("RABBITMQ_DIST_PORT", dist.to_string()),
         ("ERL_EPMD_PORT", epmd.to_string()),
-        ("RABBITMQ_MNESIA_BASE", place("mnesia")),
-        ("RABBITMQ_LOG_BASE", place("log")),
-        ("RABBITMQ_ENABLED_PLUGINS_FILE", place("plugins")),
-        ("RABBITMQ_PID_FILE", place("pid")),
-        ("RABBITMQ_CONFIG_FILE", place("rabbit")),
-        // The script becomes the Erlang machine instead of watching over it: a signal to the child is one to the broker.
+        ("RABBITMQ_MNESIA_BASE", path("mnesia")),
+        ("RABBITMQ_LOG_BASE", path("log")),
+        ("RABBITMQ_ENABLED_PLUGINS_FILE", path("plugins")),
+        ("RABBITMQ_PID_FILE", path("pid")),
+        ("RABBITMQ_CONFIG_FILE", path("rabbit")),
+        // Makes the script `exec` the Erlang VM, so that a signal to the child reaches the broker.
         ("RUNNING_UNDER_SYSTEMD", "true".to_owned()),
     ]
 }
@@ -154,27 +156,30 @@ async fn boot(
     port: u16,
     epmd: u16,
     dist: u16,
-    more: &str,
+    extra_config: &str,
 ) -> Process {
     // Puts the broker's own Erlang first, if it has one.
     let path = std::env::var("PATH").unwrap_or_default();
     let path = format!("{}:{path}", programs.display());
     // RabbitMQ 4 has AMQP 1.0 built in and rejects the settings of the former plugin.
-    let mut more = more.to_owned();
-    if more.contains("amqp1_0") && major_version(programs, folder, &path).await >= 4 {
-        let lines = more.lines().filter(|line| !line.starts_with("amqp1_0"));
-        more = lines.collect::<Vec<_>>().join("\n");
+    let mut extra_config = extra_config.to_owned();
+    if extra_config.contains("amqp1_0") && major_version(programs, folder, &path).await >= 4 {
+        let lines = extra_config
+            .lines()
+            .filter(|line| !line.starts_with("amqp1_0"));
+        extra_config = lines.collect::<Vec<_>>().join("\n");
     }
-    let config = format!("listeners.tcp.1 = 127.0.0.1:{port}\nlog.console = true\n{more}\n");
+    let config =
+        format!("listeners.tcp.1 = 127.0.0.1:{port}\nlog.console = true\n{extra_config}\n");
     std::fs::write(folder.join("rabbit.conf"), config).unwrap();
-    // Whatever the configuration speaks of.
+    // Enable the plugins that the configuration mentions.
     let plugins: Vec<&str> = [
         ("auth_mechanisms", "rabbitmq_auth_mechanism_ssl"),
         ("amqp1_0", "rabbitmq_amqp1_0"),
         ("mqtt.", "rabbitmq_mqtt"),
     ]
     .into_iter()
-    .filter_map(|(word, plugin)| more.contains(word).then_some(plugin))
+    .filter_map(|(keyword, plugin)| extra_config.contains(keyword).then_some(plugin))
     .collect();
     let plugins = format!("[{}].", plugins.join(","));
     std::fs::write(folder.join("plugins"), plugins).unwrap();
@@ -182,7 +187,7 @@ async fn boot(
     let mut process = Process::builder(server.to_str().unwrap())
         .env("PATH", path)
         .ready(Ready::Line("Server startup complete".to_owned()))
-        .ready_within(BOOT)
+        .ready_within(BOOT_TIMEOUT)
         .grace(Duration::from_secs(10));
     for (key, value) in environment(folder, port, epmd, dist) {
         process = process.env(key, value);
@@ -190,7 +195,7 @@ async fn boot(
     process.spawn().await.unwrap()
 }
 
-/// Somebody else who uses the broker.
+/// An independent `lapin` client of the broker.
 pub(crate) struct Client {
     pub(crate) channel: Channel,
     connection: Connection,
@@ -205,7 +210,7 @@ impl Client {
                     .await
                     .ok()
             },
-            PATIENCE,
+            TIMEOUT,
         );
         let connection = connection.await.expect("the broker accepts connections");
         let channel = connection.create_channel().await.unwrap();
@@ -219,7 +224,7 @@ impl Client {
         }
     }
 
-    /// A durable queue.
+    /// Declares a durable queue.
     pub(crate) async fn queue(&self, name: &str) {
         self.queue_with(name, FieldTable::default()).await;
     }
@@ -233,7 +238,7 @@ impl Client {
         declared.await.unwrap();
     }
 
-    /// A topic exchange with a queue of the same name behind it that gets everything below `key`.
+    /// Declares a topic exchange, and a queue of the same name that is bound to it with `key`.
     pub(crate) async fn exchange(&self, name: &str, key: &str) {
         let durable = ExchangeDeclareOptions {
             durable: true,
@@ -259,7 +264,7 @@ impl Client {
         deleted.await.unwrap();
     }
 
-    /// Puts a persistent message into a queue, confirmed.
+    /// Publishes a persistent message to a queue, and waits for the confirm.
     pub(crate) async fn put(&self, queue: &str, payload: &str) {
         let properties = BasicProperties::default().with_delivery_mode(2);
         self.put_with(queue, payload.as_bytes(), properties).await;
@@ -273,7 +278,7 @@ impl Client {
         assert!(sent.await.unwrap().await.unwrap().is_ack());
     }
 
-    /// Puts the numbers 0..count into a queue.
+    /// Publishes the numbers `0..count` to a queue.
     pub(crate) async fn put_numbers(&self, queue: &str, count: usize) {
         self.put_range(queue, 0..count).await;
     }
@@ -298,29 +303,30 @@ impl Client {
         }
     }
 
-    /// Takes the next message out of a queue; waits for one.
+    /// Waits for the next message of a queue, and acknowledges it.
     pub(crate) async fn take(&self, queue: &str) -> lapin::message::Delivery {
-        let taken = eventually_some(
+        let received = eventually_some(
             || async {
                 let options = BasicGetOptions::default();
-                let got = self
+                let message = self
                     .channel
                     .basic_get(queue.into(), options)
                     .await
                     .unwrap()?;
-                got.delivery
+                message
+                    .delivery
                     .acker
                     .ack(BasicAckOptions::default())
                     .await
                     .unwrap();
-                Some(got.delivery)
+                Some(message.delivery)
             },
-            PATIENCE,
+            TIMEOUT,
         );
-        taken.await.expect("a message in the queue")
+        received.await.expect("a message in the queue")
     }
 
-    /// Empties a queue that has so many messages.
+    /// Consumes `count` messages from a queue.
     pub(crate) async fn take_many(
         &self,
         queue: &str,
@@ -333,13 +339,13 @@ impl Client {
         let consumer =
             self.channel
                 .basic_consume(queue.into(), "".into(), options, FieldTable::default());
-        let taken = consumer.await.unwrap().take(count).map(Result::unwrap);
-        tokio::time::timeout(PATIENCE, taken.collect())
+        let received = consumer.await.unwrap().take(count).map(Result::unwrap);
+        tokio::time::timeout(TIMEOUT, received.collect())
             .await
             .unwrap()
     }
 
-    /// Messages that are ready in a queue.
+    /// Returns the number of ready messages in a queue.
     pub(crate) async fn ready(&self, queue: &str) -> u32 {
         let passive = QueueDeclareOptions {
             passive: true,
@@ -351,11 +357,12 @@ impl Client {
         declared.await.unwrap().message_count()
     }
 
-    /// True once nobody holds a message of the queue unsettled: after its readers are gone, what was unsettled is ready again.
+    /// Waits until the queue is empty. Call this after its consumers have stopped, which requeues
+    /// their unacknowledged messages.
     pub(crate) async fn is_settled(&self, queue: &str) -> bool {
         eventually_some(
             || async { (self.ready(queue).await == 0).then_some(()) },
-            PATIENCE,
+            TIMEOUT,
         )
         .await
         .is_some()

@@ -1,4 +1,4 @@
-//! TLS toward RabbitMQ: who it is, and who we are. [amqp 11]
+//! TLS to RabbitMQ, with server and client certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -6,15 +6,14 @@ use tokio::time::timeout;
 use weida_amqp::amqp091::{Broker, Mechanism};
 use weida_bridge::config::{ClientTlsConfig, Secret};
 use weida_bridge::status::BrokerState;
-use weida_bridge::{MemoryFabric, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_testkit::{Process, Ready, TestCa, eventually, free_address, free_port};
 
+use crate::harness::{Harness, TIMEOUT, broker, envelope, sink};
 use crate::rabbit::Rabbit;
-use crate::world::{PATIENCE, World, broker, envelope, sink};
 
-/// [amqp 21 A-14]
 #[tokio::test(flavor = "multi_thread")]
-async fn amqp_a14_certificates_are_checked_both_ways() {
+async fn certificates_are_verified_both_ways() {
     let folder = tempfile::tempdir().unwrap();
     let ca = TestCa::new().unwrap();
     let ca_file = ca.write_to(folder.path()).unwrap();
@@ -35,7 +34,7 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
         "auth_mechanisms.2 = EXTERNAL".to_owned(),
     ];
     let rabbit = Rabbit::start_with(port, &options.join("\n")).await;
-    // Without a password, so there is no other way in than the certificate.
+    // The user has no password, so only the certificate can authenticate it.
     rabbit.ctl(&["add_user", "gate", "unused"]).await;
     rabbit.ctl(&["clear_password", "gate"]).await;
     rabbit
@@ -53,46 +52,47 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     let mut external = secured();
     external.amqp.mechanism = Mechanism::External;
     external.common.username = Some("gate".into());
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("a14", 8);
-    // The broker compares it with the login, so this proves who we are to it.
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("a14", 8);
+    // The broker checks `user-id` against the login, which verifies the authenticated identity.
     external.amqp.set_user_id = true;
-    let world = World::start(external, fabric, Vec::new(), vec![sink("a14")]).await;
+    let harness = Harness::start(external, route_table, Vec::new(), vec![sink("a14")]).await;
     let settled = probe.push(envelope("a", "1"));
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
-    world.stop().await;
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
+    harness.stop().await;
 
-    let mut stranger = secured();
-    tls(&mut stranger).ca_file = Some(other_anchor(folder.path()).into());
+    let mut untrusted = secured();
+    tls(&mut untrusted).ca_file = Some(other_ca(folder.path()).into());
     let mut wrong_name = secured();
     tls(&mut wrong_name).server_name = Some("elsewhere.example".into());
     let mut wrong_password = secured();
     wrong_password.common.password = Some(Secret::new("wrong"));
-    let mut unanchored = secured();
-    unanchored.common.tls = None;
+    let mut no_ca = secured();
+    no_ca.common.tls = None;
     let mut no_certificate = secured();
     tls(&mut no_certificate).cert_file = None;
     tls(&mut no_certificate).key_file = None;
-    let demand = "requires a client certificate";
-    crate::nodes::is_refused_as(&no_certificate, demand).await;
-    for (refused, why, words) in [
-        (no_certificate, "tls", demand),
-        (stranger, "tls", "not trusted"),
+    let needs_certificate = "requires a client certificate";
+    crate::nodes::assert_fails_with(&no_certificate, needs_certificate).await;
+    for (config, kind, expected) in [
+        (no_certificate, "tls", needs_certificate),
+        (untrusted, "tls", "not trusted"),
         (wrong_name, "tls", "does not match the host name"),
-        (unanchored, "tls", ""),
+        (no_ca, "tls", ""),
         (wrong_password, "refused", "rejected the credentials"),
     ] {
-        is_refused(refused, why, words).await;
+        assert_connect_fails(config, kind, expected).await;
     }
-    crate::complaints::amqp_16_amqp_20_16_rights_and_passwords_change(&rabbit, "a14").await;
+    crate::regressions::permissions_and_password_changes_take_effect(&rabbit, "a14").await;
 }
 
-/// No word of AMQP is said here, so OpenSSL stands in for a broker that would have to start twice more. [amqp 21 A-14]
+/// The TLS handshake fails before any AMQP, so OpenSSL replaces a broker that would have to start
+/// twice more.
 #[tokio::test(flavor = "multi_thread")]
-async fn amqp_a14_an_old_certificate_and_an_old_protocol_have_their_own_words() {
+async fn expired_certificate_and_old_tls_version_have_distinct_errors() {
     let folder = tempfile::tempdir().unwrap();
     let ca = TestCa::new().unwrap();
-    for (certificate, version, words) in [
+    for (certificate, version, expected) in [
         (ca.expired_server("localhost"), "-tls1_3", "has expired"),
         (
             ca.server(&["localhost"]),
@@ -104,17 +104,17 @@ async fn amqp_a14_an_old_certificate_and_an_old_protocol_have_their_own_words() 
             .unwrap()
             .write_to(folder.path(), "server")
             .unwrap();
-        let at = free_address();
+        let addr = free_address();
         let server = Process::builder("openssl")
             .args(["s_server", "-www", version, "-cipher", "DEFAULT@SECLEVEL=0"])
-            .args(["-accept", &at.to_string(), "-cert"])
+            .args(["-accept", &addr.to_string(), "-cert"])
             .arg(certificate)
             .arg("-key")
             .arg(key);
-        let _server = server.ready(Ready::Port(at)).spawn().await.unwrap();
-        let mut secured = broker(&format!("amqps://localhost:{}", at.port()));
+        let _server = server.ready(Ready::Port(addr)).spawn().await.unwrap();
+        let mut secured = broker(&format!("amqps://localhost:{}", addr.port()));
         tls(&mut secured).ca_file = Some(ca.write_to(folder.path()).unwrap().into());
-        is_refused(secured, "tls", words).await;
+        assert_connect_fails(secured, "tls", expected).await;
     }
 }
 
@@ -122,29 +122,29 @@ fn tls(broker: &mut Broker) -> &mut ClientTlsConfig {
     broker.common.tls.get_or_insert_default()
 }
 
-fn other_anchor(folder: &Path) -> PathBuf {
+fn other_ca(folder: &Path) -> PathBuf {
     let folder = folder.join("other");
     std::fs::create_dir(&folder).unwrap();
     TestCa::new().unwrap().write_to(&folder).unwrap()
 }
 
-/// The broker is not used, for this reason.
-async fn is_refused(broker: Broker, why: &'static str, words: &str) {
-    let world = World::begin(broker, MemoryFabric::new(), Vec::new(), Vec::new());
-    let says = || {
-        world
+/// Checks that the connection fails with this disconnect kind and reason.
+async fn assert_connect_fails(broker: Broker, kind: &'static str, expected: &str) {
+    let harness = Harness::spawn(broker, MemoryRouteTable::new(), Vec::new(), Vec::new());
+    let has_reason = || {
+        harness
             .metrics
             .status
             .snapshot()
             .reason
-            .is_some_and(|it| it.contains(words))
+            .is_some_and(|reason| reason.contains(expected))
     };
-    let refused = || world.metrics.status.disconnects(why).get() > 0 && says();
-    let state = || (why, world.metrics.status.snapshot());
-    assert!(eventually(refused, PATIENCE).await, "{:?}", state());
-    assert_eq!(world.metrics.status.snapshot().connects, 0, "{why:?}");
-    // What only people can mend is told apart, and not tried in a storm.
-    let final_word = || world.metrics.status.snapshot().state == BrokerState::Broken;
-    assert!(why == "tls" || eventually(final_word, PATIENCE).await);
-    world.stop().await;
+    let refused = || harness.metrics.status.disconnects(kind).get() > 0 && has_reason();
+    let state = || (kind, harness.metrics.status.snapshot());
+    assert!(eventually(refused, TIMEOUT).await, "{:?}", state());
+    assert_eq!(harness.metrics.status.snapshot().connects, 0, "{kind:?}");
+    // A failure that needs an operator is reported as broken, and retried slowly.
+    let is_broken = || harness.metrics.status.snapshot().state == BrokerState::Broken;
+    assert!(kind == "tls" || eventually(is_broken, TIMEOUT).await);
+    harness.stop().await;
 }

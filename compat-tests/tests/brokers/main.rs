@@ -1,11 +1,10 @@
-//! The connector against existing brokers: Debian's Mosquitto and rumqttd, each in both versions of MQTT. [mqtt 13]
-//! [mqtt 20: bridge]
+//! Tests the MQTT client adapter against Mosquitto and rumqttd, with both MQTT versions.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod both_ways;
+mod harness;
 mod outages;
 #[path = "../shared/rumqttd.rs"]
 mod rumqttd;
 mod tls;
-mod world;

@@ -1,19 +1,20 @@
-//! TLS toward the broker: whom we accept, and what we show. [mqtt 13: TLS]
+//! TLS to the broker: server verification and client certificates.
 
 use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_bridge::config::ClientTlsConfig;
 use weida_bridge::status::BrokerState;
-use weida_bridge::{MemoryFabric, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_mqtt::config::VersionChoice;
 use weida_testkit::{TestCa, eventually, free_port};
 
-use crate::world::{Mosquitto, PATIENCE, World, broker, envelope, sink};
+use crate::harness::{Mosquitto, TIMEOUT, TestClient, broker, envelope, sink};
 
-/// A certificate of ours is shown and taken; a broker with another name, or of another authority, is refused.
+/// The broker accepts our client certificate. We reject a broker with the wrong name or an unknown
+/// CA.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
+async fn mutual_tls_verifies_the_brokers_name_and_ca() {
     let folder = tempfile::tempdir().unwrap().keep();
     let ca = TestCa::new().unwrap();
     let ca_file = ca.write_to(&folder).unwrap();
@@ -39,14 +40,14 @@ async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
         ..ClientTlsConfig::default()
     };
 
-    let fabric = MemoryFabric::new();
-    let write = fabric.add_egress("out", 8);
-    let mut ours = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
-    ours.common.tls = Some(good.clone());
-    let world = World::start(ours, fabric, Vec::new(), vec![sink("out", 1)]).await;
+    let route_table = MemoryRouteTable::new();
+    let write = route_table.add_egress("out", 8);
+    let mut config = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
+    config.common.tls = Some(good.clone());
+    let client = TestClient::start(config, route_table, Vec::new(), vec![sink("out", 1)]).await;
     let settled = write.push(envelope("a", "1"));
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Receipt);
-    world.stop().await;
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Receipt);
+    client.stop().await;
 
     let other = TestCa::new().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
@@ -60,14 +61,15 @@ async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
         ..good
     };
     for tls in [wrong_name, wrong_authority] {
-        let mut ours = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
-        ours.common.tls = Some(tls);
-        ours.reconnect.min = Duration::from_secs(60);
-        let world = World::spawn(ours, MemoryFabric::new(), Vec::new(), Vec::new()).await;
-        let status = &world.metrics.status;
-        assert!(eventually(|| status.disconnects("tls").get() > 0, PATIENCE).await);
+        let mut config = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
+        config.common.tls = Some(tls);
+        config.reconnect.min = Duration::from_secs(60);
+        let client =
+            TestClient::spawn(config, MemoryRouteTable::new(), Vec::new(), Vec::new()).await;
+        let status = &client.metrics.status;
+        assert!(eventually(|| status.disconnects("tls").get() > 0, TIMEOUT).await);
         assert_eq!(status.snapshot().connects, 0);
         assert_eq!(status.snapshot().state, BrokerState::Connecting);
-        world.stop().await;
+        client.stop().await;
     }
 }

@@ -1,20 +1,20 @@
-//! Clients that people use, against the gateway binary: one list of scenarios, run by each. [mqtt 20 Clients]
+//! Runs one list of scenarios with each popular MQTT client against the gateway binary.
 //!
-//! | Client | How it is driven |
+//! | Client | Driven by |
 //! | --- | --- |
-//! | paho-mqtt, aiomqtt, MQTT.js | a script in `clients/` that obeys one JSON object a line |
-//! | mosquitto_pub, mosquitto_sub | as commands |
+//! | paho-mqtt, aiomqtt, MQTT.js | a script in `clients/` that reads one JSON command per line |
+//! | mosquitto_pub, mosquitto_sub | their command lines |
 //!
-//! rumqttc needs no other program, so it runs the same list in the `gateway` target.
+//! rumqttc needs no external program, so its scenarios are in the `gateway` test target.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod mosquitto;
 #[path = "../shared/clients/peer.rs"]
 mod peer;
-mod proof;
 #[path = "../shared/clients/scenarios.rs"]
 mod scenarios;
+mod scram;
 mod script;
 #[path = "../shared/clients/world.rs"]
 mod world;

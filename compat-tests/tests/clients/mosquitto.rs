@@ -1,4 +1,4 @@
-//! `mosquitto_pub` and `mosquitto_sub`, as scripts and people use them: one command a step.
+//! Drives `mosquitto_pub` and `mosquitto_sub`, with one command per step.
 
 use std::collections::{HashMap, VecDeque};
 use std::process::Stdio;
@@ -7,47 +7,47 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::peer::{Connect, LIMIT, Message, Peer, Version};
+use crate::peer::{Connect, LibzmqPeer, Message, TIMEOUT, Version};
 
-/// How a line with a message begins.
+/// The prefix of an output line that contains a message.
 const MESSAGE: &str = "MESSAGE ";
 
-/// Subscribers by ClientID.
+/// The clients by client ID.
 #[derive(Default)]
 pub(crate) struct Mosquitto {
     clients: HashMap<String, Client>,
 }
 
 struct Client {
-    how: Connect,
-    /// What a session knows that is resumed; the command must be told a filter all the same.
+    options: Connect,
+    /// The session's subscription. `mosquitto_sub` needs a filter even when it resumes a session.
     filter: Option<(String, u8)>,
     running: Option<Subscriber>,
 }
 
 struct Subscriber {
     output: Lines<BufReader<ChildStdout>>,
-    /// Messages that came before SUBACK, as they do in a session that is resumed.
+    /// Messages that arrived before SUBACK, as they do in a resumed session.
     early: VecDeque<String>,
     process: Child,
 }
 
-fn command(program: &str, id: &str, how: &Connect) -> Command {
-    // Into a pipe it would say nothing before it has 4 KiB to say.
+fn command(program: &str, id: &str, options: &Connect) -> Command {
+    // Without `stdbuf`, output to a pipe is buffered in blocks of 4 KiB.
     let mut command = Command::new("stdbuf");
     command.args(["-oL", program]);
-    let version = match how.version {
+    let version = match options.version {
         Version::V311 => "311",
         Version::V5 => "5",
     };
     command.args(["-V", version, "-i", id]);
-    if let Some(socket) = &how.door.socket {
+    if let Some(socket) = &options.listener.socket {
         command.arg("--unix").arg(socket);
     } else {
-        let port = how.door.port.to_string();
+        let port = options.listener.port.to_string();
         command.args(["-h", "localhost", "-p", &port]);
     }
-    if let Some(ca) = &how.door.ca {
+    if let Some(ca) = &options.listener.ca {
         command.arg("--cafile").arg(ca);
     }
     command
@@ -58,17 +58,17 @@ fn command(program: &str, id: &str, how: &Connect) -> Command {
 }
 
 impl Subscriber {
-    /// Starts and waits for SUBACK; comes back with the granted QoS.
-    async fn start(id: &str, how: &Connect, filter: &str, qos: u8) -> (Self, u8) {
-        let mut command = command("mosquitto_sub", id, how);
-        // Behind a word of its own, a message is told from what `-d` says.
+    /// Starts the subscriber, waits for SUBACK, and returns the granted QoS.
+    async fn start(id: &str, options: &Connect, filter: &str, qos: u8) -> (Self, u8) {
+        let mut command = command("mosquitto_sub", id, options);
+        // The prefix distinguishes messages from the debug output of `-d`.
         let format = format!("{MESSAGE}%q %r %t %p");
         command.args(["-d", "-F", &format, "-t", filter]);
         command.args(["-q", &qos.to_string()]);
-        if !how.clean {
+        if !options.clean {
             command.arg("-c");
-            if how.version == Version::V5 {
-                command.args(["-x", &how.expiry_secs.to_string()]);
+            if options.version == Version::V5 {
+                command.args(["-x", &options.expiry_secs.to_string()]);
             }
         }
         let mut process = command.spawn().unwrap();
@@ -83,13 +83,14 @@ impl Subscriber {
         (subscriber, granted)
     }
 
-    /// What follows `beginning` on the next line that begins so; messages on the way there are kept.
-    async fn line(&mut self, beginning: &str) -> String {
+    /// Returns the rest of the next line that starts with `prefix`. Messages before it are
+    /// buffered.
+    async fn line(&mut self, prefix: &str) -> String {
         let found = async {
             loop {
                 let line = self.output.next_line().await.unwrap();
                 let line = line.expect("mosquitto_sub is running");
-                if let Some(rest) = line.strip_prefix(beginning) {
+                if let Some(rest) = line.strip_prefix(prefix) {
                     return rest.to_owned();
                 }
                 if let Some(message) = line.strip_prefix(MESSAGE) {
@@ -97,43 +98,43 @@ impl Subscriber {
                 }
             }
         };
-        timeout(LIMIT, found).await.expect("a line in time")
+        timeout(TIMEOUT, found).await.expect("a line in time")
     }
 }
 
-impl Peer for Mosquitto {
+impl LibzmqPeer for Mosquitto {
     const WEBSOCKET: bool = false;
 
-    async fn connect(&mut self, id: &str, how: &Connect) {
-        let before = self.clients.remove(id).filter(|_| !how.clean);
+    async fn connect(&mut self, id: &str, options: &Connect) {
+        let before = self.clients.remove(id).filter(|_| !options.clean);
         let mut client = Client {
-            how: how.clone(),
+            options: options.clone(),
             filter: before.and_then(|client| client.filter),
             running: None,
         };
         if let Some((filter, qos)) = &client.filter {
-            client.running = Some(Subscriber::start(id, how, filter, *qos).await.0);
+            client.running = Some(Subscriber::start(id, options, filter, *qos).await.0);
         }
         self.clients.insert(id.to_owned(), client);
     }
 
     async fn subscribe(&mut self, id: &str, filter: &str, qos: u8) -> u8 {
         let client = self.clients.get_mut(id).unwrap();
-        let (subscriber, granted) = Subscriber::start(id, &client.how, filter, qos).await;
+        let (subscriber, granted) = Subscriber::start(id, &client.options, filter, qos).await;
         client.filter = Some((filter.to_owned(), qos));
         client.running = Some(subscriber);
         granted
     }
 
     async fn publish(&mut self, id: &str, message: &Message) {
-        let how = &self.clients[id].how;
-        let mut command = command("mosquitto_pub", &format!("{id}-pub"), how);
+        let options = &self.clients[id].options;
+        let mut command = command("mosquitto_pub", &format!("{id}-pub"), options);
         command.args(["-t", &message.topic, "-m", &message.payload]);
         command.args(["-q", &message.qos.to_string()]);
         if message.retain {
             command.arg("-r");
         }
-        let status = timeout(LIMIT, command.status())
+        let status = timeout(TIMEOUT, command.status())
             .await
             .expect("mosquitto_pub exits");
         assert!(status.unwrap().success(), "mosquitto_pub failed");
@@ -160,15 +161,15 @@ impl Peer for Mosquitto {
         let Some(mut running) = self.clients.get_mut(id).unwrap().running.take() else {
             return;
         };
-        // It says DISCONNECT when it is asked to end.
+        // It sends DISCONNECT on SIGINT.
         let pid = running
             .process
             .id()
             .expect("mosquitto_sub is running")
             .to_string();
-        let told = Command::new("kill").args(["-INT", &pid]).status().await;
-        assert!(told.unwrap().success());
-        let ended = timeout(LIMIT, running.process.wait()).await;
+        let status = Command::new("kill").args(["-INT", &pid]).status().await;
+        assert!(status.unwrap().success());
+        let ended = timeout(TIMEOUT, running.process.wait()).await;
         ended.expect("mosquitto_sub exits").unwrap();
     }
 }

@@ -1,4 +1,5 @@
-//! Libraries of other languages: a script each, one JSON object a line in, one out.
+//! Drives client libraries of other languages through scripts that exchange one JSON object per
+//! line.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::peer::{Connect, LIMIT, Message, Peer};
+use crate::peer::{Connect, LibzmqPeer, Message, TIMEOUT};
 
 pub(crate) struct Script {
     input: ChildStdin,
@@ -47,43 +48,43 @@ impl Script {
         }
     }
 
-    pub(crate) async fn tell(&mut self, job: Value) -> Value {
-        let answer = self.try_tell(job.clone()).await;
-        assert!(answer["error"].is_null(), "{job}: {answer}");
-        answer
+    pub(crate) async fn call(&mut self, command: Value) -> Value {
+        let response = self.try_call(command.clone()).await;
+        assert!(response["error"].is_null(), "{command}: {response}");
+        response
     }
 
-    /// The answer may be an `error`.
-    pub(crate) async fn try_tell(&mut self, job: Value) -> Value {
-        let line = format!("{job}\n");
+    /// Sends a command and returns the response, which may contain an `error`.
+    pub(crate) async fn try_call(&mut self, command: Value) -> Value {
+        let line = format!("{command}\n");
         self.input.write_all(line.as_bytes()).await.unwrap();
-        // The script gives up first, and says on what.
-        let answer = timeout(LIMIT, self.output.next_line()).await;
-        let answer = answer.expect("a response in time").unwrap();
-        let answer = answer.expect("the script is running; run compat-tests/install");
-        serde_json::from_str(&answer).unwrap()
+        // The script's own timeout is shorter, and its error names the step.
+        let response = timeout(TIMEOUT, self.output.next_line()).await;
+        let response = response.expect("a response in time").unwrap();
+        let response = response.expect("the script is running; run compat-tests/install");
+        serde_json::from_str(&response).unwrap()
     }
 }
 
-impl Peer for Script {
+impl LibzmqPeer for Script {
     const WEBSOCKET: bool = true;
 
-    async fn connect(&mut self, id: &str, how: &Connect) {
-        self.tell(json!({
-            "do": "connect", "as": id, "version": how.version.level(), "clean": how.clean, "expiry": how.expiry_secs,
-            "port": how.door.port, "socket": how.door.socket, "ca": how.door.ca, "websocket": how.door.websocket,
+    async fn connect(&mut self, id: &str, options: &Connect) {
+        self.call(json!({
+            "do": "connect", "as": id, "version": options.version.level(), "clean": options.clean, "expiry": options.expiry_secs,
+            "port": options.listener.port, "socket": options.listener.socket, "ca": options.listener.ca, "websocket": options.listener.websocket,
         }))
         .await;
     }
 
     async fn subscribe(&mut self, id: &str, filter: &str, qos: u8) -> u8 {
-        let job = json!({"do": "subscribe", "as": id, "filter": filter, "qos": qos});
-        let granted = self.tell(job).await["granted"].as_u64().unwrap();
+        let command = json!({"do": "subscribe", "as": id, "filter": filter, "qos": qos});
+        let granted = self.call(command).await["granted"].as_u64().unwrap();
         u8::try_from(granted).unwrap()
     }
 
     async fn publish(&mut self, id: &str, message: &Message) {
-        self.tell(json!({
+        self.call(json!({
             "do": "publish", "as": id, "topic": message.topic, "payload": message.payload, "qos": message.qos,
             "retain": message.retain,
         }))
@@ -91,22 +92,22 @@ impl Peer for Script {
     }
 
     async fn receive(&mut self, id: &str) -> Message {
-        let came = self.tell(json!({"do": "receive", "as": id})).await;
-        let text = |key: &str| came[key].as_str().unwrap().to_owned();
+        let response = self.call(json!({"do": "receive", "as": id})).await;
+        let text = |key: &str| response[key].as_str().unwrap().to_owned();
         Message {
             topic: text("topic"),
             payload: text("payload"),
-            qos: u8::try_from(came["qos"].as_u64().unwrap()).unwrap(),
-            retain: came["retain"].as_bool().unwrap(),
+            qos: u8::try_from(response["qos"].as_u64().unwrap()).unwrap(),
+            retain: response["retain"].as_bool().unwrap(),
         }
     }
 
     async fn disconnect(&mut self, id: &str) {
-        self.tell(json!({"do": "disconnect", "as": id})).await;
+        self.call(json!({"do": "disconnect", "as": id})).await;
     }
 }
 
-/// Where `compat-tests/install` puts things.
+/// Returns the folder into which `compat-tests/install` installs.
 fn cache() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME is set")).join(".cache");
     std::env::var_os("XDG_CACHE_HOME")
@@ -114,7 +115,7 @@ fn cache() -> PathBuf {
         .join("weida")
 }
 
-/// The Python of the test environment.
+/// Returns the Python interpreter of the test environment.
 fn python() -> PathBuf {
     let venv: Option<OsString> = std::env::var_os("WEIDA_VENV");
     let python = venv

@@ -1,10 +1,9 @@
-//! What the public Paho interoperability suites exercise, written as our own tests, against the gateway binary with
-//! `conformance.toml`: the configuration that those suites themselves are run with. [mqtt 20 Conformance]
+//! Reimplements the checks of the Paho interoperability suites. They run against the gateway binary
+//! with `conformance.toml`, the configuration that is also used for those suites.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod both;
-mod bounds;
 #[expect(
     dead_code,
     reason = "shared with the adapter's tests, which use all of it"
@@ -12,17 +11,18 @@ mod bounds;
 #[path = "../../../adapters/mqtt/tests/listener/common/client.rs"]
 mod client;
 mod five;
+mod harness;
+mod limits;
 mod sessions;
-mod stage;
 
 use weida_mqtt::codec::Version::{V5, V311};
 
-use stage::{World, rows};
+use harness::{TestGateway, rows};
 
 #[tokio::test]
 async fn paho_behaviours_of_3_1_1() {
-    let world = World::start().await;
-    rows!(world, V311, both: [
+    let gateway = TestGateway::start().await;
+    rows!(gateway, V311, both: [
         basic,
         retained_messages,
         zero_length_client_id,
@@ -39,8 +39,8 @@ async fn paho_behaviours_of_3_1_1() {
 
 #[tokio::test]
 async fn paho_behaviours_of_5_0() {
-    let world = World::start().await;
-    rows!(world, V5, both: [
+    let gateway = TestGateway::start().await;
+    rows!(gateway, V5, both: [
         basic,
         retained_messages,
         zero_length_client_id,
@@ -60,7 +60,7 @@ async fn paho_behaviours_of_5_0() {
         subscription_identifiers,
         request_and_response,
         shared_subscriptions,
-    ], bounds: [
+    ], limits: [
         client_topic_alias,
         server_topic_alias,
         maximum_packet_size,

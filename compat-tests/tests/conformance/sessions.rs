@@ -1,17 +1,17 @@
-//! Behaviours of clients that come back for what they left.
+//! Persistent sessions.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_mqtt::codec::{Ack, Disconnect, Packet, QoS, ReasonCode, Version};
 
-use crate::client::{Client, Options};
-use crate::stage::{Stage, publish, receive, until_end};
+use crate::client::{Client, ConnectOptions};
+use crate::harness::{TestCase, publish, receive, until_end};
 
-/// A session that outlives its connection by a minute at least.
-fn lasting(stage: &Stage<'_>, who: &str) -> Options {
-    let options = stage.options(who).not_clean();
-    match stage.version {
+/// Returns options for a session that outlives its connection by at least a minute.
+fn persistent(case: &TestCase<'_>, name: &str) -> ConnectOptions {
+    let options = case.options(name).not_clean();
+    match case.version {
         Version::V5 => options.expiry(60),
         Version::V311 => options,
     }
@@ -21,34 +21,36 @@ fn resumed(client: &Client) -> bool {
     client.connack.as_ref().unwrap().session_present
 }
 
-/// Messages of QoS 1 and 2 wait for a client that is away; those of QoS 0 wait for nobody.
-pub(crate) async fn offline_message_queueing(stage: &Stage<'_>) {
-    let mut sleeper = stage.client_with(lasting(stage, "sleeper")).await;
-    assert!(!resumed(&sleeper));
-    sleeper.subscribe(&stage.topic("+"), QoS::ExactlyOnce).await;
-    sleeper.disconnect(ReasonCode::Success).await;
-    sleeper.closed().await;
-    let mut writer = stage.client("writer").await;
+/// QoS 1 and 2 messages are queued for a disconnected client, but QoS 0 messages are not.
+pub(crate) async fn offline_message_queueing(case: &TestCase<'_>) {
+    let mut subscriber = case.client_with(persistent(case, "sleeper")).await;
+    assert!(!resumed(&subscriber));
+    subscriber
+        .subscribe(&case.topic("+"), QoS::ExactlyOnce)
+        .await;
+    subscriber.disconnect(ReasonCode::Success).await;
+    subscriber.closed().await;
+    let mut writer = case.client("writer").await;
     for (topic, qos) in [
         ("zero", QoS::AtMostOnce),
         ("one", QoS::AtLeastOnce),
         ("two", QoS::ExactlyOnce),
         ("end", QoS::AtLeastOnce),
     ] {
-        publish(&mut writer, &stage.topic(topic), topic, qos).await;
+        publish(&mut writer, &case.topic(topic), topic, qos).await;
     }
-    let mut sleeper = stage.client_with(lasting(stage, "sleeper")).await;
-    assert!(resumed(&sleeper));
-    assert_eq!(until_end(&mut sleeper).await, ["one", "two"]);
+    let mut subscriber = case.client_with(persistent(case, "sleeper")).await;
+    assert!(resumed(&subscriber));
+    assert_eq!(until_end(&mut subscriber).await, ["one", "two"]);
 }
 
-/// What a cut connection left open is sent again under its identifier, marked as such: PUBLISH where the client has not
-/// answered, PUBREL where it has.
-pub(crate) async fn redelivery_on_reconnect(stage: &Stage<'_>) {
-    let topic = stage.topic("a");
-    let mut reader = stage.client_with(lasting(stage, "reader")).await;
+/// After a reconnect, unacknowledged messages are resent with DUP and their packet IDs. PUBREL is
+/// resent if the client had sent PUBREC.
+pub(crate) async fn redelivery_on_reconnect(case: &TestCase<'_>) {
+    let topic = case.topic("a");
+    let mut reader = case.client_with(persistent(case, "reader")).await;
     reader.subscribe(&topic, QoS::ExactlyOnce).await;
-    let mut writer = stage.client("writer").await;
+    let mut writer = case.client("writer").await;
     let mut open = Vec::new();
     for (text, qos) in [
         ("answered", QoS::ExactlyOnce),
@@ -58,22 +60,22 @@ pub(crate) async fn redelivery_on_reconnect(stage: &Stage<'_>) {
         publish(&mut writer, &topic, text, qos).await;
         open.push(reader.message().await);
     }
-    let answered = open[0].packet_id.unwrap();
-    let answer = Ack::new(answered, ReasonCode::Success);
-    reader.send(&Packet::PubRec(answer)).await;
+    let received_id = open[0].packet_id.unwrap();
+    let ack = Ack::new(received_id, ReasonCode::Success);
+    reader.send(&Packet::PubRec(ack)).await;
     match reader.next().await {
-        Some(Packet::PubRel(ack)) => assert_eq!(ack.packet_id, answered),
+        Some(Packet::PubRel(ack)) => assert_eq!(ack.packet_id, received_id),
         other => panic!("expected PUBREL, got {other:?}"),
     }
     drop(reader);
-    let mut reader = stage.client_with(lasting(stage, "reader")).await;
+    let mut reader = case.client_with(persistent(case, "reader")).await;
     assert!(resumed(&reader));
     match reader.next().await {
-        Some(Packet::PubRel(ack)) => assert_eq!(ack.packet_id, answered),
+        Some(Packet::PubRel(ack)) => assert_eq!(ack.packet_id, received_id),
         other => panic!("expected PUBREL, got {other:?}"),
     }
-    let answer = Ack::new(answered, ReasonCode::Success);
-    reader.send(&Packet::PubComp(answer)).await;
+    let ack = Ack::new(received_id, ReasonCode::Success);
+    reader.send(&Packet::PubComp(ack)).await;
     for sent in &open[1..] {
         let again = receive(&mut reader).await;
         assert!(again.dup);
@@ -86,8 +88,8 @@ pub(crate) async fn redelivery_on_reconnect(stage: &Stage<'_>) {
     assert!(until_end(&mut reader).await.is_empty(), "each of them once");
 }
 
-/// A session lives as long as its client asked for, at CONNECT or when it left.
-pub(crate) async fn session_expiry(stage: &Stage<'_>) {
+/// A session lasts for the expiry interval of CONNECT, or of DISCONNECT if that has one.
+pub(crate) async fn session_expiry(case: &TestCase<'_>) {
     let rows = [
         ("none", 0, None, false),
         ("long", 60, None, true),
@@ -95,40 +97,40 @@ pub(crate) async fn session_expiry(stage: &Stage<'_>) {
         ("ended", 60, Some(0), false),
         ("prolonged", 1, Some(60), true),
     ];
-    let options = |who, secs| stage.options(who).not_clean().expiry(secs);
-    for (who, asked, leaving, _) in rows {
-        let mut client = stage.client_with(options(who, asked)).await;
-        let mut goodbye = Disconnect::new(ReasonCode::Success);
-        goodbye.properties.session_expiry_secs = leaving;
-        client.send(&Packet::Disconnect(goodbye)).await;
+    let options = |name, secs| case.options(name).not_clean().expiry(secs);
+    for (name, at_connect, at_disconnect, _) in rows {
+        let mut client = case.client_with(options(name, at_connect)).await;
+        let mut disconnect = Disconnect::new(ReasonCode::Success);
+        disconnect.properties.session_expiry_secs = at_disconnect;
+        client.send(&Packet::Disconnect(disconnect)).await;
         client.closed().await;
     }
-    // The time itself is what passes here.
+    // Let the short expiry interval elapse.
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    for (who, asked, _, lives) in rows {
-        let client = stage.client_with(options(who, asked)).await;
-        assert_eq!(resumed(&client), lives, "{who}");
+    for (name, at_connect, _, survives) in rows {
+        let client = case.client_with(options(name, at_connect)).await;
+        assert_eq!(resumed(&client), survives, "{name}");
     }
 }
 
-/// Within the life of a session its will waits, and a client that returns takes it back.
-pub(crate) async fn will_delay(stage: &Stage<'_>) {
+/// A will is delayed while its session exists, and reconnecting cancels it.
+pub(crate) async fn will_delay(case: &TestCase<'_>) {
     const DELAY: u32 = 3;
-    let topic = stage.topic("will");
-    let mut watcher = stage.client("watcher").await;
+    let topic = case.topic("will");
+    let mut watcher = case.client("watcher").await;
     watcher.subscribe(&topic, QoS::AtLeastOnce).await;
-    let dying = |who| lasting(stage, who).will(&topic, who, Some(DELAY));
-    let back = stage.client_with(dying("back")).await;
-    let gone = stage.client_with(dying("gone")).await;
+    let with_will = |name| persistent(case, name).will(&topic, name, Some(DELAY));
+    let back = case.client_with(with_will("back")).await;
+    let gone = case.client_with(with_will("gone")).await;
     drop(back);
-    let back = stage.client_with(dying("back")).await;
+    let back = case.client_with(with_will("back")).await;
     assert!(resumed(&back));
-    let cut = Instant::now();
+    let lost_at = Instant::now();
     drop(gone);
     assert_eq!(&receive(&mut watcher).await.payload[..], b"gone");
-    assert!(cut.elapsed() >= Duration::from_secs(DELAY.into()));
-    // The other one would have been due before.
-    let mut writer = stage.client("writer").await;
+    assert!(lost_at.elapsed() >= Duration::from_secs(DELAY.into()));
+    // The cancelled will would have been published by now.
+    let mut writer = case.client("writer").await;
     publish(&mut writer, &topic, "end", QoS::AtLeastOnce).await;
     assert!(until_end(&mut watcher).await.is_empty());
 }

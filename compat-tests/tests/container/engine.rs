@@ -1,4 +1,4 @@
-//! podman with an image store of its own, on a machine without an init system.
+//! Runs podman with a private image store, on a machine without an init system.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -15,7 +15,7 @@ events_logger = "file"
 runtime = "runc"
 "#;
 
-/// A private image store; everything in it is gone when the test ends.
+/// A private image store that is removed when the test ends.
 pub(crate) struct Engine {
     root: tempfile::TempDir,
 }
@@ -32,14 +32,14 @@ impl Engine {
         Self { root }
     }
 
-    /// A folder for files of the test.
+    /// Returns a folder for the test's files.
     pub(crate) fn folder(&self) -> &Path {
         self.root.path()
     }
 
     fn storage(&self) -> [String; 6] {
-        let at = |name: &str| self.root.path().join(name).display().to_string();
-        let [root, run] = [at("storage"), at("run")];
+        let path = |name: &str| self.root.path().join(name).display().to_string();
+        let [root, run] = [path("storage"), path("run")];
         [
             "--root",
             &root,
@@ -59,7 +59,7 @@ impl Engine {
         command
     }
 
-    /// podman as one file, for programs that call it themselves.
+    /// Writes a wrapper script that runs podman with this store, and returns its path.
     pub(crate) fn podman(&self) -> PathBuf {
         use std::os::unix::fs::PermissionsExt as _;
         let file = self.root.path().join("podman");
@@ -95,7 +95,7 @@ impl Engine {
     }
 
     pub(crate) fn build(&self, tag: &str, context: &Path) {
-        let how = [
+        let options = [
             "bud",
             "--isolation",
             "chroot",
@@ -103,33 +103,33 @@ impl Engine {
             "docker",
             "--pull=never",
         ];
-        let mut arguments = how.to_vec();
+        let mut arguments = options.to_vec();
         arguments.extend(["--tag", tag, context.to_str().unwrap()]);
         self.ok("buildah", &arguments);
     }
 
-    /// The gateway's image as `docker/build` makes it; `compat-tests/run` stages what is in it.
+    /// Builds the gateway's image from the context that `compat-tests/run` has staged.
     pub(crate) fn build_gateway(&self) {
         let context = std::env::var_os("WEIDA_IMAGE_CONTEXT")
             .expect("WEIDA_IMAGE_CONTEXT is set: run the tests through compat-tests/run");
         self.build("weida-gateway:local", Path::new(&context));
     }
 
-    /// What a container has said so far, on both ways.
+    /// Returns a container's stdout and stderr so far.
     pub(crate) fn logs(&self, container: &str) -> String {
         let output = self.run("podman", &["logs", container]);
-        let [out, err] =
-            [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+        let [out, err] = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         format!("{out}{err}")
     }
 
-    pub(crate) fn inspect(&self, container: &str, what: &str) -> String {
-        let format = format!("{{{{.{what}}}}}");
+    pub(crate) fn inspect(&self, container: &str, field: &str) -> String {
+        let format = format!("{{{{.{field}}}}}");
         let found = self.ok("podman", &["inspect", "--format", &format, container]);
         found.trim().to_owned()
     }
 
-    /// Whether the image's own health check is content. Nothing runs it by itself on a machine without an init system.
+    /// Runs the image's health check. Without an init system, podman does not run it automatically.
     pub(crate) fn is_healthy(&self, container: &str) -> bool {
         let check = self.run("podman", &["healthcheck", "run", container]);
         check.status.success()
@@ -147,8 +147,8 @@ impl Drop for Engine {
     }
 }
 
-/// What the probe finds, or nothing when the time is over.
-pub(crate) fn attempt<T>(within: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+/// Polls `probe` until it returns a value, or returns `None` after `within`.
+pub(crate) fn poll_until<T>(within: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     for _ in 0..within.as_millis() / 100 {
         if let Some(value) = probe() {
             return Some(value);
@@ -162,6 +162,11 @@ pub(crate) fn attempt<T>(within: Duration, mut probe: impl FnMut() -> Option<T>)
     None
 }
 
-pub(crate) fn eventually<T>(what: &str, within: Duration, probe: impl FnMut() -> Option<T>) -> T {
-    attempt(within, probe).unwrap_or_else(|| panic!("{what} did not happen within {within:?}"))
+pub(crate) fn eventually<T>(
+    description: &str,
+    within: Duration,
+    probe: impl FnMut() -> Option<T>,
+) -> T {
+    poll_until(within, probe)
+        .unwrap_or_else(|| panic!("{description} did not happen within {within:?}"))
 }

@@ -1,4 +1,5 @@
-//! The brokers of `docker/compose.yaml` under the names that stand there, made of this machine's own programs: nothing comes from a registry.
+//! Builds stand-ins for the broker images of `docker/compose.yaml` from this machine's programs, so
+//! that the tests need no registry.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,9 +8,9 @@ use std::process::Command;
 use crate::engine::Engine;
 
 /// A folder that becomes the root of an image.
-struct Root(PathBuf);
+struct ImageRoot(PathBuf);
 
-impl Root {
+impl ImageRoot {
     fn new(engine: &Engine, name: &str) -> Self {
         let root = Self(engine.folder().join(name).join("root"));
         std::fs::create_dir_all(root.0.join("etc")).unwrap();
@@ -23,29 +24,31 @@ impl Root {
         std::fs::write(self.0.join(file), text).unwrap();
     }
 
-    /// With `how`, to the same place as here.
-    fn copy(&self, how: &str, files: impl IntoIterator<Item = impl AsRef<std::ffi::OsStr>>) {
+    /// Copies files to the same paths in the image. `flags` is passed to `cp`.
+    fn copy(&self, flags: &str, files: impl IntoIterator<Item = impl AsRef<std::ffi::OsStr>>) {
         let mut copy = Command::new("cp");
-        copy.args([how, "--parents"]).args(files).arg(&self.0);
+        copy.args([flags, "--parents"]).args(files).arg(&self.0);
         assert!(copy.status().unwrap().success(), "{copy:?}");
     }
 
-    /// What these need to run.
+    /// Copies the shared libraries that `programs` need.
     fn copy_libraries(&self, programs: &[PathBuf]) {
         let mut libraries = BTreeSet::new();
         for program in programs {
-            // It says no of a script, which needs nothing.
+            // `ldd` fails for a script, which needs no libraries.
             let needs = Command::new("ldd").arg(program).output().unwrap();
             let needs = String::from_utf8(needs.stdout).unwrap();
-            let paths = needs.split_whitespace().filter(|it| it.starts_with('/'));
+            let paths = needs
+                .split_whitespace()
+                .filter(|word| word.starts_with('/'));
             libraries.extend(paths.map(str::to_owned));
         }
         self.copy("-L", libraries);
     }
 
-    fn build(&self, engine: &Engine, tag: &str, starts: &str) {
+    fn build(&self, engine: &Engine, tag: &str, instructions: &str) {
         let context = self.0.parent().unwrap();
-        let text = format!("FROM scratch\nCOPY root /\n{starts}\n");
+        let text = format!("FROM scratch\nCOPY root /\n{instructions}\n");
         std::fs::write(context.join("Dockerfile"), text).unwrap();
         engine.build(tag, context);
     }
@@ -57,7 +60,7 @@ pub(crate) fn mosquitto(engine: &Engine) {
         "/usr/bin/mosquitto_pub",
         "/usr/bin/mosquitto_sub",
     ];
-    let root = Root::new(engine, "mosquitto");
+    let root = ImageRoot::new(engine, "mosquitto");
     root.copy("-L", programs);
     root.copy_libraries(&programs.map(PathBuf::from));
     root.build(
@@ -70,22 +73,22 @@ pub(crate) fn mosquitto(engine: &Engine) {
 
 pub(crate) fn nats(engine: &Engine) {
     let venv = std::env::var_os("WEIDA_VENV").expect("WEIDA_VENV is set by compat-tests/run");
-    let root = Root::new(engine, "nats");
+    let root = ImageRoot::new(engine, "nats");
     let server = PathBuf::from(venv).join("bin/nats-server");
     std::fs::copy(server, root.0.join("nats-server")).unwrap();
-    let starts = "ENTRYPOINT [\"/nats-server\"]";
-    root.build(engine, "docker.io/library/nats:2", starts);
+    let instructions = "ENTRYPOINT [\"/nats-server\"]";
+    root.build(engine, "docker.io/library/nats:2", instructions);
 }
 
-/// Debian's RabbitMQ with its Erlang, and what their scripts call.
+/// Builds an image with Debian's RabbitMQ, Erlang, and the tools that their scripts call.
 pub(crate) fn rabbitmq(engine: &Engine) {
-    let root = Root::new(engine, "rabbitmq");
+    let root = ImageRoot::new(engine, "rabbitmq");
     let folders = ["/usr/lib/erlang", "/usr/lib/rabbitmq"];
     root.copy("-RP", folders);
-    let called = [
+    let tools = [
         "basename", "cat", "date", "dirname", "env", "expr", "id", "mkdir", "readlink",
     ];
-    let mut programs: Vec<PathBuf> = called.map(|it| Path::new("/usr/bin").join(it)).into();
+    let mut programs: Vec<PathBuf> = tools.map(|name| Path::new("/usr/bin").join(name)).into();
     programs.push("/bin/sh".into());
     root.copy("-L", &programs);
     programs.extend(binaries(Path::new("/usr/lib/erlang")));
@@ -93,18 +96,19 @@ pub(crate) fn rabbitmq(engine: &Engine) {
     root.build(
         engine,
         "docker.io/library/rabbitmq:4-management",
-        // The script becomes the Erlang machine instead of watching over it.
+        // With `RUNNING_UNDER_SYSTEMD`, the start script execs the Erlang VM instead of supervising
+        // it.
         "ENV PATH=/usr/lib/rabbitmq/bin:/usr/lib/erlang/bin:/usr/bin:/bin HOME=/var/lib/rabbitmq\n\
          ENV RABBITMQ_LOGS=- RUNNING_UNDER_SYSTEMD=true\n\
          CMD [\"rabbitmq-server\"]",
     );
 }
 
-/// No broker: dpkg with what it calls, and no package installed.
+/// Builds an image with dpkg, the tools that it calls, and no installed packages.
 pub(crate) fn dpkg(engine: &Engine) {
-    let root = Root::new(engine, "dpkg");
-    let called = ["diff", "dpkg", "dpkg-deb", "dpkg-split", "rm", "tar"];
-    let mut programs: Vec<PathBuf> = called.map(|it| Path::new("/usr/bin").join(it)).into();
+    let root = ImageRoot::new(engine, "dpkg");
+    let tools = ["diff", "dpkg", "dpkg-deb", "dpkg-split", "rm", "tar"];
+    let mut programs: Vec<PathBuf> = tools.map(|name| Path::new("/usr/bin").join(name)).into();
     programs.extend(["/bin/sh", "/sbin/ldconfig", "/sbin/start-stop-daemon"].map(PathBuf::from));
     root.copy("-L", &programs);
     root.copy_libraries(&programs);
@@ -114,14 +118,16 @@ pub(crate) fn dpkg(engine: &Engine) {
     root.build(engine, "dpkg", "ENV PATH=/usr/bin:/bin:/sbin");
 }
 
-/// Programs and libraries below a folder.
+/// Returns the programs and libraries below a folder.
 fn binaries(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(binaries(&path));
-        } else if path.extension().is_some_and(|it| it == "so") || folder.ends_with("bin") {
+        } else if path.extension().is_some_and(|extension| extension == "so")
+            || folder.ends_with("bin")
+        {
             found.push(path);
         }
     }

@@ -3,7 +3,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-/// Records whether a service could start, for this installation and for any other, then runs `$END`.
+/// Records whether a service could start, for this installation and for any other, then runs
+/// `$END`.
 const APT_GET: &str = r#"#!/bin/sh
 /usr/sbin/policy-rc.d; ours=$?
 env -i /usr/sbin/policy-rc.d; echo "ours=$ours others=$?" >"$LOG"

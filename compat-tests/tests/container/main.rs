@@ -1,30 +1,32 @@
-//! The container image, as it is used: alone, and beside a broker.
+//! Tests of the container image, alone and together with brokers.
 //!
-//! `compat-tests/run` stages the context (`docker/build --stage-only`) and names it in `WEIDA_IMAGE_CONTEXT`.
+//! `compat-tests/run` stages the build context (`docker/build --stage-only`) and passes it in
+//! `WEIDA_IMAGE_CONTEXT`.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
+mod compose;
+mod dockerfile;
 mod engine;
 mod images;
 mod install;
-mod own;
 mod package;
-mod stack;
+mod quick_start;
 mod users;
-mod whole;
 
 use std::time::Duration;
 
 use crate::engine::{Engine, eventually};
 
-/// Builds `docker/Dockerfile` as it stands, starts with a read-only root, no capabilities and an unprivileged user, sees the ready line, asks the
-/// health check, stops inside the drain bound. A release is small.
+/// Builds `docker/Dockerfile`, and runs it unprivileged with a read-only root and no capabilities.
+/// The container must become ready, pass its health check and stop within the drain timeout. With
+/// `WEIDA_LONG`, the image size is checked too.
 #[test]
-fn item_20_the_image_runs_quickstart() {
+fn image_runs_quickstart() {
     let engine = Engine::new();
-    whole::build(&engine);
-    if whole::is_long() {
-        let (disk, packed) = whole::sizes(&engine);
+    dockerfile::build(&engine);
+    if dockerfile::is_long() {
+        let (disk, packed) = dockerfile::sizes(&engine);
         println!("{disk} bytes on the disk, {packed} compressed");
         assert!(disk <= 40 << 20, "{disk} bytes on the disk");
         assert!(packed <= 20 << 20, "{packed} bytes compressed");

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::engine::Engine;
-use crate::{images, whole};
+use crate::{dockerfile, images};
 
-/// What the package depends on is not in the image's list of packages, which is empty.
+/// The image has no installed packages, so the dependencies must be forced.
 const SCRIPT: &str = "
 dpkg --force-depends --install /packages/*.deb
 weida-gateway --config /tmp/gateway.toml init --offline --broker mqtt://localhost
@@ -25,10 +25,12 @@ fn the_debian_package_installs_in_a_container() {
     std::fs::create_dir(&packages).unwrap();
     let mut deb =
         Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/package/deb"));
-    deb.arg(whole::built()).arg(&packages).env("XZ_LEVEL", "0");
+    deb.arg(dockerfile::static_binary())
+        .arg(&packages)
+        .env("XZ_LEVEL", "0");
     assert!(deb.status().unwrap().success());
     let volume = format!("--volume={}:/packages:ro", packages.display());
-    let said = engine.ok(
+    let stdout = engine.ok(
         "podman",
         &[
             "run",
@@ -40,5 +42,5 @@ fn the_debian_package_installs_in_a_container() {
             SCRIPT,
         ],
     );
-    assert!(said.contains("/tmp/gateway.toml: valid"), "{said}");
+    assert!(stdout.contains("/tmp/gateway.toml: valid"), "{stdout}");
 }

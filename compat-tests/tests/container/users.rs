@@ -1,4 +1,5 @@
-//! Who the process is and what it may touch: any user, a read-only root, no capabilities; and a volume that is somebody else's.
+//! Runs the image as an arbitrary user with a read-only root and no capabilities, and with a volume
+//! that it cannot write.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -6,8 +7,8 @@ use std::time::Duration;
 
 use crate::engine::{Engine, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-const BARE: [&str; 9] = [
+const TIMEOUT: Duration = Duration::from_secs(20);
+const UNPRIVILEGED: [&str; 9] = [
     "--read-only",
     "--cap-drop",
     "all",
@@ -32,10 +33,10 @@ who = ["anonymous"]
 publish = ["#"]
 "##;
 
-/// Runs to its end: exit code and what it said.
-fn ended(engine: &Engine, more: &[&str]) -> (Option<i32>, String) {
+/// Runs a container to completion, and returns its exit code and its stderr.
+fn run_to_exit(engine: &Engine, more: &[&str]) -> (Option<i32>, String) {
     let mut arguments = vec!["run", "--rm", "--no-healthcheck"];
-    arguments.extend(BARE);
+    arguments.extend(UNPRIVILEGED);
     arguments.extend(more);
     let output = engine.run("podman", &arguments);
     (
@@ -45,33 +46,37 @@ fn ended(engine: &Engine, more: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn scenario_29_any_user_and_a_volume_of_somebody_else() {
+fn runs_as_any_user_and_reports_an_unwritable_volume() {
     let engine = Engine::new();
     engine.build_gateway();
 
-    // A volume of the engine's own: whoever the user is, it may write there, and the health check finds what was tried out.
+    // Any user can write to an anonymous volume, and the health check finds the configuration of
+    // `quickstart`.
     let mut arguments = vec!["run", "--detach"];
-    arguments.extend(BARE);
-    let tried = [
+    arguments.extend(UNPRIVILEGED);
+    let quickstart = [
         "weida-gateway:local",
         "quickstart",
         "--data-dir",
         "/var/lib/weida-gateway",
     ];
-    arguments.extend(tried);
+    arguments.extend(quickstart);
     let id = engine.ok("podman", &arguments);
-    eventually("a healthy container", PATIENCE, || {
+    eventually("a healthy container", TIMEOUT, || {
         engine.is_healthy(id.trim()).then_some(())
     });
     engine.ok("podman", &["stop", "--time", "10", id.trim()]);
     assert_eq!(engine.inspect(id.trim(), "State.ExitCode"), "0");
 
-    // Nothing is configured: it says where a file is missing, and never starts open to everybody.
-    let (code, said) = ended(&engine, &["weida-gateway:local"]);
-    assert_eq!(code, Some(3), "{said}");
-    assert!(said.contains("/etc/weida-gateway/gateway.toml"), "{said}");
+    // Without a configuration, it names the missing file instead of starting with open defaults.
+    let (code, stderr) = run_to_exit(&engine, &["weida-gateway:local"]);
+    assert_eq!(code, Some(3), "{stderr}");
+    assert!(
+        stderr.contains("/etc/weida-gateway/gateway.toml"),
+        "{stderr}"
+    );
 
-    // A folder of the host that this user may not write: it says whose it is and leaves it as it was.
+    // With a host folder that the user cannot write, it names the owner and changes nothing.
     let folder = engine.folder().join("data");
     std::fs::create_dir(&folder).unwrap();
     let file = engine.folder().join("gateway.toml");
@@ -89,15 +94,15 @@ fn scenario_29_any_user_and_a_volume_of_somebody_else() {
         "weida-gateway:local",
     ];
     let before = std::fs::metadata(&folder).unwrap();
-    let (code, said) = ended(&engine, &volumes);
-    assert_eq!(code, Some(5), "{said}");
-    for wanted in [
+    let (code, stderr) = run_to_exit(&engine, &volumes);
+    assert_eq!(code, Some(5), "{stderr}");
+    for expected in [
         "/var/lib/weida-gateway",
         "uid 1234",
         "belongs to uid 0",
         "mode 755",
     ] {
-        assert!(said.contains(wanted), "no {wanted:?} in {said}");
+        assert!(stderr.contains(expected), "no {expected:?} in {stderr}");
     }
     let after = std::fs::metadata(&folder).unwrap();
     assert_eq!((before.uid(), before.mode()), (after.uid(), after.mode()));

@@ -1,5 +1,6 @@
-//! The page for people in a real browser: every end is drawn, what moves is seen to move, what is lost is seen to be lost, nothing is
-//! asked of anybody else, and nobody is kept out by a keyboard, a small screen or weak eyes. [gateway 5]
+//! Tests the dashboard in a real browser: the topology, live rates and drops, the absence of
+//! external requests, keyboard navigation, small screens and contrast. The checks are in
+//! `clients/dashboard.js`.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -8,13 +9,14 @@ use std::time::Duration;
 
 use weida_testkit::{Process, Ready, bin, free_port};
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The browser draws with the processor, and other tests may have left it warm.
-const BROWSER: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The browser renders in software, on a machine that may be busy with other tests.
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(150);
 const TOKEN: &str = "a-token-for-the-dashboard-test";
 
-/// A plant with a broker that was there before, clients of the gateway's own, and a publisher that is switched off.
-fn configuration(admin: u16, broker: u16, nobody: u16) -> String {
+/// Returns a configuration with an MQTT broker, an MQTT listener, and a ZeroMQ publisher that is
+/// down.
+fn configuration(admin: u16, broker: u16, closed_port: u16) -> String {
     format!(
         r##"
 [gateway]
@@ -45,7 +47,7 @@ url = "mqtt://127.0.0.1:{broker}"
 [[broker]]
 name = "market-feed"
 protocol = "zmq"
-url = "tcp://127.0.0.1:{nobody}"
+url = "tcp://127.0.0.1:{closed_port}"
 pattern = "sub"
 
 [[route]]
@@ -113,27 +115,27 @@ async fn mosquitto(folder: &Path, port: u16) -> Process {
         .arg("-c")
         .arg(&file)
         .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap()
 }
 
-/// Publishes for as long as the test lives.
+/// Publishes repeatedly until the test ends.
 async fn publish(port: u16, topic: &str, delay: &str) -> Process {
     let port = port.to_string();
-    let pace = ["--repeat", "1000000", "--repeat-delay", delay];
+    let repeat = ["--repeat", "1000000", "--repeat-delay", delay];
     Process::builder("mosquitto_pub")
         .args(["-p", &port, "-t", topic, "-m", "21.5", "-q", "0"])
-        .args(pace)
+        .args(repeat)
         .spawn()
         .await
         .unwrap()
 }
 
-/// What the gateway of that folder says of itself.
+/// Returns the status of the gateway in `folder`.
 async fn status(folder: &Path) -> serde_json::Value {
-    // Its one line is longer than a transcript keeps.
+    // The output is one line that is too long for `Process` to capture.
     let status = tokio::process::Command::new(bin("weida-gateway").unwrap())
         .args(["--config", "gateway.toml", "status", "--json"])
         .current_dir(folder)
@@ -142,10 +144,10 @@ async fn status(folder: &Path) -> serde_json::Value {
     all["detail"]["status"].take()
 }
 
-/// Where its listener of that name is.
+/// Returns the address of the named listener.
 fn address<'a>(status: &'a serde_json::Value, name: &str) -> &'a str {
     let listeners = status["listeners"].as_array().unwrap();
-    let listener = listeners.iter().find(|it| it["name"] == name);
+    let listener = listeners.iter().find(|listener| listener["name"] == name);
     listener.unwrap()["address"].as_str().unwrap()
 }
 
@@ -160,7 +162,7 @@ fn modules() -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_36_the_dashboard_in_a_browser() {
+async fn the_dashboard_in_a_browser() {
     let folder = tempfile::tempdir().unwrap();
     let (admin, broker) = (free_port(), free_port());
     let _mosquitto = mosquitto(folder.path(), broker).await;
@@ -173,7 +175,7 @@ async fn scenario_36_the_dashboard_in_a_browser() {
         .args(["--config", "gateway.toml", "--log-format", "json", "run"])
         .current_dir(folder.path())
         .ready(Ready::Line("ready".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .grace(Duration::from_secs(12))
         .spawn()
         .await
@@ -195,7 +197,7 @@ async fn scenario_36_the_dashboard_in_a_browser() {
         .spawn()
         .await
         .unwrap();
-    // The broker does not take it: a dead letter.
+    // The broker rejects this message, which makes it a dead letter.
     let _report = Process::builder("mosquitto_pub")
         .args([
             "-p", devices, "-V", "5", "-t", "locked/7", "-m", "jammed", "-q", "1",
@@ -205,7 +207,7 @@ async fn scenario_36_the_dashboard_in_a_browser() {
         .unwrap();
     let _commands = publish(broker, "cmd/7/open", "0.1").await;
     let _sensors = publish(broker, "plant/7/temp", "0.01").await;
-    // Nobody reads the archive: what goes there is lost, and has to be seen.
+    // The archive has no subscriber, so the dashboard must show these messages as dropped.
     let _lost = publish(broker, "archive/7", "0.2").await;
 
     let demo = Process::builder(bin("weida-gateway").unwrap())
@@ -215,7 +217,7 @@ async fn scenario_36_the_dashboard_in_a_browser() {
         .spawn()
         .await
         .unwrap();
-    let line = demo.line("\"schema\"", PATIENCE).await.unwrap();
+    let line = demo.line("\"schema\"", TIMEOUT).await.unwrap();
     let addresses: serde_json::Value = serde_json::from_str(&line).unwrap();
 
     let mut browser = Process::builder("node")
@@ -226,7 +228,11 @@ async fn scenario_36_the_dashboard_in_a_browser() {
         .spawn()
         .await
         .unwrap();
-    let ended = browser.wait(BROWSER).await.unwrap();
-    let (said, failed) = (browser.stdout().join("\n"), browser.stderr().join("\n"));
-    assert_eq!(ended.and_then(|it| it.code()), Some(0), "{said}\n{failed}");
+    let exit = browser.wait(BROWSER_TIMEOUT).await.unwrap();
+    let (stdout, stderr) = (browser.stdout().join("\n"), browser.stderr().join("\n"));
+    assert_eq!(
+        exit.and_then(|status| status.code()),
+        Some(0),
+        "{stdout}\n{stderr}"
+    );
 }

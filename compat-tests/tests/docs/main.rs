@@ -17,7 +17,7 @@ fn doc(name: &str) -> String {
 
 /// Every field of `Limits`, and every bound in `RuntimeConfig`, has a row in `docs/limits.md`.
 #[test]
-fn inv_15_every_bound_is_named_with_its_answer() {
+fn every_bound_is_named_with_its_answer() {
     let page = std::fs::read_to_string(
         Path::new(env!("CARGO_MANIFEST_DIR"))
             .parent()
@@ -69,7 +69,7 @@ fn inv_15_every_bound_is_named_with_its_answer() {
 
 /// The gateway ends its routes before the runtime, each with its own count.
 #[test]
-fn dr_9_the_routes_are_drained_before_the_runtime() {
+fn the_routes_are_drained_before_the_runtime() {
     let text = doc("gateway/src/topology/drain.rs");
     let at = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what}"));
     let order = [

@@ -1,4 +1,5 @@
-//! What the sources and the public surface must not have. Rules that forbid something are checked where it would appear.
+//! What the sources and the public surface must not have. Rules that forbid something are checked
+//! where it would appear.
 
 use std::path::{Path, PathBuf};
 
@@ -93,9 +94,10 @@ fn nowhere(names: &[String], words: &[&str]) {
     }
 }
 
-/// Trust is what the application names: no root store of the platform or of a list, and nothing that skips the check.
+/// Trust is what the application names: no root store of the platform or of a list, and nothing
+/// that skips the check.
 #[test]
-fn id_4_no_root_store_and_no_bypass() {
+fn no_root_store_and_no_bypass() {
     let lock = std::fs::read_to_string(root().join("Cargo.lock")).unwrap();
     assert!(
         lock.contains("name = \"rustls\""),
@@ -108,7 +110,7 @@ fn id_4_no_root_store_and_no_bypass() {
         "rustls-platform-verifier",
     ] {
         let ours = ["weida/runtime", "weida/core", "gateway", "adapters/mqtt"]
-            // An MQTT broker is no weida peer: its certificate may come from a public authority. [mqtt 13: TLS]
+            // An MQTT broker is no weida peer: its certificate may come from a public authority.
             .into_iter()
             .filter(|it| (*it, store) != ("adapters/mqtt", "rustls-native-certs"))
             // Nor is a collector of spans.
@@ -155,7 +157,7 @@ fn id_4_no_root_store_and_no_bypass() {
 
 /// A process-wide default is neither installed nor read.
 #[test]
-fn rt_5_no_source_touches_the_process_default_of_the_provider() {
+fn no_source_touches_the_process_default_of_the_provider() {
     for folder in ["weida/runtime/src", "adapters/mqtt/src"] {
         for (name, text) in sources(folder) {
             for word in [
@@ -172,7 +174,7 @@ fn rt_5_no_source_touches_the_process_default_of_the_provider() {
 
 /// An exchange has one reply: answering consumes the request, and no other type answers.
 #[test]
-fn rr_6_no_second_reply_and_no_router() {
+fn no_second_reply_and_no_router() {
     let text =
         std::fs::read_to_string(root().join("weida/runtime/src/transfer/exchange.rs")).unwrap();
     for answer in [
@@ -186,12 +188,12 @@ fn rr_6_no_second_reply_and_no_router() {
 
 /// Messages are dealt in turn: there is no knob for another choice.
 #[test]
-fn pp_2_no_capacity_based_spreading_is_offered() {
+fn no_capacity_based_spreading_is_offered() {
     let mut names = methods("weida/runtime/src/endpoint/push.rs");
-    // What every dialling endpoint has comes from a macro.
+    // What every dialing endpoint has comes from a macro.
     let text = std::fs::read_to_string(root().join("weida/runtime/src/endpoint/push.rs")).unwrap();
-    assert!(text.contains("dialling! {"));
-    names.extend(methods("weida/runtime/src/slot/dialling.rs"));
+    assert!(text.contains("dialing! {"));
+    names.extend(methods("weida/runtime/src/slot/methods.rs"));
     names.retain(|name| !name.is_empty());
     names.sort_unstable();
     assert_eq!(
@@ -215,7 +217,7 @@ fn pp_2_no_capacity_based_spreading_is_offered() {
 
 /// What was negotiated equals what was configured, so nothing reports it.
 #[test]
-fn gs_4_no_accessor_for_what_was_negotiated() {
+fn no_accessor_for_what_was_negotiated() {
     let runtime = sources("weida/runtime/src");
     let names: Vec<_> = runtime
         .iter()
@@ -224,9 +226,10 @@ fn gs_4_no_accessor_for_what_was_negotiated() {
     nowhere(&names, &["negotiated", "agreed", "guarantees", "effective"]);
 }
 
-/// What a publisher can do about a subscription is local: count, and decline copies. It answers nobody.
+/// What a publisher can do about a subscription is local: count, and decline copies. It answers
+/// nobody.
 #[test]
-fn s17_23_a_publisher_decides_locally_and_answers_nobody() {
+fn a_publisher_decides_locally_and_answers_nobody() {
     assert_eq!(
         methods("weida/runtime/src/endpoint/publish.rs"),
         [
@@ -262,9 +265,10 @@ fn s17_23_a_publisher_decides_locally_and_answers_nobody() {
     assert_eq!(variants, ["Record,", "DeclineCopies,"]);
 }
 
-/// No bound and no table for sessions: nothing outlives a connection, and nobody may relax that without writing down why.
+/// No bound and no table for sessions: nothing outlives a connection, and nobody may relax that
+/// without writing down why.
 #[test]
-fn s8_29_no_bound_is_there_for_sessions() {
+fn no_bound_is_there_for_sessions() {
     let knobs = format!("{:?}", weida::RuntimeConfig::default()).to_lowercase();
     assert!(knobs.contains("max_subscriptions"), "{knobs}");
     assert!(
@@ -286,9 +290,10 @@ fn s8_29_no_bound_is_there_for_sessions() {
     assert!(read > 1);
 }
 
-/// Nothing of a broker is approximated: the runtime neither holds a message nor acknowledges a subscription.
+/// Nothing of a broker is approximated: the runtime neither holds a message nor acknowledges a
+/// subscription.
 #[test]
-fn s17_29_no_source_acknowledges_a_subscription() {
+fn no_source_acknowledges_a_subscription() {
     nowhere(
         &api(),
         &[

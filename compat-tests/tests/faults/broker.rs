@@ -1,4 +1,4 @@
-//! Brokers that keep what they acknowledged across a restart.
+//! Brokers that persist acknowledged messages across a restart.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use weida_testkit::{NatsServer, Process, Ready, free_address};
 
 use crate::rabbit::Rabbit;
-use crate::world::PATIENCE;
+use crate::world::TIMEOUT;
 
 pub(crate) enum Broker {
     Mosquitto(Box<Mosquitto>),
@@ -20,11 +20,11 @@ impl Broker {
     pub(crate) async fn restart(&mut self) {
         match self {
             Self::Mosquitto(broker) => {
-                assert!(broker.process.stop(PATIENCE).await.unwrap().success());
-                broker.process = Mosquitto::spawn(&broker.folder, broker.address).await;
+                assert!(broker.process.stop(TIMEOUT).await.unwrap().success());
+                broker.process = Mosquitto::spawn(&broker.dir, broker.address).await;
             }
-            Self::Nats(server) => server.kill_and_start_again().await,
-            Self::Rabbit(broker) => broker.crash_and_return().await,
+            Self::Nats(server) => server.kill_and_restart().await,
+            Self::Rabbit(broker) => broker.kill_and_restart().await,
         }
     }
 }
@@ -32,36 +32,36 @@ impl Broker {
 pub(crate) struct Mosquitto {
     pub(crate) address: SocketAddr,
     process: Process,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Mosquitto {
-    /// Starts a persistent Mosquitto without a queue limit, as the cookbook asks for.
+    /// Starts a persistent Mosquitto without a queue limit, as the cookbook recommends.
     pub(crate) async fn start() -> Self {
-        let (address, folder) = (free_address(), tempfile::tempdir().unwrap());
+        let (address, dir) = (free_address(), tempfile::tempdir().unwrap());
         let config = format!(
             "listener {} {}\nallow_anonymous true\nuser root\npersistence true\n\
              max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\n",
             address.port(),
             address.ip(),
         );
-        std::fs::write(folder.path().join("mosquitto.conf"), config).unwrap();
-        let process = Self::spawn(&folder, address).await;
+        std::fs::write(dir.path().join("mosquitto.conf"), config).unwrap();
+        let process = Self::spawn(&dir, address).await;
         Self {
             address,
             process,
-            folder,
+            dir,
         }
     }
 
-    async fn spawn(folder: &TempDir, address: SocketAddr) -> Process {
+    async fn spawn(dir: &TempDir, address: SocketAddr) -> Process {
         let path = std::env::var("PATH").unwrap_or_default();
         let process = Process::builder("mosquitto")
             .args(["-c", "mosquitto.conf"])
             .env("PATH", format!("{path}:/usr/sbin"))
-            .current_dir(folder.path())
+            .current_dir(dir.path())
             .ready(Ready::Port(address))
-            .ready_within(PATIENCE);
+            .ready_within(TIMEOUT);
         process.spawn().await.unwrap()
     }
 }

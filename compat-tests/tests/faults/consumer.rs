@@ -53,7 +53,7 @@ impl Consumer {
     }
 
     /// Connects and receives until the connection fails or `leave` is cancelled.
-    pub(crate) async fn run(&self, flows: &Flows, leave: &CancellationToken) -> ClientResult {
+    pub(crate) async fn run(&self, flows: &Flows, stop: &CancellationToken) -> ClientResult {
         let receive = async {
             match self {
                 Self::Mqtt(broker, filter) => mqtt(*broker, filter, false, flows).await,
@@ -64,7 +64,7 @@ impl Consumer {
                     with_channel(*broker, |channel| queue(channel, name, flows)).await
                 }
                 Self::Link(listener, address) => link(*listener, address, flows).await,
-                Self::Pull(address, tls, path) => pull(*address, tls, path, flows, leave).await,
+                Self::Pull(address, tls, path) => pull(*address, tls, path, flows, stop).await,
                 Self::Subscribe(url) => subscribe(url, flows).await,
                 Self::ZmqPull(address) => zmq_pull(*address, flows).await,
                 Self::Zmq(address, security, prefix) => {
@@ -74,9 +74,9 @@ impl Consumer {
         };
         let receive = Box::pin(receive);
         match self {
-            // It closes its connections itself. The others end theirs by being dropped.
+            // This consumer closes its connections itself. The others are dropped.
             Self::Pull(..) => receive.await,
-            _ => leave.run_until_cancelled(receive).await.unwrap_or(Ok(())),
+            _ => stop.run_until_cancelled(receive).await.unwrap_or(Ok(())),
         }
     }
 }
@@ -102,7 +102,7 @@ async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows)
                     let (qos, payload) = (QoS::AtMostOnce, publish.payload.clone());
                     client.try_publish_with_properties(topic, qos, false, payload, properties)?;
                 } else {
-                    flows.arrived(&publish.payload);
+                    flows.record_arrival(&publish.payload);
                 }
                 client.try_ack(&publish)?;
             }
@@ -135,7 +135,7 @@ async fn stream(server: SocketAddr, name: &str, read: &AtomicU64, flows: &Flows)
     let receive = async {
         jetstream(&client, &format!("CONSUMER.CREATE.{name}"), request).await?;
         while let Some(message) = messages.next().await {
-            flows.arrived(&message.payload);
+            flows.record_arrival(&message.payload);
             read.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
@@ -147,7 +147,7 @@ async fn subject(server: SocketAddr, filter: &'static str, flows: &Flows) -> Cli
     let client = async_nats::connect(server.to_string()).await?;
     let mut messages = client.subscribe(filter).await?;
     while let Some(message) = messages.next().await {
-        flows.arrived(&message.payload);
+        flows.record_arrival(&message.payload);
     }
     Ok(())
 }
@@ -158,7 +158,7 @@ async fn queue(channel: lapin::Channel, name: &str, flows: &Flows) -> ClientResu
     let mut deliveries = consumer.await?;
     while let Some(delivery) = deliveries.next().await {
         let delivery = delivery?;
-        flows.arrived(&delivery.data);
+        flows.record_arrival(&delivery.data);
         delivery.acker.ack(BasicAckOptions::default()).await?;
     }
     Ok(())
@@ -170,7 +170,7 @@ async fn link(listener: SocketAddr, address: &str, flows: &Flows) -> ClientResul
     let mut receiver = Box::pin(Receiver::attach(&mut session, "receiver", address)).await?;
     loop {
         let delivery = receiver.recv::<Data>().await?;
-        flows.arrived(&delivery.body().0);
+        flows.record_arrival(&delivery.body().0);
         receiver.accept(&delivery).await?;
     }
 }
@@ -180,7 +180,7 @@ async fn pull(
     tls: &ServerTls,
     path: &str,
     flows: &Flows,
-    leave: &CancellationToken,
+    stop: &CancellationToken,
 ) -> ClientResult {
     let runtime = Runtime::new(RuntimeConfig::default())?;
     let listener = runtime.listener();
@@ -194,7 +194,7 @@ async fn pull(
             while transfers.try_join_next().is_some() {}
         }
     };
-    leave.run_until_cancelled(receive).await;
+    stop.run_until_cancelled(receive).await;
     runtime.shutdown().await;
     Ok(())
 }
@@ -202,7 +202,7 @@ async fn pull(
 async fn report_arrival(transfer: IncomingTransfer, flows: Flows) -> ClientResult {
     let reporter = transfer.reporter();
     let payload = transfer.collect(1024).await?;
-    flows.arrived(&payload);
+    flows.record_arrival(&payload);
     if let Some(mut reporter) = reporter {
         for level in reporter.levels().to_vec() {
             reporter.report(level, payload.len() as u64).await?;
@@ -218,7 +218,7 @@ async fn subscribe(url: &str, flows: &Flows) -> ClientResult {
     subscriber.subscribe("#").await?;
     subscriber.connect(url).await?;
     loop {
-        flows.arrived(&subscriber.recv().await?.collect(1024).await?);
+        flows.record_arrival(&subscriber.recv().await?.collect(1024).await?);
     }
 }
 
@@ -226,7 +226,7 @@ async fn zmq_pull(address: SocketAddr, flows: &Flows) -> ClientResult {
     let socket = PullSocket::new(&weida_zmq::Context::new())?;
     socket.bind(format!("tcp://{address}"))?;
     loop {
-        flows.arrived(socket.recv().await?.frames().last().unwrap());
+        flows.record_arrival(socket.recv().await?.frames().last().unwrap());
     }
 }
 
@@ -242,6 +242,6 @@ async fn zmq(
     socket.subscribe(prefix)?;
     socket.connect(format!("tcp://{address}"))?;
     loop {
-        flows.arrived(socket.recv().await?.frames().last().unwrap());
+        flows.record_arrival(socket.recv().await?.frames().last().unwrap());
     }
 }

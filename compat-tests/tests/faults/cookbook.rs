@@ -18,7 +18,7 @@ use crate::flow::Guarantee::{AtLeastOnce, AtMostOnce};
 use crate::gateway::Gateway;
 use crate::producer::{LOGIN, Producer};
 use crate::rabbit::Rabbit;
-use crate::world::{finish, report};
+use crate::world::{report, run_command};
 
 /// The brokers that all recipes share.
 #[derive(Clone, Copy)]
@@ -32,7 +32,7 @@ struct Recipe {
     deployment: Deployment,
     /// The address of each listener and broker, by its name in the recipe.
     addresses: BTreeMap<String, SocketAddr>,
-    /// Where the plain weida peer binds, and its key.
+    /// The bind address and TLS identity of the plain weida peer.
     peer: Option<(SocketAddr, ServerTls)>,
 }
 
@@ -45,7 +45,7 @@ impl Recipe {
             peer: None,
         };
         for name in &["gateway", "hub"][..configs.len()] {
-            let gateway = Gateway::new(recipe.deployment.folder.path(), name);
+            let gateway = Gateway::new(recipe.deployment.dir.path(), name);
             gateway.write_file("rabbitmq.password", "guest");
             gateway.write_file("nats.password", "unused");
             recipe.deployment.gateways.push(gateway);
@@ -129,9 +129,15 @@ impl Recipe {
             peer,
         } = self;
         let gateway = &deployment.gateways[0];
-        let at = |name: &str| addresses[name];
-        let url = |path: &str| format!("weida://{}@{}{path}", gateway.fingerprint, at("weida"));
-        let reading = |broker: &str| Producer::Mqtt(at(broker), "plant/7/temp".to_owned());
+        let address_of = |name: &str| addresses[name];
+        let url = |path: &str| {
+            format!(
+                "weida://{}@{}{path}",
+                gateway.fingerprint,
+                address_of("weida")
+            )
+        };
+        let reading = |broker: &str| Producer::Mqtt(address_of(broker), "plant/7/temp".to_owned());
         let flow = |guarantee| Flow::new("flow", guarantee);
         let (flow, producer, consumer) = match number {
             1 => (
@@ -142,12 +148,12 @@ impl Recipe {
             2 => (
                 flow(AtLeastOnce),
                 reading("mosquitto"),
-                Consumer::Queue(at("rabbitmq"), "plant"),
+                Consumer::Queue(address_of("rabbitmq"), "plant"),
             ),
             3 => (
                 flow(AtLeastOnce),
                 Producer::Push(url("/commands")),
-                Consumer::Mqtt(at("devices"), "cmd/#"),
+                Consumer::Mqtt(address_of("devices"), "cmd/#"),
             ),
             4 => {
                 let ((server_secret, server), (secret, key)) = (curve_keypair(), curve_keypair());
@@ -158,23 +164,23 @@ impl Recipe {
                 (
                     flow(AtMostOnce).unordered(),
                     Producer::Publish(address, tls, "/prices", "prices.public.gold"),
-                    Consumer::Zmq(at("feed"), security, "prices.public."),
+                    Consumer::Zmq(address_of("feed"), security, "prices.public."),
                 )
             }
             5 => (
                 flow(AtLeastOnce),
                 reading("site"),
-                Consumer::MqttSession(at("centre"), "site-7/#"),
+                Consumer::MqttSession(address_of("centre"), "site-7/#"),
             ),
             6 => (
                 flow(AtMostOnce),
                 Producer::Request(url("/devices")),
-                Consumer::Mqtt(at("devices"), "ask/#"),
+                Consumer::Mqtt(address_of("devices"), "ask/#"),
             ),
             8 => (
                 flow(AtLeastOnce),
-                Producer::Mqtt(at("shop"), "orders/1".to_owned()),
-                Consumer::MqttSession(at("warehouse"), "orders/#"),
+                Producer::Mqtt(address_of("shop"), "orders/1".to_owned()),
+                Consumer::MqttSession(address_of("warehouse"), "orders/#"),
             ),
             9 => {
                 let (address, tls) = peer.unwrap();
@@ -186,12 +192,12 @@ impl Recipe {
             }
             11 => (
                 flow(AtLeastOnce),
-                Producer::Stream(at("nats"), "cmd.7.open".to_owned()),
-                Consumer::Mqtt(at("devices"), "cmd/#"),
+                Producer::Stream(address_of("nats"), "cmd.7.open".to_owned()),
+                Consumer::Mqtt(address_of("devices"), "cmd/#"),
             ),
             12 => {
                 let (address, tls) = peer.unwrap();
-                let producer = Producer::Queue(at("rabbitmq"), "orders".to_owned());
+                let producer = Producer::Queue(address_of("rabbitmq"), "orders".to_owned());
                 (
                     flow(AtLeastOnce).unordered(),
                     producer,
@@ -199,28 +205,31 @@ impl Recipe {
                 )
             }
             13 => {
-                let (file, (user, password)) = (gateway.folder.join("passwd"), LOGIN);
+                let (file, (user, password)) = (gateway.dir.join("passwd"), LOGIN);
                 let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];
                 let program = bin("weida-gateway").unwrap();
-                let (code, _, stderr) = finish(program, &arguments, password.as_bytes()).await;
+                let (code, _, stderr) = run_command(program, &arguments, password.as_bytes()).await;
                 assert_eq!(code, Some(0), "{stderr}");
-                let producer = Producer::Link(at("amqp"), "/uploads".to_owned(), true);
+                let producer = Producer::Link(address_of("amqp"), "/uploads".to_owned(), true);
                 (
                     flow(AtLeastOnce),
                     producer,
-                    Consumer::Stream(at("nats"), "UPLOADS", Arc::default()),
+                    Consumer::Stream(address_of("nats"), "UPLOADS", Arc::default()),
                 )
             }
             14 => {
                 deployment.produce(
                     Flow::new("script", AtMostOnce),
-                    Producer::Zmq(at("script"), "script.temp"),
+                    Producer::Zmq(address_of("script"), "script.temp"),
                 );
-                deployment.observe("broker", Consumer::Mqtt(at("mosquitto"), "script/#"));
+                deployment.observe(
+                    "broker",
+                    Consumer::Mqtt(address_of("mosquitto"), "script/#"),
+                );
                 (
                     flow(AtMostOnce),
                     reading("mosquitto"),
-                    Consumer::Zmq(at("feed"), Security::Null, ""),
+                    Consumer::Zmq(address_of("feed"), Security::Null, ""),
                 )
             }
             _ => panic!("recipe {number} needs a producer and a consumer in this test"),

@@ -32,7 +32,7 @@ pub(crate) enum Link {
 }
 
 impl Link {
-    /// Holds all traffic back, or forwards it again.
+    /// Stalls all traffic, or resumes forwarding.
     pub(crate) fn set_stalled(&self, stalled: bool) {
         match self {
             Self::Tcp(relay) => relay.faults(|faults| faults.frozen = [stalled; 2]),
@@ -40,7 +40,7 @@ impl Link {
         }
     }
 
-    /// Discards all traffic without telling either side, or forwards it again.
+    /// Silently discards all traffic, or resumes forwarding.
     pub(crate) fn set_silent(&self, silent: bool) {
         match self {
             Self::Tcp(relay) => {
@@ -48,7 +48,7 @@ impl Link {
                 if !silent {
                     relay.cut();
                 }
-                relay.faults(|faults| faults.swallowed = [silent; 2]);
+                relay.faults(|faults| faults.blackholed = [silent; 2]);
             }
             Self::Udp(relay) => relay.faults(|faults| faults.silent = [silent; 2]),
         }
@@ -67,14 +67,14 @@ pub(crate) struct Deployment {
     pub(crate) flows: Flows,
     pub(crate) gateways: Vec<Gateway>,
     pub(crate) links: BTreeMap<String, Link>,
-    /// Whether each consumer that can be sent away is present.
+    /// Whether each consumer that the driver can disconnect is currently connected.
     pub(crate) presence: BTreeMap<String, watch::Sender<bool>>,
     /// Changes whenever a gateway has restarted.
     pub(crate) restarts: watch::Sender<()>,
     clients: JoinSet<()>,
     /// The brokers that may be restarted.
     pub(crate) brokers: BTreeMap<String, Broker>,
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
 }
 
 impl Deployment {
@@ -87,7 +87,7 @@ impl Deployment {
             restarts: watch::Sender::new(()),
             clients: JoinSet::new(),
             brokers: BTreeMap::new(),
-            folder: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
         }
     }
 
@@ -130,7 +130,7 @@ impl Deployment {
         (url, address, ServerTls::new(identity))
     }
 
-    /// Keeps `producer` sending `flow`.
+    /// Runs `producer` for `flow`, and restarts it after errors.
     pub(crate) fn produce(&mut self, flow: Flow, producer: Producer) {
         let (flow, flows) = (Arc::new(flow), self.flows.clone());
         flows.insert(Arc::clone(&flow));
@@ -149,9 +149,9 @@ impl Deployment {
         });
     }
 
-    /// Keeps a consumer at a broker running. It never leaves.
+    /// Runs a consumer at a broker for the whole test, and restarts it after errors.
     pub(crate) fn observe(&mut self, name: &str, consumer: Consumer) {
-        let flows = self.flows.at(name);
+        let flows = self.flows.for_destination(name);
         self.clients.spawn(async move {
             loop {
                 // Errors are expected: the broker is sometimes down.
@@ -161,28 +161,28 @@ impl Deployment {
         });
     }
 
-    /// Keeps a consumer of a gateway running while the consumers called `name` are present.
+    /// Runs a consumer of a gateway whenever the consumers called `name` are set to present.
     pub(crate) fn consume(&mut self, name: &str, consumer: Consumer) {
         let presence = self.presence.entry(name.to_owned());
         let mut present = presence
             .or_insert_with(|| watch::Sender::new(true))
             .subscribe();
-        let (flows, mut restarts) = (self.flows.at(name), self.restarts.subscribe());
+        let (flows, mut restarts) = (self.flows.for_destination(name), self.restarts.subscribe());
         self.clients.spawn(async move {
             while present.wait_for(|present| *present).await.is_ok() {
                 restarts.mark_unchanged();
-                let leave = CancellationToken::new();
+                let stop = CancellationToken::new();
                 let watch = async {
                     tokio::select! {
                         _ = present.changed() => {}
                         _ = restarts.changed(), if consumer.connects_over_quic() => {}
                     }
-                    leave.cancel();
+                    stop.cancel();
                     std::future::pending().await
                 };
                 // Errors are expected: the gateway is often down.
                 tokio::select! {
-                    _ = consumer.run(&flows, &leave) => {}
+                    _ = consumer.run(&flows, &stop) => {}
                     () = watch => {}
                 }
                 sleep(RECONNECT).await;
@@ -193,7 +193,7 @@ impl Deployment {
     /// Returns an error if a client has panicked.
     pub(crate) fn check_clients(&mut self) -> Result<(), String> {
         match self.clients.try_join_next() {
-            Some(ended) => Err(format!("a client ended: {ended:?}")),
+            Some(result) => Err(format!("a client ended: {result:?}")),
             None => Ok(()),
         }
     }

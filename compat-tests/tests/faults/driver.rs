@@ -12,7 +12,7 @@ use weida_testkit::{Signal, eventually};
 
 use crate::deployment::{Deployment, Link};
 use crate::flow::{Flow, parse, summarize};
-use crate::pairs::RouteTable;
+use crate::pairs::EditableRoutes;
 use crate::world::is_long;
 
 /// The time that flows have to recover. It covers the default reconnect and idle timeouts.
@@ -22,7 +22,7 @@ const RECOVERY: Duration = Duration::from_secs(90);
 enum Fault {
     /// Pauses routes and resumes them.
     Pause,
-    /// Holds the traffic of some links back briefly.
+    /// Stalls some links briefly.
     Stall,
     /// Suspends a gateway process briefly.
     Freeze,
@@ -30,7 +30,7 @@ enum Fault {
     Reload,
     /// Reloads after editing the routes.
     Edit,
-    /// Ends a gateway with this signal, edits its routes and starts it again.
+    /// Stops a gateway with this signal, edits its routes and restarts it.
     Restart(Signal),
     /// Kills a gateway, edits its routes and starts it again, all while some links are silent and
     /// some consumers are absent, so that there is a backlog.
@@ -46,9 +46,9 @@ enum Fault {
 }
 
 /// Faults that end no connection, so they must cause no duplicates.
-const GENTLE: &[Fault] = &[Fault::Pause, Fault::Stall, Fault::Freeze, Fault::Reload];
+const NON_DISRUPTIVE: &[Fault] = &[Fault::Pause, Fault::Stall, Fault::Freeze, Fault::Reload];
 
-const HARSH: &[Fault] = &[
+const DISRUPTIVE: &[Fault] = &[
     Fault::Pause,
     Fault::Edit,
     Fault::Restart(Signal::Kill),
@@ -73,7 +73,7 @@ pub(crate) fn seed() -> u64 {
 /// the first gateway, if they may be edited. Returns a summary, or a report of the failure.
 pub(crate) async fn run(
     deployment: Deployment,
-    routes: Option<RouteTable>,
+    routes: Option<EditableRoutes>,
     seed: u64,
     rounds: usize,
 ) -> Result<String, String> {
@@ -102,23 +102,23 @@ pub(crate) async fn run(
         }
         gateway.save_log();
     }
-    let folder = &mut driver.deployment.folder;
-    folder.disable_cleanup(true);
+    let dir = &mut driver.deployment.dir;
+    dir.disable_cleanup(true);
     let mut arrivals = String::new();
     for flow in flows {
         arrivals += &format!("{} {:?}\n", flow.name, flow.record().arrivals);
     }
-    std::fs::write(folder.path().join("arrivals.txt"), arrivals).unwrap();
+    std::fs::write(dir.path().join("arrivals.txt"), arrivals).unwrap();
     Err(format!(
         "{error}\nfaults:\n{}\nlogs: {}\nreplay with WEIDA_SEED={seed}",
         driver.history.join("\n"),
-        folder.path().display(),
+        dir.path().display(),
     ))
 }
 
 struct Driver {
     deployment: Deployment,
-    routes: Option<RouteTable>,
+    routes: Option<EditableRoutes>,
     rng: StdRng,
     history: Vec<String>,
     started: Instant,
@@ -136,10 +136,11 @@ impl Driver {
             let mut record = flow.record();
             record.first_checked = record.acknowledged;
         }
-        self.inject_all(GENTLE.repeat(rounds.div_ceil(2))).await?;
+        self.inject_all(NON_DISRUPTIVE.repeat(rounds.div_ceil(2)))
+            .await?;
         self.verify().await?;
         self.lost_connections = true;
-        let mut faults = HARSH.repeat(rounds);
+        let mut faults = DISRUPTIVE.repeat(rounds);
         for _ in 0..rounds.div_ceil(2) {
             faults.extend((0..self.deployment.brokers.len()).map(Fault::RestartBroker));
         }
@@ -173,18 +174,18 @@ impl Driver {
         let name = self.deployment.gateways[index].name.clone();
         let links = self.choose(self.deployment.links.keys().cloned().collect(), 0.4);
         let consumers = self.choose(self.deployment.presence.keys().cloned().collect(), 0.5);
-        let moment = self.millis(300..1500);
+        let short_delay = self.millis(300..1500);
         // Some outages of the long tier outlast every default timer.
         let outage = match is_long() && self.lost_connections && self.rng.random_ratio(1, 8) {
             true => self.millis(70_000..150_000),
-            false => moment,
+            false => short_delay,
         };
         match fault {
             Fault::Pause => {
                 let routes = self.deployment.gateways[index].list("routes?").await?;
                 let name = |route: &Value| route["name"].as_str().unwrap().to_owned();
                 let routes = self.choose(routes.iter().map(name).collect(), 0.2);
-                self.note(fault, &routes.join(" "));
+                self.log_fault(fault, &routes.join(" "));
                 let gateway = &self.deployment.gateways[index];
                 for route in &routes {
                     gateway
@@ -199,62 +200,62 @@ impl Driver {
                 }
             }
             Fault::Stall => {
-                self.note(fault, &links.join(" "));
+                self.log_fault(fault, &links.join(" "));
                 self.each_link(&links, |link| link.set_stalled(true));
-                sleep(moment).await;
+                sleep(short_delay).await;
                 self.each_link(&links, |link| link.set_stalled(false));
             }
             Fault::Freeze => {
-                self.note(fault, &name);
+                self.log_fault(fault, &name);
                 self.deployment.gateways[index].signal(Signal::Stop)?;
-                sleep(moment).await;
+                sleep(short_delay).await;
                 self.deployment.gateways[index].signal(Signal::Cont)?;
             }
             Fault::Reload => {
-                self.note(fault, &name);
+                self.log_fault(fault, &name);
                 self.deployment.gateways[index].reload().await?;
             }
             Fault::Edit => {
-                self.note(fault, "");
+                self.log_fault(fault, "");
                 self.edit_routes();
                 self.deployment.gateways[0].reload().await?;
             }
             Fault::Restart(signal) => {
-                self.note(fault, &name);
-                self.restart(index, signal, moment).await?;
+                self.log_fault(fault, &name);
+                self.restart(index, signal, short_delay).await?;
             }
             Fault::KillInOutage => {
                 let (silent, absent) = (links.join(" "), consumers.join(" "));
-                self.note(
+                self.log_fault(
                     fault,
                     &format!("{name}; silent: {silent}; absent: {absent}"),
                 );
                 self.each_link(&links, |link| link.set_silent(true));
                 self.set_present(&consumers, false);
                 sleep(outage).await;
-                self.restart(index, Signal::Kill, moment).await?;
-                sleep(moment).await;
+                self.restart(index, Signal::Kill, short_delay).await?;
+                sleep(short_delay).await;
                 self.set_present(&consumers, true);
                 self.each_link(&links, |link| link.set_silent(false));
             }
             Fault::RestartBroker(broker) => {
                 let name = self.deployment.brokers.keys().nth(broker).unwrap().clone();
-                self.note(fault, &name);
+                self.log_fault(fault, &name);
                 let broker = self.deployment.brokers.get_mut(&name).unwrap();
                 Box::pin(broker.restart()).await;
             }
             Fault::Cut => {
-                self.note(fault, &links.join(" "));
+                self.log_fault(fault, &links.join(" "));
                 self.each_link(&links, Link::cut);
             }
             Fault::Silence => {
-                self.note(fault, &links.join(" "));
+                self.log_fault(fault, &links.join(" "));
                 self.each_link(&links, |link| link.set_silent(true));
                 self.outage(&links, outage).await?;
                 self.each_link(&links, |link| link.set_silent(false));
             }
             Fault::Absence => {
-                self.note(fault, &consumers.join(" "));
+                self.log_fault(fault, &consumers.join(" "));
                 self.set_present(&consumers, false);
                 self.outage(&consumers, outage).await?;
                 self.set_present(&consumers, true);
@@ -309,7 +310,7 @@ impl Driver {
         Duration::from_millis(self.rng.random_range(range))
     }
 
-    fn note(&mut self, fault: Fault, target: &str) {
+    fn log_fault(&mut self, fault: Fault, target: &str) {
         let seconds = self.started.elapsed().as_secs_f32();
         self.history
             .push(format!("{seconds:6.1} s  {fault:?} {target}"));
@@ -330,14 +331,14 @@ impl Driver {
     }
 
     /// Waits until each flow that depends on nothing `broken` has delivered a new message.
-    async fn expect_progress(&self, broken: &[String]) -> Result<(), String> {
+    async fn expect_progress(&self, unavailable: &[String]) -> Result<(), String> {
         let is_removed = |flow: &Flow| {
             let routes = self.routes.as_ref();
             routes.is_some_and(|routes| routes.is_removed(&flow.name))
         };
         let mut waiting = Vec::new();
         for flow in self.deployment.flows.all() {
-            if !is_removed(&flow) && !broken.iter().any(|part| flow.depends_on(part)) {
+            if !is_removed(&flow) && !unavailable.iter().any(|part| flow.depends_on(part)) {
                 let next = flow.record().acknowledged;
                 waiting.push((flow, next));
             }
@@ -380,8 +381,8 @@ impl Driver {
                 let found = flow.violations(self.lost_connections).into_iter();
                 violations.extend(found.map(|violation| format!("{}: {violation}", flow.name)));
             }
-            let strays = self.deployment.flows.strays().into_iter().take(10);
-            violations.extend(strays.map(|stray| format!("unexpected message {stray}")));
+            let misrouted = self.deployment.flows.misrouted().into_iter().take(10);
+            violations.extend(misrouted.map(|message| format!("unexpected message {message}")));
             if pending.is_empty() || Instant::now() >= deadline {
                 return to_result(&[pending, violations].concat());
             }
@@ -396,19 +397,20 @@ impl Driver {
     ) -> Result<BTreeMap<String, Vec<u64>>, String> {
         let mut dead: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for gateway in &self.deployment.gateways {
-            for letter in gateway.list("deadletters?payload=1&").await? {
-                let payload = letter["payload"].as_str().unwrap_or_default();
+            for dead_letter in gateway.list("deadletters?payload=1&").await? {
+                let payload = dead_letter["payload"].as_str().unwrap_or_default();
                 let (flow, number) = parse(payload.as_bytes()).unwrap_or_default();
                 // The broker had queued it for a route that an edit removed.
-                if flow == "mosquitto-rabbit-spare" && letter["cause"] == "bad_name" {
+                if flow == "mosquitto-rabbit-spare" && dead_letter["cause"] == "bad_name" {
                     continue;
                 }
                 let numbers = dead.entry(flow.to_owned()).or_default();
                 numbers.push(number);
                 // A message can be in flight at several connection losses in a row, but rarely.
-                let is_poison = self.lost_connections && letter["cause"] == "attempts_exhausted";
+                let is_poison =
+                    self.lost_connections && dead_letter["cause"] == "attempts_exhausted";
                 if numbers.len() == 1 + usize::from(is_poison) {
-                    violations.push(format!("{flow}: unexpected dead letter: {letter}"));
+                    violations.push(format!("{flow}: unexpected dead letter: {dead_letter}"));
                 }
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// What the route of a flow guarantees.
+/// The delivery guarantee of a flow's route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guarantee {
     AtLeastOnce,
@@ -20,11 +20,11 @@ pub(crate) struct Flow {
     pub(crate) ordered: bool,
     /// The route, the source and the destination. If empty, the flow depends on everything.
     pub(crate) path: Vec<String>,
-    record: Mutex<Record>,
+    record: Mutex<FlowRecord>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Record {
+pub(crate) struct FlowRecord {
     /// Earlier messages were sent before the deployment was ready, and are not checked.
     pub(crate) first_checked: u64,
     /// The producer has an acknowledgement for all lower numbers.
@@ -52,7 +52,7 @@ impl Flow {
         self
     }
 
-    pub(crate) fn record(&self) -> MutexGuard<'_, Record> {
+    pub(crate) fn record(&self) -> MutexGuard<'_, FlowRecord> {
         self.record.lock().unwrap()
     }
 
@@ -130,7 +130,7 @@ pub(crate) struct Flows {
     /// The destination that this handle records arrivals for.
     destination: String,
     /// Payloads that arrived at a destination that they were not sent to.
-    strays: Arc<Mutex<BTreeSet<String>>>,
+    misrouted: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Flows {
@@ -139,7 +139,7 @@ impl Flows {
     }
 
     /// Returns a handle for the consumers at one destination.
-    pub(crate) fn at(&self, destination: &str) -> Self {
+    pub(crate) fn for_destination(&self, destination: &str) -> Self {
         Self {
             destination: destination.to_owned(),
             ..self.clone()
@@ -150,12 +150,12 @@ impl Flows {
         self.by_name.lock().unwrap().values().cloned().collect()
     }
 
-    pub(crate) fn strays(&self) -> BTreeSet<String> {
-        self.strays.lock().unwrap().clone()
+    pub(crate) fn misrouted(&self) -> BTreeSet<String> {
+        self.misrouted.lock().unwrap().clone()
     }
 
     /// Records that a consumer received `payload`. Call it before acknowledging the message.
-    pub(crate) fn arrived(&self, payload: &[u8]) {
+    pub(crate) fn record_arrival(&self, payload: &[u8]) {
         let flows = self.by_name.lock().unwrap();
         let is_expected = |flow: &Flow| flow.path.last().is_none_or(|to| *to == self.destination);
         match parse(payload).and_then(|(name, number)| Some((flows.get(name)?, number))) {
@@ -165,8 +165,8 @@ impl Flows {
                 record.highest_arrival = record.highest_arrival.max(Some(number));
             }
             _ => {
-                let stray = format!("\"{}\" at {}", payload.escape_ascii(), self.destination);
-                self.strays.lock().unwrap().insert(stray);
+                let description = format!("\"{}\" at {}", payload.escape_ascii(), self.destination);
+                self.misrouted.lock().unwrap().insert(description);
             }
         }
     }

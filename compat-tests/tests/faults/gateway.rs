@@ -1,4 +1,4 @@
-//! A gateway process that keeps its folder, key and ports across restarts.
+//! A gateway process that keeps its directory, key and ports across restarts.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -14,30 +14,30 @@ use weida::Identity;
 use weida_testkit::{Process, Ready, Signal, bin, free_address};
 
 use crate::ClientResult;
-use crate::world::PATIENCE;
+use crate::world::TIMEOUT;
 
 const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
 
 pub(crate) struct Gateway {
     pub(crate) name: String,
     pub(crate) fingerprint: String,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     admin: SocketAddr,
     process: Option<Process>,
 }
 
 impl Gateway {
-    /// Prepares a folder below `parent`. The gateway is not started.
+    /// Prepares a directory below `parent`. The gateway is not started.
     pub(crate) fn new(parent: &Path, name: &str) -> Self {
         let identity = Identity::generate().unwrap();
         let gateway = Self {
             name: name.to_owned(),
             fingerprint: identity.fingerprint().unwrap().to_string(),
-            folder: parent.join(name),
+            dir: parent.join(name),
             admin: free_address(),
             process: None,
         };
-        std::fs::create_dir(&gateway.folder).unwrap();
+        std::fs::create_dir(&gateway.dir).unwrap();
         gateway.write_file("identity.key", &identity.to_pem().unwrap());
         gateway.write_file("admin.token", TOKEN);
         gateway
@@ -46,7 +46,7 @@ impl Gateway {
     pub(crate) fn write_file(&self, name: &str, text: &str) {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(self.folder.join(name)).unwrap();
+        let mut file = options.open(self.dir.join(name)).unwrap();
         file.write_all(text.as_bytes()).unwrap();
     }
 
@@ -63,9 +63,9 @@ impl Gateway {
     pub(crate) async fn start(&mut self) -> Result<(), String> {
         let process = Process::builder(bin("weida-gateway").unwrap())
             .args(["--config", "gateway.toml", "run"])
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .ready(Ready::Line("ready".to_owned()))
-            .ready_within(PATIENCE);
+            .ready_within(TIMEOUT);
         let process = process.spawn().await;
         self.process = Some(process.map_err(|error| format!("{}: {error}", self.name))?);
         Ok(())
@@ -79,10 +79,10 @@ impl Gateway {
     /// Ends the process with `signal`, and fails if it does not exit in time or has panicked.
     pub(crate) async fn stop(&mut self, signal: Signal) -> Result<(), String> {
         self.signal(signal)?;
-        let exited = self.process.as_mut().unwrap().wait(PATIENCE).await.unwrap();
+        let exited = self.process.as_mut().unwrap().wait(TIMEOUT).await.unwrap();
         let log = self.save_log();
         if exited.is_none() {
-            return Err(format!("{} did not exit within {PATIENCE:?}", self.name));
+            return Err(format!("{} did not exit within {TIMEOUT:?}", self.name));
         }
         match log.iter().find(|line| line.contains("panicked")) {
             Some(line) => Err(format!("{}: {line}", self.name)),
@@ -99,7 +99,7 @@ impl Gateway {
             process.kill().unwrap();
         }
         let lines = [process.stdout(), process.stderr()].concat();
-        let path = self.folder.join("gateway.log");
+        let path = self.dir.join("gateway.log");
         let log = OpenOptions::new().append(true).create(true).open(path);
         writeln!(log.unwrap(), "{}\n", lines.join("\n")).unwrap();
         lines
@@ -107,12 +107,12 @@ impl Gateway {
 
     /// Calls the admin API. `path` follows `/api/v1/`.
     pub(crate) async fn api(&self, method: &str, path: &str) -> Result<Value, String> {
-        let response = timeout(PATIENCE, self.call(method, path)).await;
+        let response = timeout(TIMEOUT, self.call(method, path)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
         response.map_err(|error| format!("{}: {method} {path}: {error}", self.name))
     }
 
-    /// Reloads the configuration. The gateway gives up reading it after 10 s, which a busy machine
+    /// Reloads the configuration. The gateway times out reading it after 10 s, which a busy machine
     /// can exceed, so that error is retried.
     pub(crate) async fn reload(&self) -> Result<(), String> {
         let mut retries = 0;

@@ -8,7 +8,7 @@
 //! - No message arrives twice until a connection is lost.
 //! - Only poison messages and those of a removed route become dead letters, since no destination
 //!   here rejects anything.
-//! - A fault stalls only the flows that it touches, and all flows recover.
+//! - A fault stalls only the flows that it affects, and all flows recover.
 //! - The counters of every route balance.
 //!
 //! The faults include restarts of the brokers. The long tier (`WEIDA_LONG`) adds kills of RabbitMQ

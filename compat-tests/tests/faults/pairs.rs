@@ -74,7 +74,7 @@ const TUNINGS: &[&str] = &[
 ];
 
 /// The editable configuration of the gateway under test.
-pub(crate) struct RouteTable {
+pub(crate) struct EditableRoutes {
     /// Everything except the routes.
     preamble: String,
     routes: Vec<Route>,
@@ -95,7 +95,7 @@ struct Route {
     is_removed: bool,
 }
 
-impl RouteTable {
+impl EditableRoutes {
     pub(crate) fn config(&self) -> String {
         let mut config = self.preamble.clone();
         for route in self.routes.iter().filter(|route| !route.is_removed) {
@@ -258,8 +258,8 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
     let mosquitto = deployment.mosquitto("mosquitto").await;
     let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
-    let gateway = Gateway::new(deployment.folder.path(), "gateway");
-    let hub = Gateway::new(deployment.folder.path(), "hub");
+    let gateway = Gateway::new(deployment.dir.path(), "gateway");
+    let hub = Gateway::new(deployment.dir.path(), "hub");
     let hub_url = deployment
         .weida_link("hub", &hub.fingerprint, hub_weida)
         .await;
@@ -347,7 +347,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
          [gateway]
          data_dir = 'data'\n"
     );
-    let routes = RouteTable { preamble, routes };
+    let routes = EditableRoutes { preamble, routes };
     gateway.configure(&routes.config());
     deployment.gateways = vec![gateway, hub];
     let result = driver::run(deployment, Some(routes), driver::seed(), 2).await;

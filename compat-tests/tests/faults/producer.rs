@@ -22,7 +22,7 @@ use weida::{
 
 use crate::ClientResult;
 use crate::flow::{Flow, Flows};
-use crate::world::PATIENCE;
+use crate::world::TIMEOUT;
 
 /// Messages that a producer sends before it waits for their acknowledgements.
 const BURST: u64 = 4;
@@ -59,8 +59,8 @@ pub(crate) enum Producer {
 }
 
 impl Producer {
-    /// Whether the client has to be told that the gateway restarted. QUIC has no reset that would
-    /// tell it before the idle timeout.
+    /// Returns whether the client must be restarted with the gateway. A QUIC client would otherwise
+    /// notice only at its idle timeout.
     pub(crate) const fn connects_over_quic(&self) -> bool {
         matches!(self, Self::Push(_) | Self::Request(_))
     }
@@ -147,11 +147,11 @@ async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
     let (client, mut events) = AsyncClient::new(options, BURST as usize);
     loop {
         let burst = next_burst(flow).await;
-        let mut open = burst.len();
+        let mut unacked = burst.len();
         for payload in burst {
             client.try_publish(topic, QoS::AtLeastOnce, false, payload)?;
         }
-        while open > 0 {
+        while unacked > 0 {
             let Event::Incoming(Incoming::PubAck(ack)) = events.poll().await? else {
                 continue;
             };
@@ -159,13 +159,13 @@ async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
                 PubAckReason::Success | PubAckReason::NoMatchingSubscribers => flow.acknowledge(),
                 reason => return Err(format!("PUBACK {reason:?}").into()),
             }
-            open -= 1;
+            unacked -= 1;
         }
     }
 }
 
-/// Connects to a NATS server. The token is cancelled when the connection is lost: the client
-/// reconnects by itself, but what it was waiting for never arrives.
+/// Connects to a NATS server. The token is cancelled when the connection is lost, because pending
+/// replies never arrive after the client's automatic reconnect.
 pub(crate) async fn nats_client(
     server: SocketAddr,
 ) -> ClientResult<(async_nats::Client, CancellationToken)> {
@@ -203,7 +203,7 @@ pub(crate) async fn with_channel<F: Future<Output = ClientResult>>(
 ) -> ClientResult {
     let url = format!("amqp://guest:guest@{broker}/%2f");
     let connecting = lapin::Connection::connect(&url, ConnectionProperties::default());
-    let connection = timeout(PATIENCE, connecting).await??;
+    let connection = timeout(TIMEOUT, connecting).await??;
     // lapin does not fail every pending operation when the connection ends.
     let lost = async {
         while connection.status().connected() {
@@ -321,7 +321,7 @@ async fn request(url: &str, flow: &Flow, flows: &Flows) -> ClientResult {
             flow.acknowledge();
             let meta = TransferMeta::default().with_topic(&*flow.name);
             let reply = requester.request_with(meta, payload.as_bytes()).await?;
-            flows.arrived(&reply.collect(1024).await?);
+            flows.record_arrival(&reply.collect(1024).await?);
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use weida_testkit::bin;
 
-use crate::world::{Gateway, finish};
+use crate::world::{Gateway, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn item_16_status_answers_for_scripts() {
+async fn status_works_as_a_probe() {
     let gateway = Gateway::quickstart(&[]).await;
     let binary = bin("weida-gateway").unwrap();
     let line = gateway
@@ -17,18 +17,19 @@ async fn item_16_status_answers_for_scripts() {
     let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
     let admin = ready["admin"].as_str().unwrap();
     for probe in ["--ready", "--live"] {
-        let (code, out, stderr) = finish(&binary, &["status", probe, "--url", admin], b"").await;
+        let (code, out, stderr) =
+            run_command(&binary, &["status", probe, "--url", admin], b"").await;
         assert_eq!(code, Some(0), "{stderr}");
         assert!(out.is_empty(), "a probe is silent");
     }
-    let (code, out, _) = finish(&binary, &["status", "--json", "--url", admin], b"").await;
+    let (code, out, _) = run_command(&binary, &["status", "--json", "--url", admin], b"").await;
     assert_eq!(code, Some(0));
     let status: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(
         status["detail"]["status"]["fingerprint"],
         gateway.fingerprint.as_str()
     );
-    let (code, _, _) = finish(
+    let (code, _, _) = run_command(
         &binary,
         &["status", "--ready", "--url", "http://127.0.0.1:1"],
         b"",

@@ -3,29 +3,29 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
-mod accepted;
+mod admin_access;
 mod bridged;
 mod clients;
 #[expect(dead_code, reason = "shared with the other test tier")]
 #[path = "../shared/counting_peer.rs"]
 mod counting_peer;
-mod crowds;
-mod endings;
+mod end_to_end_acks;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../examples/rumqttd.rs"]
 mod example;
+mod examples;
+mod floods;
 mod lifecycle;
-mod operators;
+mod many_clients;
 mod outages;
 mod pairs;
+mod peer_loss;
 mod quickstart;
 mod rabbit;
 #[path = "../shared/raw_mqtt.rs"]
 mod raw_mqtt;
 mod reloads;
-mod storms;
-mod told;
-mod uses;
+mod signals;
 #[expect(dead_code, reason = "shared with the other test tier")]
 #[path = "../shared/world.rs"]
 mod world;

@@ -4,17 +4,16 @@ use weida_testkit::eventually;
 
 use crate::counting_peer::Peer;
 use crate::raw_mqtt::{Client, publish};
-use crate::world::{Gateway, PATIENCE, common};
+use crate::world::{Gateway, TIMEOUT, base_config};
 
-/// The queue of a route is full and its sources stand still; when the destination returns everything moves again, and nobody did
-/// anything about it.
+/// The route applies backpressure while its destination is down, and recovers without intervention.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_6_a_full_queue_empties_by_itself() {
+async fn full_route_recovers_when_its_destination_returns() {
     const EACH: u16 = 50;
     let mut peer = Peer::start().await;
-    peer.leave().await;
+    peer.stop().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
-    let text = common(&format!(
+    let text = base_config(&format!(
         r##"
 [[route]]
 name = "readings"
@@ -31,21 +30,21 @@ buffer = {{ messages = 90 }}
         for id in 1..=EACH {
             let number = (client * EACH + id).to_string();
             let packet = publish("plant/7/count", id, number.as_bytes());
-            connected.say(&packet).await;
+            connected.send(&packet).await;
         }
         clients.push(connected);
     }
     let queued = r#"weida_gateway_route_queued{route="readings"}"#;
     gateway.metric_reaches(queued, 100.0).await;
-    let held = gateway.metric(queued).await.unwrap();
-    assert!(held <= 101.0, "{held} in a queue of 100");
-    peer.come_back().await;
+    let queued_count = gateway.metric(queued).await.unwrap();
+    assert!(queued_count <= 101.0, "{queued_count} in a queue of 100");
+    peer.restart().await;
     let all = usize::from(EACH) * clients.len();
-    let arrived = eventually(|| peer.distinct() == all, PATIENCE).await;
+    let arrived = eventually(|| peer.distinct() == all, TIMEOUT).await;
     println!(
-        "{held} of {all} were in the queue, {} arrived",
+        "{queued_count} of {all} were in the queue, {} arrived",
         peer.distinct()
     );
     assert!(arrived, "{} of {all}", peer.distinct());
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }

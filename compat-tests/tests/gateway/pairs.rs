@@ -22,7 +22,7 @@ const MESSAGES: usize = 200;
 const PROBE: &[u8] = b"probe";
 
 /// One end of a route, with the peer behind it.
-struct End {
+struct RouteEndFixture {
     /// The configuration tables that this end needs.
     tables: String,
     /// The value of the route's `from` or `to`.
@@ -33,7 +33,7 @@ struct End {
     peer: LocalBoxFuture<'static, ()>,
 }
 
-impl End {
+impl RouteEndFixture {
     fn new(tables: String, route_end: &str, peer: impl Future<Output = ()> + 'static) -> Self {
         Self {
             tables,
@@ -54,8 +54,8 @@ fn payload(index: usize) -> Vec<u8> {
 }
 
 async fn route_delivers_every_payload(
-    source: impl AsyncFnOnce(Outgoing) -> End,
-    destination: impl AsyncFnOnce(Incoming) -> End,
+    source: impl AsyncFnOnce(Outgoing) -> RouteEndFixture,
+    destination: impl AsyncFnOnce(Incoming) -> RouteEndFixture,
 ) {
     let (send, outgoing) = mpsc::channel(MESSAGES);
     let (incoming, mut received) = mpsc::channel(MESSAGES);

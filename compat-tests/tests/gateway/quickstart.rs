@@ -2,9 +2,8 @@
 
 use crate::world::Gateway;
 
-/// `--demo` shows a message each way without any foreign client.
 #[tokio::test(flavor = "multi_thread")]
-async fn item_16_the_demo_publishes_and_receives_by_itself() {
+async fn demo_runs_without_external_clients() {
     let gateway = Gateway::quickstart(&["--demo"]).await;
     let line = gateway
         .process

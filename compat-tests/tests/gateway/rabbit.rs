@@ -1,3 +1,3 @@
 //! AMQP 0-9-1 tests that need no RabbitMQ server.
 
-mod joined;
+mod connection_resets;

@@ -3,12 +3,12 @@
 use weida_testkit::free_port;
 use weida_zmq::{Context, PushSocket};
 
-use crate::world::{GENERATION, Gateway, PATIENCE, reload, reloads};
+use crate::world::{GENERATION, Gateway, TIMEOUT, reload, reloads};
 
-/// A socket that cannot be bound after its configuration has changed is served by the first reload that finds it free, although nothing
-/// else has changed.
+/// A socket that a reload failed to bind is bound by a later reload, even if the configuration is
+/// unchanged.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_4_what_a_reload_could_not_open_is_tried_again() {
+async fn reload_retries_a_socket_that_failed_to_open() {
     let admin = free_port();
     let configuration = |max: &str| {
         format!(
@@ -53,7 +53,7 @@ bind = "127.0.0.1:{admin}"
     let next = configuration("512KiB");
     reload(&mut gateway, folder.path(), &next);
     gateway.metric_reaches(GENERATION, 2.0).await;
-    assert!(gateway.process.line("LIF012", PATIENCE).await.is_some());
+    assert!(gateway.process.line("LIF012", TIMEOUT).await.is_some());
     reload(&mut gateway, folder.path(), &next);
     gateway.metric_reaches(&reloads("unchanged"), 1.0).await;
 

@@ -1,5 +1,4 @@
-//! Floods: what a peer can make a runtime hold, and for how long.
-//! `[weida 16: INV-1, INV-4, INV-11; S8-22]`
+//! Tests that floods of streams and subscriptions use bounded memory.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,220 +10,222 @@ use weida::{Identity, Runtime, RuntimeConfig};
 use weida_core::codes;
 
 use crate::everywhere;
-use crate::memory::{most_during, settled};
+use crate::fixture::{Case, Fixture};
+use crate::memory::{peak_during, settled_allocations};
 use crate::raw::{
-    Dial, HELLO, Raw, data, eventually, frame, goes_on, loopback, socket, stopped, subscription,
+    DialOptions, HELLO, Raw, assert_stopped, data, eventually, frame, is_unstopped, loopback,
+    socket, subscription,
 };
 use crate::subject::Tuning;
-use crate::world::{Case, World};
 
 everywhere! {
-    inv_1_heads_beyond_the_slots_wait
-    inv_1_more_stalled_heads_than_are_read
-    inv_1_ten_thousand_garbage_streams
-    inv_11_cursors_for_reports_nobody_ordered
+    headers_wait_when_all_slots_are_stalled
+    stalled_headers_use_bounded_memory
+    invalid_streams_leak_no_memory
+    unrequested_cursor_streams_leak_no_memory
 }
 
-/// Less than the smallest thing that could be kept of a stream, a number with a
-/// place in a table.
-const LEFT_BYTES: usize = 8;
+/// Allowed leak per stream, less than any per-stream state could occupy.
+const MAX_LEAK_BYTES: usize = 8;
 
-/// A head for which there is no slot is not read, whole as it may be, until the
-/// time of a stalled one is over.
-async fn inv_1_heads_beyond_the_slots_wait(case: Case) {
+/// When all header slots are stalled, even a complete header waits until one times out.
+async fn headers_wait_when_all_slots_are_stalled(case: Case) {
     let stall = Duration::from_millis(400);
     let tuning = Tuning {
         max_header_streams: 3,
         header_timeout_ms: 400,
         ..Tuning::default()
     };
-    let mut world = World::tuned(case, &tuning).await;
-    // One slot is left: nobody waits.
-    let begun = Instant::now();
-    let _two = [world.raw.uni(&[0x57]).await, world.raw.uni(&[0x57]).await];
-    world.survives().await;
-    assert!(begun.elapsed() < stall, "{:?}", begun.elapsed());
+    let mut fixture = Fixture::connect_with(case, &tuning).await;
+    // One slot is still free.
+    let started = Instant::now();
+    let _two = [
+        fixture.raw.uni(&[0x57]).await,
+        fixture.raw.uni(&[0x57]).await,
+    ];
+    fixture.assert_alive().await;
+    assert!(started.elapsed() < stall, "{:?}", started.elapsed());
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut stalled = Vec::new();
     for _ in 0..3 {
-        stalled.push(world.raw.uni(&[0x57]).await);
+        stalled.push(fixture.raw.uni(&[0x57]).await);
     }
-    world.survives().await;
-    assert!(begun.elapsed() >= stall, "{:?}", begun.elapsed());
+    fixture.assert_alive().await;
+    assert!(started.elapsed() >= stall, "{:?}", started.elapsed());
     for stream in &stalled {
-        stopped(stream, 3).await;
+        assert_stopped(stream, 3).await;
     }
 }
 
-/// Each announces 4 MiB. What came of a head is kept while it is read, the rest
-/// is not made room for, and somebody else is served as if nothing were.
-async fn inv_1_more_stalled_heads_than_are_read(case: Case) {
-    const ANNOUNCED: &[u8] = b"\x57\x01\x80\x40\x00\x00";
-    const ANNOUNCED_BYTES: usize = 4 << 20;
-    const CAME_BYTES: usize = 16 << 10;
+/// Each stream declares a 4 MiB header. Only received bytes are buffered, and another peer is still
+/// served.
+async fn stalled_headers_use_bounded_memory(case: Case) {
+    const PREAMBLE: &[u8] = b"\x57\x01\x80\x40\x00\x00";
+    const DECLARED_BYTES: usize = 4 << 20;
+    const RECEIVED_BYTES: usize = 16 << 10;
     if !weida_testkit::in_own_process() {
         return;
     }
     let tuning = Tuning {
         header_timeout_ms: 1_000,
-        max_header_bytes: ANNOUNCED_BYTES as u64,
+        max_header_bytes: DECLARED_BYTES as u64,
         ..Tuning::default()
     };
-    let mut world = World::silent(case, &tuning).await;
-    world.raw.say(HELLO).await;
-    world.raw.hears().await;
-    if let Some(outcome) = world.dialled().await {
+    let mut fixture = Fixture::without_hello(case, &tuning).await;
+    fixture.raw.write_stream(HELLO).await;
+    fixture.raw.read_stream().await;
+    if let Some(outcome) = fixture.connect_result().await {
         assert_eq!(outcome, Ok(()));
     }
-    let neighbour = world.neighbour().await;
-    world.survives().await;
-    world.serves(&neighbour).await;
-    let long = [ANNOUNCED, &vec![0; CAME_BYTES]].concat();
-    let mut left = 0;
-    // The first round fills the tables of streams.
+    let other_peer = fixture.connect_other_peer().await;
+    fixture.assert_alive().await;
+    fixture.assert_serves(&other_peer).await;
+    let long = [PREAMBLE, &vec![0; RECEIVED_BYTES]].concat();
+    let mut leaked = 0;
+    // The first round warms up the stream tables.
     for _ in 0..2 {
-        let before = settled().await;
+        let before = settled_allocations().await;
         let stalling = async {
             let mut stalled = Vec::new();
-            for at in 0..128 {
-                let bytes = if at % 2 == 0 { &long[..] } else { ANNOUNCED };
-                stalled.push(world.raw.uni(bytes).await);
+            for index in 0..128 {
+                let bytes = if index % 2 == 0 { &long[..] } else { PREAMBLE };
+                stalled.push(fixture.raw.uni(bytes).await);
             }
-            world.serves(&neighbour).await;
+            fixture.assert_serves(&other_peer).await;
             for stream in &stalled {
                 assert!(
-                    goes_on(stream).await,
+                    is_unstopped(stream).await,
                     "the other peer was served before the timeout"
                 );
             }
-            // Behind them all, and read once their time is over.
-            world.survives().await;
+            // This transfer is read once the stalled streams have timed out.
+            fixture.assert_alive().await;
             stalled
         };
-        let (stalled, most) = most_during(stalling).await;
-        assert!(most < 2 * ANNOUNCED_BYTES, "{most}");
+        let (stalled, peak) = peak_during(stalling).await;
+        assert!(peak < 2 * DECLARED_BYTES, "{peak}");
         for stream in &stalled {
-            stopped(stream, 3).await;
+            assert_stopped(stream, 3).await;
         }
         drop(stalled);
-        world.survives().await;
-        left = settled().await.saturating_sub(before);
+        fixture.assert_alive().await;
+        leaked = settled_allocations().await.saturating_sub(before);
     }
-    // Less than what came of eight of them.
-    assert!(left < 8 * CAME_BYTES, "{left}");
+    assert!(leaked < 8 * RECEIVED_BYTES, "{leaked}");
 }
 
-/// What is wrong with each stream costs that stream and nothing else.
-async fn inv_1_ten_thousand_garbage_streams(case: Case) {
+async fn invalid_streams_leak_no_memory(case: Case) {
     const STREAMS: usize = 10_000;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let mut world = World::greeted(case).await;
-    garbage(&mut world, STREAMS / 2).await;
-    let before = settled().await;
-    garbage(&mut world, STREAMS / 2).await;
-    let left = settled().await.saturating_sub(before);
-    assert!(left < STREAMS / 2 * LEFT_BYTES, "{left}");
-    world.took_nothing();
+    let mut fixture = Fixture::connect(case).await;
+    send_invalid_streams(&mut fixture, STREAMS / 2).await;
+    let before = settled_allocations().await;
+    send_invalid_streams(&mut fixture, STREAMS / 2).await;
+    let leaked = settled_allocations().await.saturating_sub(before);
+    assert!(leaked < STREAMS / 2 * MAX_LEAK_BYTES, "{leaked}");
+    fixture.assert_nothing_delivered();
 }
 
-async fn garbage(world: &mut World, streams: usize) {
-    let whole = data(world.path());
-    for at in 0..streams {
-        match at % 5 {
-            0 => world.raw.say(&whole[..3 + at % 5]).await,
-            1 => world.raw.say(&data(&format!("/nobody/{at}"))).await,
-            2 => {
-                let withdrawn = subscription(4, "/md", &at.to_string());
-                world.raw.say(&withdrawn).await;
+async fn send_invalid_streams(fixture: &mut Fixture, streams: usize) {
+    let complete = data(fixture.path());
+    for index in 0..streams {
+        match index % 5 {
+            0 => fixture.raw.write_stream(&complete[..3 + index % 5]).await,
+            1 => {
+                fixture
+                    .raw
+                    .write_stream(&data(&format!("/nobody/{index}")))
+                    .await
             }
-            3 => drop(world.raw.uni(&frame(6, &[0xA1, 0x00, 0x07])).await),
+            2 => {
+                let unsubscribe = subscription(4, "/md", &index.to_string());
+                fixture.raw.write_stream(&unsubscribe).await;
+            }
+            3 => drop(fixture.raw.uni(&frame(6, &[0xA1, 0x00, 0x07])).await),
             _ => {
-                let mut cut = world.raw.uni(&whole[..whole.len() - 1]).await;
-                drop(cut.reset(3_u32.into()));
+                let mut truncated = fixture.raw.uni(&complete[..complete.len() - 1]).await;
+                drop(truncated.reset(3_u32.into()));
             }
         }
-        if at % 64 == 0 {
+        if index % 64 == 0 {
             tokio::task::yield_now().await;
         }
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-async fn inv_11_cursors_for_reports_nobody_ordered(case: Case) {
+async fn unrequested_cursor_streams_leak_no_memory(case: Case) {
     const CURSORS: u32 = 5_000;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let mut world = World::greeted(case).await;
-    cursors(&mut world, 0..CURSORS).await;
-    let before = settled().await;
-    cursors(&mut world, CURSORS..2 * CURSORS).await;
-    let left = settled().await.saturating_sub(before);
-    assert!(left < CURSORS as usize * LEFT_BYTES, "{left}");
+    let mut fixture = Fixture::connect(case).await;
+    send_cursor_streams(&mut fixture, 0..CURSORS).await;
+    let before = settled_allocations().await;
+    send_cursor_streams(&mut fixture, CURSORS..2 * CURSORS).await;
+    let leaked = settled_allocations().await.saturating_sub(before);
+    assert!(leaked < CURSORS as usize * MAX_LEAK_BYTES, "{leaked}");
 }
 
-async fn cursors(world: &mut World, ids: Range<u32>) {
+async fn send_cursor_streams(fixture: &mut Fixture, ids: Range<u32>) {
     for id in ids {
         let head = [&[0xA1, 0x00, 0x1A][..], &id.to_be_bytes()].concat();
         let records = [0x02, 0x03, 0x06, 0x00, 0x10];
         let cursor = [frame(6, &head), records.to_vec()].concat();
-        let cursor = world.raw.uni(&cursor).await;
+        let cursor = fixture.raw.uni(&cursor).await;
         if id % 100 == 0 {
-            stopped(&cursor, 3).await;
+            assert_stopped(&cursor, 3).await;
         }
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-/// Random bytes on both kinds of stream: whatever comes of the connection,
-/// nobody else notices.
 #[tokio::test]
-async fn inv_1_random_bytes_cost_their_sender_alone() {
+async fn random_bytes_affect_only_their_sender() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let served = crate::subject::serve(crate::subject::Subject::Ours, &Tuning::default()).await;
-    let honest = Raw::dial(served.addr).await;
-    // One socket, so that what grows is the runtime's and not ours.
+    let server = crate::subject::serve(crate::subject::Subject::Ours, &Tuning::default()).await;
+    let other_peer = Raw::dial(server.addr).await;
+    // Reuse one socket, so that any growth is the runtime's.
     let socket = socket();
     let mut before = 0;
     let mut random = StdRng::seed_from_u64(17);
     for round in 0..60 {
-        // The first rounds fill the allocator and the buffers of sockets.
+        // The first rounds warm up the allocator and the socket buffers.
         if round == 30 {
-            before = settled().await;
+            before = settled_allocations().await;
         }
-        let dial = Dial {
+        let dial = DialOptions {
             from: Some(socket.clone()),
-            ..Dial::default()
+            ..DialOptions::default()
         };
-        let hostile = dial.dial(served.addr).await.unwrap().greeted().await;
+        let hostile = dial.dial(server.addr).await.unwrap().with_hello().await;
         for _ in 0..50 {
             let mut bytes = vec![0; random.random_range(0..200)];
             random.fill(&mut bytes[..]);
             if random.random_bool(0.7) && bytes.len() > 3 {
-                // Past the preamble more often than chance would have it.
+                // Make most preambles valid.
                 bytes[0] = 0x57;
                 bytes[1] %= 9;
                 bytes[2] %= 0x40;
             }
-            hostile.say(&bytes).await;
+            hostile.write_stream(&bytes).await;
         }
-        hostile.closed_with(codes::PROTOCOL_VIOLATION).await;
+        hostile.assert_closed_with(codes::PROTOCOL_VIOLATION).await;
     }
     let echo = [data("/echo"), b"ping".to_vec()].concat();
-    assert!(honest.request(&echo).await.ends_with(b"ping"));
-    honest.is_open();
-    let left = settled().await.saturating_sub(before);
-    assert!(left < 128 << 10, "{left}");
+    assert!(other_peer.request(&echo).await.ends_with(b"ping"));
+    other_peer.assert_open();
+    let leaked = settled_allocations().await.saturating_sub(before);
+    assert!(leaked < 128 << 10, "{leaked}");
 }
 
-/// Past the limit the connection goes, and every filter it held with it.
 #[tokio::test]
-async fn inv_4_s8_22_filters_end_with_their_connection() {
+async fn subscriptions_are_removed_with_their_connection() {
     let config = RuntimeConfig::default();
     assert_eq!(config.limits.max_subscriptions, 256);
     let runtime = Runtime::new(config).unwrap();
@@ -234,24 +235,26 @@ async fn inv_4_s8_22_filters_end_with_their_connection() {
     let binding = listener.bind_quic(loopback(), identity).await.unwrap();
 
     let modest = Raw::dial(binding.local_addr()).await;
-    modest.say(&subscription(3, "/md", "a.b")).await;
+    modest.write_stream(&subscription(3, "/md", "a.b")).await;
     let greedy = Raw::dial(binding.local_addr()).await;
-    for at in 0..256 {
+    for index in 0..256 {
         greedy
-            .say(&subscription(3, "/md", &format!("a.{at}")))
+            .write_stream(&subscription(3, "/md", &format!("a.{index}")))
             .await;
     }
     eventually(|| publisher.filter_count() == 257).await;
     assert_eq!(publisher.subscriber_count(), 2);
-    greedy.is_open();
+    greedy.assert_open();
 
-    greedy.say(&subscription(3, "/md", "one more")).await;
-    greedy.closed_with(codes::LIMIT_EXCEEDED).await;
+    greedy
+        .write_stream(&subscription(3, "/md", "one more"))
+        .await;
+    greedy.assert_closed_with(codes::LIMIT_EXCEEDED).await;
     eventually(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.subscriber_count(), 1);
-    modest.is_open();
+    modest.assert_open();
 
-    // The other ends its connection itself.
+    // A close by the peer also removes its subscriptions.
     modest.connection.close(0_u32.into(), b"");
     eventually(|| publisher.filter_count() == 0).await;
     assert_eq!(publisher.subscriber_count(), 0);

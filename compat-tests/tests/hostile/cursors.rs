@@ -1,8 +1,7 @@
-//! Records of reports that were ordered, from a reporter that means harm.
-//! `[wire 14, 17]`, `[weida 16: INV-11]`
+//! Tests of malformed and abusive cursor reports.
 //!
-//! The runtime under test orders the reports: as the server in its replies, as
-//! the client in what it pushes.
+//! The runtime under test requests the reports: as a server in its replies, and as a client in its
+//! pushes.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -12,28 +11,28 @@ use tokio::sync::{mpsc, oneshot};
 use weida_core::codes;
 use weida_protocol::{DataHeader, Decoded, decode_head};
 
-use crate::memory::{allocated, most_during};
-use crate::raw::{Raw, RawServer, data, frame, soon, stopped};
+use crate::fixture::{Case, Role};
+use crate::memory::{allocated, peak_during};
+use crate::raw::{Raw, RawServer, assert_stopped, data, frame, soon};
 use crate::subject::Subject;
-use crate::world::{Case, Role};
 use crate::{everywhere, ours};
 
 everywhere! {
-    wire_17_21_a_level_that_is_none
-    wire_17_21_half_a_record_at_fin
-    wire_14_records_in_any_shape_are_taken
-    wire_14_a_reset_report_just_ends
+    reserved_level_closes_the_connection
+    truncated_record_closes_the_connection
+    unusual_but_valid_records_are_accepted
+    reset_ends_a_report_without_error
 }
 
 ours! {
-    wire_14_one_stream_for_each_report
-    inv_11_records_without_end
-    inv_11_reports_that_stay_open
+    second_stream_for_a_report_is_stopped
+    endless_records_use_bounded_memory
+    idle_open_reports_use_little_memory
 }
 
-/// What one report said: its place among those ordered, and the offset of
-/// level 2; `None` once it is over.
-type Heard = (usize, Option<u64>);
+/// A report's index and its offset for `Accepted`. The offset [`REPORT_END`] marks the end of the
+/// report.
+type ReportUpdate = (usize, Option<u64>);
 
 macro_rules! orders {
     ($module:ident, $weida:ident) => {
@@ -48,7 +47,7 @@ macro_rules! orders {
                 TransferMeta, Trust,
             };
 
-            use super::Heard;
+            use super::ReportUpdate;
             use crate::raw::loopback;
 
             const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
@@ -58,24 +57,23 @@ macro_rules! orders {
                 TransferMeta::default().with_report([ACCEPTED, stage])
             }
 
-            async fn follow(at: usize, mut cursors: Cursors, tell: mpsc::Sender<Heard>) {
+            async fn follow(at: usize, mut cursors: Cursors, tell: mpsc::Sender<ReportUpdate>) {
                 let mut last = None;
                 while let Some(set) = cursors.changed().await {
                     let offset = set.offset(ACCEPTED);
                     if offset != last {
                         last = offset;
-                        // One who does not listen misses steps and no more.
+                        // If the channel is full, intermediate updates are dropped.
                         let _: Result<(), _> = tell.try_send((at, offset));
                     }
                 }
-                // A word that was never said is `None` above too, so the end
-                // has a value of its own.
+                // `None` means that no offset was reported, so the end needs its own value.
                 let _: Result<(), _> = tell.send((at, Some(u64::MAX))).await;
             }
 
-            /// Answers every request at `/echo` with an ordered report.
+            /// Serves `/echo`, requesting a report for every reply.
             pub(super) async fn serve(
-                tell: mpsc::Sender<Heard>,
+                tell: mpsc::Sender<ReportUpdate>,
             ) -> (SocketAddr, Box<dyn Any + Send>) {
                 let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
                 let listener = runtime.listener();
@@ -100,10 +98,10 @@ macro_rules! orders {
                 (addr, Box::new((binding, listener, tasks, runtime)))
             }
 
-            /// Pushes one transfer with an ordered report whenever asked.
+            /// Pushes one transfer that requests a report for each message on `more`.
             pub(super) fn push(
                 url: String,
-                tell: mpsc::Sender<Heard>,
+                tell: mpsc::Sender<ReportUpdate>,
                 mut more: mpsc::Receiver<()>,
             ) -> (oneshot::Receiver<()>, Box<dyn Any + Send>) {
                 let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -114,7 +112,7 @@ macro_rules! orders {
                     pusher.connect(&url).await.unwrap();
                     connecting.send(()).unwrap();
                     let mut following = JoinSet::new();
-                    let mut at = 0;
+                    let mut index = 0;
                     while let Some(()) = more.recv().await {
                         let Ok(mut transfer) = pusher.open(order()).await else {
                             return;
@@ -122,8 +120,8 @@ macro_rules! orders {
                         let cursors = transfer.cursors().unwrap();
                         transfer.write_all(b"ping").await.unwrap();
                         drop(transfer.finish());
-                        following.spawn(follow(at, cursors, tell.clone()));
-                        at += 1;
+                        following.spawn(follow(index, cursors, tell.clone()));
+                        index += 1;
                     }
                 });
                 (connected, Box::new((tasks, runtime)))
@@ -135,49 +133,49 @@ macro_rules! orders {
 orders!(ours, weida);
 orders!(published, weida_published);
 
-/// A reporter and the runtime that orders from it.
-struct World {
+/// A raw reporter connected to the runtime under test.
+struct Fixture {
     raw: Raw,
-    /// Where the runtime serves, if it does.
+    /// The runtime's address, if it is the server.
     addr: Option<SocketAddr>,
-    heard: mpsc::Receiver<Heard>,
-    /// What was heard of reports nobody asked about yet.
-    kept: HashMap<usize, Vec<Option<u64>>>,
+    updates: mpsc::Receiver<ReportUpdate>,
+    /// Updates that were received but not yet consumed, by report index.
+    buffered: HashMap<usize, Vec<Option<u64>>>,
     more: Option<mpsc::Sender<()>>,
-    ordered: usize,
+    requested: usize,
     _guard: Box<dyn Any + Send>,
 }
 
-/// An ordered report: its place and its number.
+/// A requested report: its index and its ID.
 #[derive(Clone, Copy)]
-struct Order {
-    at: usize,
+struct RequestedReport {
+    index: usize,
     id: u64,
 }
 
-/// The end of a report, as [`World::hears`] says it.
-const OVER: Option<u64> = Some(u64::MAX);
+/// The value by which `next_update` signals the end of a report.
+const REPORT_END: Option<u64> = Some(u64::MAX);
 
-impl World {
+impl Fixture {
     async fn new(case: Case) -> Self {
-        let (tell, heard) = mpsc::channel(4096);
+        let (updates_tx, updates) = mpsc::channel(4096);
         let (raw, addr, more, guard): (_, _, _, Box<dyn Any + Send>) = match case.role {
             Role::Server => {
                 let (addr, guard) = match case.subject {
-                    Subject::Ours => ours::serve(tell).await,
-                    Subject::Published => published::serve(tell).await,
+                    Subject::Ours => ours::serve(updates_tx).await,
+                    Subject::Published => published::serve(updates_tx).await,
                 };
                 (Raw::dial(addr).await, Some(addr), None, guard)
             }
             Role::Client => {
                 let server = RawServer::bind();
                 let url = server.url("/jobs");
-                let (more, asked) = mpsc::channel(1);
+                let (more, more_rx) = mpsc::channel(1);
                 let (connected, guard): (oneshot::Receiver<()>, _) = match case.subject {
-                    Subject::Ours => ours::push(url, tell, asked),
-                    Subject::Published => published::push(url, tell, asked),
+                    Subject::Ours => ours::push(url, updates_tx, more_rx),
+                    Subject::Published => published::push(url, updates_tx, more_rx),
                 };
-                let raw = server.accept().await.unwrap().greeted().await;
+                let raw = server.accept().await.unwrap().with_hello().await;
                 soon(connected).await.unwrap();
                 (raw, None, Some(more), Box::new((guard, server)))
             }
@@ -185,16 +183,16 @@ impl World {
         Self {
             raw,
             addr,
-            heard,
-            kept: HashMap::new(),
+            updates,
+            buffered: HashMap::new(),
             more,
-            ordered: 0,
+            requested: 0,
             _guard: guard,
         }
     }
 
-    /// One more report is ordered.
-    async fn order(&mut self) -> Order {
+    /// Makes the runtime request another report.
+    async fn request_report(&mut self) -> RequestedReport {
         let bytes = match &self.more {
             None => {
                 let request = [data("/echo"), b"ping".to_vec()].concat();
@@ -202,7 +200,7 @@ impl World {
             }
             Some(more) => {
                 more.send(()).await.unwrap();
-                self.raw.hears().await
+                self.raw.read_stream().await
             }
         };
         let Ok(Decoded::Value { value: head, .. }) = decode_head(&bytes, 1 << 14) else {
@@ -210,77 +208,82 @@ impl World {
         };
         let header = DataHeader::decode(head.header).unwrap();
         assert_eq!(header.report.len(), 2);
-        let order = Order {
-            at: self.ordered,
+        let report = RequestedReport {
+            index: self.requested,
             id: header.report_id.unwrap(),
         };
-        self.ordered += 1;
-        // Numbers rise from 1, and none is used twice. [wire 14]
-        assert_eq!(order.id, self.ordered as u64);
-        order
+        self.requested += 1;
+        // Report IDs count up from 1.
+        assert_eq!(report.id, self.requested as u64);
+        report
     }
 
-    /// The next thing a report said.
-    async fn hears(&mut self, order: Order) -> Option<u64> {
+    /// Returns the next update of a report.
+    async fn next_update(&mut self, report: RequestedReport) -> Option<u64> {
         loop {
-            if let Some(kept) = self.kept.get_mut(&order.at)
-                && !kept.is_empty()
+            if let Some(buffered) = self.buffered.get_mut(&report.index)
+                && !buffered.is_empty()
             {
-                return kept.remove(0);
+                return buffered.remove(0);
             }
-            let (at, said) = soon(self.heard.recv()).await.unwrap();
-            self.kept.entry(at).or_default().push(said);
+            let (index, offset) = soon(self.updates.recv()).await.unwrap();
+            self.buffered.entry(index).or_default().push(offset);
         }
     }
 
-    /// A whole report is still taken.
-    async fn survives(&mut self) {
+    /// Asserts that valid reports are still accepted.
+    async fn assert_alive(&mut self) {
         for _ in 0..2 {
-            let order = self.order().await;
-            self.raw.say(&cursor(order, &[2, 4])).await;
-            assert_eq!(self.hears(order).await, Some(4));
-            assert_eq!(self.hears(order).await, OVER);
+            let report = self.request_report().await;
+            self.raw.write_stream(&cursor(report, &[2, 4])).await;
+            assert_eq!(self.next_update(report).await, Some(4));
+            assert_eq!(self.next_update(report).await, REPORT_END);
         }
-        self.raw.is_open();
+        self.raw.assert_open();
     }
 }
 
-/// A CURSOR head and `records`.
-fn cursor(order: Order, records: &[u8]) -> Vec<u8> {
-    let id = u8::try_from(order.id).unwrap();
+/// Encodes a CURSOR frame followed by `records`.
+fn cursor(report: RequestedReport, records: &[u8]) -> Vec<u8> {
+    let id = u8::try_from(report.id).unwrap();
     assert!(id < 24);
     [&frame(6, &[0xA1, 0x00, id])[..], records].concat()
 }
 
-async fn wire_17_21_a_level_that_is_none(case: Case) {
+async fn reserved_level_closes_the_connection(case: Case) {
     for level in [6, 15] {
-        let mut world = World::new(case).await;
-        world.survives().await;
-        let order = world.order().await;
-        let _stream = world.raw.uni(&cursor(order, &[2, 1, level, 1])).await;
-        world.raw.closed_with(codes::PROTOCOL_VIOLATION).await;
+        let mut fixture = Fixture::new(case).await;
+        fixture.assert_alive().await;
+        let report = fixture.request_report().await;
+        let _stream = fixture.raw.uni(&cursor(report, &[2, 1, level, 1])).await;
+        fixture
+            .raw
+            .assert_closed_with(codes::PROTOCOL_VIOLATION)
+            .await;
     }
 }
 
-async fn wire_17_21_half_a_record_at_fin(case: Case) {
-    // A level alone, half an offset, half a level.
+async fn truncated_record_closes_the_connection(case: Case) {
+    // A missing offset, a truncated offset and a truncated level.
     for half in [&[2][..], &[2, 0x40], &[2, 1, 0x80, 0, 0]] {
-        let mut world = World::new(case).await;
-        world.survives().await;
-        let order = world.order().await;
-        let mut stream = world.raw.uni(&cursor(order, half)).await;
-        world.survives().await;
+        let mut fixture = Fixture::new(case).await;
+        fixture.assert_alive().await;
+        let report = fixture.request_report().await;
+        let mut stream = fixture.raw.uni(&cursor(report, half)).await;
+        fixture.assert_alive().await;
         stream.finish().unwrap();
-        world.raw.closed_with(codes::PROTOCOL_VIOLATION).await;
+        fixture
+            .raw
+            .assert_closed_with(codes::PROTOCOL_VIOLATION)
+            .await;
     }
 }
 
-/// Cut anywhere, repeated, going back, about what was not ordered, in long
-/// varints: all of it is legal.
-async fn wire_14_records_in_any_shape_are_taken(case: Case) {
-    let mut world = World::new(case).await;
-    let order = world.order().await;
-    let mut stream = world.raw.uni(&cursor(order, &[])).await;
+/// Records may be split, repeated, decreasing, non-minimal or for unrequested levels.
+async fn unusual_but_valid_records_are_accepted(case: Case) {
+    let mut fixture = Fixture::new(case).await;
+    let report = fixture.request_report().await;
+    let mut stream = fixture.raw.uni(&cursor(report, &[])).await;
     let wide = [0xC0, 0, 0, 0, 0, 0, 0, 2, 0xC0, 0, 0, 0, 0, 0, 0, 9];
     for (records, offset) in [
         (&[2, 4, 2, 4, 2, 3, 5, 8][..], 4),
@@ -290,60 +293,58 @@ async fn wire_14_records_in_any_shape_are_taken(case: Case) {
             soon(stream.write_all(&[*byte])).await.unwrap();
             tokio::task::yield_now().await;
         }
-        assert_eq!(world.hears(order).await, Some(offset));
+        assert_eq!(fixture.next_update(report).await, Some(offset));
     }
     stream.finish().unwrap();
-    assert_eq!(world.hears(order).await, OVER);
-    // A report that says nothing.
-    let order = world.order().await;
-    world.raw.say(&cursor(order, &[])).await;
-    assert_eq!(world.hears(order).await, OVER);
-    world.survives().await;
+    assert_eq!(fixture.next_update(report).await, REPORT_END);
+    // An empty report.
+    let report = fixture.request_report().await;
+    fixture.raw.write_stream(&cursor(report, &[])).await;
+    assert_eq!(fixture.next_update(report).await, REPORT_END);
+    fixture.assert_alive().await;
 }
 
-async fn wire_14_a_reset_report_just_ends(case: Case) {
-    let mut world = World::new(case).await;
+async fn reset_ends_a_report_without_error(case: Case) {
+    let mut fixture = Fixture::new(case).await;
     for records in [&[][..], &[2, 4], &[2, 4, 2]] {
-        let order = world.order().await;
-        let mut stream = world.raw.uni(&cursor(order, records)).await;
+        let report = fixture.request_report().await;
+        let mut stream = fixture.raw.uni(&cursor(report, records)).await;
         if !records.is_empty() {
-            assert_eq!(world.hears(order).await, Some(4));
+            assert_eq!(fixture.next_update(report).await, Some(4));
         } else {
-            // It must have arrived, or the reset takes the number with it.
-            world.survives().await;
+            // Let the header arrive first, or the reset would discard the report ID.
+            fixture.assert_alive().await;
         }
         stream.reset(3_u32.into()).unwrap();
-        assert_eq!(world.hears(order).await, OVER);
+        assert_eq!(fixture.next_update(report).await, REPORT_END);
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-/// The first stream has the number; another finds it released.
-async fn wire_14_one_stream_for_each_report(case: Case) {
-    let mut world = World::new(case).await;
-    let order = world.order().await;
-    let mut first = world.raw.uni(&cursor(order, &[2, 1])).await;
-    assert_eq!(world.hears(order).await, Some(1));
+async fn second_stream_for_a_report_is_stopped(case: Case) {
+    let mut fixture = Fixture::new(case).await;
+    let report = fixture.request_report().await;
+    let mut first = fixture.raw.uni(&cursor(report, &[2, 1])).await;
+    assert_eq!(fixture.next_update(report).await, Some(1));
     for _ in 0..100 {
-        let second = world.raw.uni(&cursor(order, &[2, 9, 6, 6])).await;
-        stopped(&second, 3).await;
+        let second = fixture.raw.uni(&cursor(report, &[2, 9, 6, 6])).await;
+        assert_stopped(&second, 3).await;
     }
     soon(first.write_all(&[2, 2])).await.unwrap();
-    assert_eq!(world.hears(order).await, Some(2));
+    assert_eq!(fixture.next_update(report).await, Some(2));
     first.finish().unwrap();
-    assert_eq!(world.hears(order).await, OVER);
-    world.survives().await;
+    assert_eq!(fixture.next_update(report).await, REPORT_END);
+    fixture.assert_alive().await;
 }
 
-/// Records that never end are read, cost no memory, and let others be served.
-async fn inv_11_records_without_end(case: Case) {
+async fn endless_records_use_bounded_memory(case: Case) {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let mut world = World::new(case).await;
-    world.survives().await;
-    let endless = world.order().await;
-    let mut stream = world.raw.uni(&cursor(endless, &[])).await;
+    let mut fixture = Fixture::new(case).await;
+    fixture.assert_alive().await;
+    let endless = fixture.request_report().await;
+    let mut stream = fixture.raw.uni(&cursor(endless, &[])).await;
     let mut records = Vec::new();
     for offset in 0_u64..8 << 10 {
         records.push(2);
@@ -351,13 +352,13 @@ async fn inv_11_records_without_end(case: Case) {
     }
     let writing = async {
         for _ in 0..300 {
-            // 21 MiB of the same words over and over: nothing of it is news.
+            // 21 MiB of repeated records in total.
             stream.write_all(&records).await.unwrap();
         }
     };
-    let honest = async {
-        match world.addr {
-            // A connection of its own.
+    let other_traffic = async {
+        match fixture.addr {
+            // Use a separate connection.
             Some(addr) => {
                 let other = Raw::dial(addr).await;
                 let request = [data("/echo"), b"ping".to_vec()].concat();
@@ -366,54 +367,53 @@ async fn inv_11_records_without_end(case: Case) {
                 }
             }
             None => {
-                // Beside it on the same one.
+                // Use the same connection.
                 for _ in 0..10 {
-                    world.more.as_ref().unwrap().send(()).await.unwrap();
-                    assert!(world.raw.hears().await.ends_with(b"ping"));
+                    fixture.more.as_ref().unwrap().send(()).await.unwrap();
+                    assert!(fixture.raw.read_stream().await.ends_with(b"ping"));
                 }
             }
         }
     };
-    let both = Box::pin(async { tokio::join!(writing, honest) });
-    let (done, most) = most_during(tokio::time::timeout(
+    let both = Box::pin(async { tokio::join!(writing, other_traffic) });
+    let (result, peak) = peak_during(tokio::time::timeout(
         std::time::Duration::from_secs(60),
         both,
     ))
     .await;
-    done.unwrap();
-    // Windows and buffers of both ends.
-    assert!(most < 10 << 20, "{most}");
+    result.unwrap();
+    // Allows for the windows and buffers of both peers.
+    assert!(peak < 10 << 20, "{peak}");
     stream.finish().unwrap();
-    world.raw.is_open();
+    fixture.raw.assert_open();
 }
 
-/// Reports that begin and then say nothing hold a number each and nothing else.
-async fn inv_11_reports_that_stay_open(case: Case) {
+async fn idle_open_reports_use_little_memory(case: Case) {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let mut world = World::new(case).await;
-    world.survives().await;
+    let mut fixture = Fixture::new(case).await;
+    fixture.assert_alive().await;
     let before = allocated();
     let mut open = Vec::new();
     for _ in 0..1000 {
-        let Order { id, .. } = world.order().await;
+        let RequestedReport { id, .. } = fixture.request_report().await;
         let id = u16::try_from(id).unwrap().to_be_bytes();
         let head = frame(6, &[0xA1, 0x00, 0x19, id[0], id[1]]);
-        // Half of a record, which may yet become one.
-        open.push(world.raw.uni(&[&head[..], &[2]].concat()).await);
+        // A partial record.
+        open.push(fixture.raw.uni(&[&head[..], &[2]].concat()).await);
     }
-    let held = allocated() - before;
-    assert!(held < 1000 * (16 << 10), "{held}");
-    // Each goes on as if nothing had been.
+    let used = allocated() - before;
+    assert!(used < 1000 * (16 << 10), "{used}");
+    // The reports still work.
     let mut last = open.pop().unwrap();
     soon(last.write_all(&[7])).await.unwrap();
     last.finish().unwrap();
-    let order = Order {
-        at: world.ordered - 1,
-        id: world.ordered as u64,
+    let report = RequestedReport {
+        index: fixture.requested - 1,
+        id: fixture.requested as u64,
     };
-    assert_eq!(world.hears(order).await, Some(7));
-    assert_eq!(world.hears(order).await, OVER);
-    world.raw.is_open();
+    assert_eq!(fixture.next_update(report).await, Some(7));
+    assert_eq!(fixture.next_update(report).await, REPORT_END);
+    fixture.raw.assert_open();
 }

@@ -1,72 +1,77 @@
-//! What floods leave behind: nothing. Each is run in rounds; others are served
-//! in the middle of every one of them, and after the last one memory is where
-//! it was after the first few, which fill the tables.
-//! `[weida 16: INV-3, INV-4, INV-14, INV-15]`
+//! Tests that floods leak no memory.
+//!
+//! Each flood runs in rounds, and another peer is served during every round. Memory after the last
+//! round is compared with a baseline taken after the warm-up rounds.
 
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida::{Binding, Identity, Listener, Publisher, Runtime, RuntimeConfig};
 
-use crate::frames::{capable, flow};
-use crate::memory::settled;
+use crate::fixture::{Case, Role};
+use crate::frames::{connect_with_capabilities, flow};
+use crate::memory::settled_allocations;
 use crate::ours;
-use crate::raw::{Dial, Raw, eventually, loopback, socket, soon, stopped, subscription};
+use crate::raw::{
+    DialOptions, Raw, assert_stopped, eventually, loopback, socket, soon, subscription,
+};
 use crate::relay::Relay;
-use crate::world::{Case, Role};
 
 ours! {
-    inv_14_a_flood_of_datagrams_leaves_nothing
+    datagram_flood_leaks_no_memory
 }
 
-/// Rounds before the baseline is taken, and after.
-const WARM: usize = 4;
-const MEASURED: usize = 4;
+/// Number of rounds before and after the baseline is taken.
+const WARMUP_ROUNDS: usize = 4;
+const MEASURED_ROUNDS: usize = 4;
 
-/// A connection of QUIC is several times as large.
+/// Lower bound for the size of a QUIC connection's state.
 const CONNECTION_BYTES: usize = 8 << 10;
 
-/// Memory after the warm rounds and after the last one.
-struct Rounds {
+/// Compares memory after the last round with memory after the warm-up.
+struct LeakCheck {
     done: usize,
     baseline: usize,
-    /// What one round would leave at the very least if it left anything.
-    left_bytes: usize,
+    /// Minimum size of a leak from one round.
+    min_leak_bytes: usize,
 }
 
-impl Rounds {
-    /// Of `things` each, that are at least `bytes` in memory.
-    fn of(things: usize, bytes: usize) -> Self {
+impl LeakCheck {
+    /// Creates a check for rounds of `things` objects of at least `bytes` each.
+    fn new(count: usize, bytes: usize) -> Self {
         Self {
             done: 0,
             baseline: 0,
-            left_bytes: things * bytes,
+            min_leak_bytes: count * bytes,
         }
     }
 
-    async fn next(&mut self) {
+    async fn end_round(&mut self) {
         self.done += 1;
-        if self.done == WARM {
-            self.baseline = settled().await;
+        if self.done == WARMUP_ROUNDS {
+            self.baseline = settled_allocations().await;
         }
     }
 
-    async fn end(&self) {
-        assert_eq!(self.done, WARM + MEASURED);
-        let left = settled().await.saturating_sub(self.baseline);
-        assert!(left < self.left_bytes, "{left} of {MEASURED} rounds");
+    async fn assert_no_leak(&self) {
+        assert_eq!(self.done, WARMUP_ROUNDS + MEASURED_ROUNDS);
+        let leaked = settled_allocations().await.saturating_sub(self.baseline);
+        assert!(
+            leaked < self.min_leak_bytes,
+            "{leaked} of {MEASURED_ROUNDS} rounds"
+        );
     }
 }
 
-/// A binding with a publisher at `/md`.
-struct Serving {
+/// A server with a publisher at `/md`.
+struct Server {
     binding: Binding,
     publisher: Publisher,
     _listener: Listener,
     _runtime: Runtime,
 }
 
-impl Serving {
+impl Server {
     async fn with(config: RuntimeConfig) -> Self {
         let runtime = Runtime::new(config).unwrap();
         let listener = runtime.listener();
@@ -81,137 +86,142 @@ impl Serving {
         }
     }
 
-    /// Somebody who does no harm, subscribed to `mine` and nothing else.
-    async fn modest(&self) -> Raw {
-        let modest = Raw::dial(self.binding.local_addr()).await;
-        modest.say(&subscription(3, "/md", "mine")).await;
+    /// Connects a well-behaved peer that subscribes to `mine`.
+    async fn connect_other_peer(&self) -> Raw {
+        let other_peer = Raw::dial(self.binding.local_addr()).await;
+        other_peer
+            .write_stream(&subscription(3, "/md", "mine"))
+            .await;
         eventually(|| self.publisher.filter_count() > 0).await;
-        modest
+        other_peer
     }
 
-    async fn serves(&self, modest: &Raw) {
+    async fn assert_serves(&self, other_peer: &Raw) {
         assert_eq!(self.publisher.publish("mine", "copy").unwrap(), 1);
-        assert!(modest.hears().await.ends_with(b"copy"));
-        modest.is_open();
+        assert!(other_peer.read_stream().await.ends_with(b"copy"));
+        other_peer.assert_open();
     }
 }
 
-/// Connections up to the cap and as many that are refused, all at once.
+/// Each round attempts twice as many connections as the limit allows.
 #[tokio::test]
-async fn inv_3_a_flood_of_connections_leaves_nothing() {
-    const CAP: usize = 16;
+async fn connection_flood_leaks_no_memory() {
+    const MAX_CONNECTIONS: usize = 16;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let serving = Serving::with(RuntimeConfig {
-        max_connections: CAP,
+    let server = Server::with(RuntimeConfig {
+        max_connections: MAX_CONNECTIONS,
         ..RuntimeConfig::default()
     })
     .await;
-    let modest = serving.modest().await;
+    let other_peer = server.connect_other_peer().await;
     let from = socket();
-    let mut rounds = Rounds::of(CAP - 1, CONNECTION_BYTES);
-    for _ in 0..WARM + MEASURED {
+    let mut leak_check = LeakCheck::new(MAX_CONNECTIONS - 1, CONNECTION_BYTES);
+    for _ in 0..WARMUP_ROUNDS + MEASURED_ROUNDS {
         let mut dials = JoinSet::new();
-        for _ in 0..2 * CAP {
-            let dial = Dial {
+        for _ in 0..2 * MAX_CONNECTIONS {
+            let dial = DialOptions {
                 from: Some(from.clone()),
-                ..Dial::default()
+                ..DialOptions::default()
             };
-            let addr = serving.binding.local_addr();
+            let addr = server.binding.local_addr();
             dials.spawn(async move { dial.dial(addr).await });
         }
-        let dialled = soon(dials.join_all()).await;
-        let inside: Vec<Raw> = dialled.into_iter().filter_map(Result::ok).collect();
-        assert_eq!(inside.len(), CAP - 1, "one slot is used by the other peer");
-        serving.serves(&modest).await;
-        for raw in &inside {
+        let results = soon(dials.join_all()).await;
+        let accepted: Vec<Raw> = results.into_iter().filter_map(Result::ok).collect();
+        assert_eq!(
+            accepted.len(),
+            MAX_CONNECTIONS - 1,
+            "one slot is used by the other peer"
+        );
+        server.assert_serves(&other_peer).await;
+        for raw in &accepted {
             raw.connection.close(0_u32.into(), b"");
         }
-        drop(inside);
-        // Their places are free, and as many get in again; first QUIC forgets
-        // those that are over, at both ends, which takes it seconds.
+        drop(accepted);
+        // Wait for the draining period to end on both sides, which takes seconds.
         soon(from.wait_idle()).await;
-        eventually(|| serving.binding.connection_count() == 1).await;
-        serving.serves(&modest).await;
-        rounds.next().await;
+        eventually(|| server.binding.connection_count() == 1).await;
+        server.assert_serves(&other_peer).await;
+        leak_check.end_round().await;
     }
-    rounds.end().await;
+    leak_check.assert_no_leak().await;
 }
 
-/// Handshakes that begin and never go on; each round ends when the binding has
-/// given all of them up.
+/// Each round ends when all of its stalled handshakes have timed out.
 #[tokio::test]
-async fn inv_3_a_flood_of_handshakes_leaves_nothing() {
+async fn handshake_flood_leaks_no_memory() {
     const FLOOD: usize = 24;
     if !weida_testkit::in_own_process() {
         return;
     }
     let mut config = RuntimeConfig {
-        // Every one of them is taken on, none is asked to come again.
+        // Accept every handshake without a Retry.
         retry_above_handshakes: usize::MAX,
         max_handshakes: FLOOD + 1,
         ..RuntimeConfig::default()
     };
     config.limits.idle_timeout = Duration::from_secs(1);
-    let serving = Serving::with(config).await;
-    let (binding, publisher) = (&serving.binding, &serving.publisher);
-    let mut rounds = Rounds::of(FLOOD, CONNECTION_BYTES);
-    for round in 1..=WARM + MEASURED {
-        // One relay a round: it keeps what it saw.
-        let relay = Relay::toward(binding.local_addr()).await;
-        let mut begun = relay.begin(FLOOD).await;
-        // In the one place that is left.
-        let modest = serving.modest().await;
-        serving.serves(&modest).await;
-        modest.connection.close(0_u32.into(), b"");
-        begun.shutdown().await;
-        drop((relay, modest));
+    let server = Server::with(config).await;
+    let (binding, publisher) = (&server.binding, &server.publisher);
+    let mut leak_check = LeakCheck::new(FLOOD, CONNECTION_BYTES);
+    for round in 1..=WARMUP_ROUNDS + MEASURED_ROUNDS {
+        // Use a new relay for each round, because it records packets.
+        let relay = Relay::start(binding.local_addr()).await;
+        let mut stalled = relay.stall_handshakes(FLOOD).await;
+        // The other peer uses the last handshake slot.
+        let other_peer = server.connect_other_peer().await;
+        server.assert_serves(&other_peer).await;
+        other_peer.connection.close(0_u32.into(), b"");
+        stalled.shutdown().await;
+        drop((relay, other_peer));
         let all = u64::try_from(round * FLOOD).unwrap();
         eventually(|| binding.stats().handshakes_failed == all).await;
         eventually(|| publisher.filter_count() == 0).await;
-        rounds.next().await;
+        leak_check.end_round().await;
     }
-    rounds.end().await;
-    assert_eq!(binding.stats().refused_at_a_cap, 0);
+    leak_check.assert_no_leak().await;
+    assert_eq!(binding.stats().refused_at_limit, 0);
 }
 
-/// As many filters as a connection may hold, each as long as one may be, on
-/// many connections.
+/// Each connection holds the maximum number of filters of maximum length.
 #[tokio::test]
-async fn inv_4_a_flood_of_filters_leaves_nothing() {
+async fn subscription_flood_leaks_no_memory() {
     const CONNECTIONS: usize = 12;
     const FILTERS: usize = 256;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let serving = Serving::with(RuntimeConfig::default()).await;
-    let (binding, publisher) = (&serving.binding, &serving.publisher);
-    let modest = serving.modest().await;
+    let server = Server::with(RuntimeConfig::default()).await;
+    let (binding, publisher) = (&server.binding, &server.publisher);
+    let other_peer = server.connect_other_peer().await;
     let from = socket();
-    let mut rounds = Rounds::of(CONNECTIONS * FILTERS, 256);
-    for _ in 0..WARM + MEASURED {
+    let mut leak_check = LeakCheck::new(CONNECTIONS * FILTERS, 256);
+    for _ in 0..WARMUP_ROUNDS + MEASURED_ROUNDS {
         let mut greedy = Vec::new();
         for _ in 0..CONNECTIONS {
-            let dial = Dial {
+            let dial = DialOptions {
                 from: Some(from.clone()),
-                ..Dial::default()
+                ..DialOptions::default()
             };
             let raw = dial.dial(binding.local_addr()).await.unwrap();
-            let raw = raw.greeted().await;
-            for at in 0..FILTERS {
-                // 256 bytes of topic, none of them a prefix of another.
-                let filter = format!("{at:04}.{}", "x".repeat(251));
-                raw.say(&subscription(3, "/md", &filter)).await;
+            let raw = raw.with_hello().await;
+            for index in 0..FILTERS {
+                // Distinct filters of 256 bytes.
+                let filter = format!("{index:04}.{}", "x".repeat(251));
+                raw.write_stream(&subscription(3, "/md", &filter)).await;
             }
             greedy.push(raw);
         }
         eventually(|| publisher.filter_count() == 1 + CONNECTIONS * FILTERS).await;
-        serving.serves(&modest).await;
-        // Some withdraw what they hold, the others just leave.
-        for at in 0..FILTERS {
-            let filter = format!("{at:04}.{}", "x".repeat(251));
-            greedy[0].say(&subscription(4, "/md", &filter)).await;
+        server.assert_serves(&other_peer).await;
+        // One connection unsubscribes; the others just close.
+        for index in 0..FILTERS {
+            let filter = format!("{index:04}.{}", "x".repeat(251));
+            greedy[0]
+                .write_stream(&subscription(4, "/md", &filter))
+                .await;
         }
         eventually(|| publisher.filter_count() == 1 + (CONNECTIONS - 1) * FILTERS).await;
         for raw in &greedy {
@@ -219,44 +229,46 @@ async fn inv_4_a_flood_of_filters_leaves_nothing() {
         }
         drop(greedy);
         eventually(|| publisher.filter_count() == 1).await;
-        rounds.next().await;
+        leak_check.end_round().await;
     }
-    rounds.end().await;
+    leak_check.assert_no_leak().await;
     assert_eq!(publisher.subscriber_count(), 1);
-    modest.is_open();
+    other_peer.assert_open();
 }
 
-/// Datagrams of a flow that nobody reads, of none, and cut short.
-async fn inv_14_a_flood_of_datagrams_leaves_nothing(case: Case) {
+async fn datagram_flood_leaks_no_memory(case: Case) {
     const FLOOD: usize = 4_000;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let mut world = capable(case).await;
-    let neighbour = world.neighbour().await;
-    world.serves(&neighbour).await;
-    let mut rounds = Rounds::of(FLOOD, 1_000);
-    let mut unread = vec![0; 1_000];
-    // Accepted where a path takes one, and never read; refused elsewhere.
-    let stream = world.raw.uni(&flow(0)).await;
+    let mut fixture = connect_with_capabilities(case).await;
+    let other_peer = fixture.connect_other_peer().await;
+    fixture.assert_serves(&other_peer).await;
+    let mut leak_check = LeakCheck::new(FLOOD, 1_000);
+    let mut datagram = vec![0; 1_000];
+    // A server accepts the flow and never reads it. A client rejects it.
+    let stream = fixture.raw.uni(&flow(0)).await;
     if case.role == Role::Client {
-        stopped(&stream, 8).await;
+        assert_stopped(&stream, 8).await;
     }
-    for _ in 0..WARM + MEASURED {
-        for at in 0..FLOOD {
-            // Of the flow, of one that does not exist, and of no flow at all.
-            unread[0] = [0x00, 0x3F, 0xC0][at % 3];
-            let sent = world.raw.connection.send_datagram(unread.clone().into());
+    for _ in 0..WARMUP_ROUNDS + MEASURED_ROUNDS {
+        for index in 0..FLOOD {
+            // The open flow's ID, an unknown ID and a long, unknown ID.
+            datagram[0] = [0x00, 0x3F, 0xC0][index % 3];
+            let sent = fixture
+                .raw
+                .connection
+                .send_datagram(datagram.clone().into());
             assert_eq!(sent, Ok(()));
-            if at % 64 == 0 {
+            if index % 64 == 0 {
                 tokio::task::yield_now().await;
             }
-            if at == FLOOD / 2 {
-                world.serves(&neighbour).await;
+            if index == FLOOD / 2 {
+                fixture.assert_serves(&other_peer).await;
             }
         }
-        world.survives().await;
-        rounds.next().await;
+        fixture.assert_alive().await;
+        leak_check.end_round().await;
     }
-    rounds.end().await;
+    leak_check.assert_no_leak().await;
 }

@@ -1,100 +1,104 @@
-//! Frame heads that are wrong, cut or late. `[wire 6, 17]`, `[weida INV-1]`
+//! Tests of malformed, truncated and slow frame heads.
 
 use std::time::Duration;
 
 use weida_core::codes;
 
-use crate::raw::{data, frame, soon, stopped, subscription, was_reset};
+use crate::fixture::{Case, Fixture};
+use crate::raw::{assert_reset, assert_stopped, data, frame, soon, subscription};
 use crate::subject::Tuning;
-use crate::world::{Case, World};
 use crate::{everywhere, ours};
 
 everywhere! {
-    wire_17_01_first_byte
-    wire_17_02_unknown_kind
-    wire_17_03_header_over_the_cap
-    wire_17_04_fin_before_a_complete_preamble
-    wire_17_05_fin_inside_the_header
-    wire_17_06_late_head_on_a_one_way_stream
-    wire_17_06_late_head_on_an_exchange
-    wire_17_06_a_head_in_single_bytes_is_in_time
-    wire_17_24_bytes_after_a_header_only_frame
+    bad_magic_byte_is_a_violation
+    unknown_frame_kind_is_a_violation
+    oversized_header_is_a_violation
+    fin_inside_the_preamble_is_a_violation
+    fin_inside_the_header_discards_the_stream
+    stalled_head_on_a_unidirectional_stream_is_stopped
+    stalled_head_on_a_bidirectional_stream_is_stopped
+    head_sent_byte_by_byte_is_accepted
+    bytes_after_a_header_only_frame_are_ignored
 }
 
 ours! {
-    wire_17_06_a_late_head_is_stopped_before_hello_too
-    wire_17_03_header_at_the_cap
+    stalled_preamble_is_stopped_before_hello
+    header_of_maximum_size_is_accepted
 }
 
-/// Bad bytes are a violation on a negotiated connection and, being judged
-/// without waiting for HELLO, on one that is not.
-async fn closes_before_and_after_hello(case: Case, bad: &[u8], finished: bool) {
-    let mut world = World::greeted(case).await;
-    world.survives().await;
-    throw(&world, bad, finished).await;
-    world.raw.closed_with(codes::PROTOCOL_VIOLATION).await;
-    world.took_nothing();
+/// Asserts that `bad` closes the connection, both after and before the HELLO exchange.
+async fn assert_closes_before_and_after_hello(case: Case, bad: &[u8], finished: bool) {
+    let mut fixture = Fixture::connect(case).await;
+    fixture.assert_alive().await;
+    send_invalid(&fixture, bad, finished).await;
+    fixture
+        .raw
+        .assert_closed_with(codes::PROTOCOL_VIOLATION)
+        .await;
+    fixture.assert_nothing_delivered();
 
-    let mut world = World::silent(case, &Tuning::default()).await;
-    throw(&world, bad, finished).await;
-    world.raw.closed_with(codes::PROTOCOL_VIOLATION).await;
-    // The connection is never handed out.
-    world.dial_failed("Protocol").await;
+    let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
+    send_invalid(&fixture, bad, finished).await;
+    fixture
+        .raw
+        .assert_closed_with(codes::PROTOCOL_VIOLATION)
+        .await;
+    // The client's `connect` fails.
+    fixture.assert_connect_failed("Protocol").await;
 }
 
-async fn throw(world: &World, bytes: &[u8], finished: bool) {
-    let mut stream = world.raw.uni(bytes).await;
+async fn send_invalid(fixture: &Fixture, bytes: &[u8], finished: bool) {
+    let mut stream = fixture.raw.uni(bytes).await;
     if finished {
         drop(stream.finish());
     } else {
-        // Kept open: the other side must not need the FIN to decide.
-        soon(world.raw.connection.closed()).await;
+        // Keep the stream open: the violation must be detected without a FIN.
+        soon(fixture.raw.connection.closed()).await;
     }
 }
 
-async fn wire_17_01_first_byte(case: Case) {
+async fn bad_magic_byte_is_a_violation(case: Case) {
     let mut bad = data("/jobs");
     bad[0] = 0x58;
-    closes_before_and_after_hello(case, &bad, false).await;
+    assert_closes_before_and_after_hello(case, &bad, false).await;
 }
 
-async fn wire_17_02_unknown_kind(case: Case) {
+async fn unknown_frame_kind_is_a_violation(case: Case) {
     for kind in [9, 10, 63, 64, 128, 255] {
-        closes_before_and_after_hello(case, &frame(kind, &[0xA0]), false).await;
+        assert_closes_before_and_after_hello(case, &frame(kind, &[0xA0]), false).await;
     }
 }
 
-async fn wire_17_03_header_over_the_cap(case: Case) {
-    // 16 385, and every longer form of a length. Nothing follows, so whoever
-    // waited for the header would wait for ever.
+async fn oversized_header_is_a_violation(case: Case) {
+    // Lengths of 16 385 and more. No header follows, so the length alone must be rejected.
     for length in [
         &[0x80, 0x00, 0x40, 0x01][..],
         &[0xBF, 0xFF, 0xFF, 0xFF],
         &[0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF],
     ] {
         let bad = [&[0x57, 0x01][..], length].concat();
-        closes_before_and_after_hello(case, &bad, false).await;
+        assert_closes_before_and_after_hello(case, &bad, false).await;
     }
 }
 
-/// A header as long as the cap is read; the skipped key makes up the length.
-async fn wire_17_03_header_at_the_cap(case: Case) {
-    let mut world = World::greeted(case).await;
+/// An unknown key pads the header.
+async fn header_of_maximum_size_is_accepted(case: Case) {
+    let mut fixture = Fixture::connect(case).await;
     for header_bytes in [16_383, 16_384] {
-        let path = crate::raw::text(world.path());
+        let path = crate::raw::text(fixture.path());
         let mut header = [&[0xA2, 0x00][..], &path, &[0x18, 0x40]].concat();
         let filler = header_bytes - header.len() - 3;
         header.push(0x59);
         header.extend(u16::try_from(filler).unwrap().to_be_bytes());
         header.resize(header_bytes, 0);
-        let whole = [frame(1, &header), b"long".to_vec()].concat();
-        world.takes(&whole, b"long").await;
+        let complete = [frame(1, &header), b"long".to_vec()].concat();
+        fixture.assert_delivers(&complete, b"long").await;
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-async fn wire_17_04_fin_before_a_complete_preamble(case: Case) {
-    // An empty stream is known to the other side by its FIN alone.
+async fn fin_inside_the_preamble_is_a_violation(case: Case) {
+    // An empty stream consists of only its FIN.
     for bad in [
         &[][..],
         &[0x57],
@@ -103,112 +107,118 @@ async fn wire_17_04_fin_before_a_complete_preamble(case: Case) {
         &[0x57, 0x01, 0x80, 0x00, 0x00],
         &[0x57, 0x01, 0xC0, 0, 0, 0, 0, 0, 0],
     ] {
-        closes_before_and_after_hello(case, bad, true).await;
+        assert_closes_before_and_after_hello(case, bad, true).await;
     }
 }
 
-async fn wire_17_05_fin_inside_the_header(case: Case) {
-    let mut world = World::greeted(case).await;
-    let whole = data(world.path());
-    world.takes(&whole, b"").await;
-    for cut in 3..whole.len() {
-        world.raw.say(&whole[..cut]).await;
-        let (mut request, _reply) = world.raw.exchange(&whole[..cut]).await;
+async fn fin_inside_the_header_discards_the_stream(case: Case) {
+    let mut fixture = Fixture::connect(case).await;
+    let complete = data(fixture.path());
+    fixture.assert_delivers(&complete, b"").await;
+    for cut in 3..complete.len() {
+        fixture.raw.write_stream(&complete[..cut]).await;
+        let (mut request, _reply) = fixture.raw.exchange(&complete[..cut]).await;
         request.finish().unwrap();
     }
-    world.survives().await;
-    world.took_nothing();
+    fixture.assert_alive().await;
+    fixture.assert_nothing_delivered();
 }
 
-fn hurried() -> Tuning {
+fn short_header_timeout() -> Tuning {
     Tuning {
         header_timeout_ms: 150,
         ..Tuning::default()
     }
 }
 
-/// Where a head can stall: in the preamble and in the header.
-fn stalls(world: &World) -> [Vec<u8>; 4] {
-    let whole = data(world.path());
+/// Returns prefixes of a frame head that end in the preamble and in the header.
+fn partial_heads(fixture: &Fixture) -> [Vec<u8>; 4] {
+    let complete = data(fixture.path());
     [
-        whole[..1].to_vec(),
-        whole[..2].to_vec(),
-        whole[..3].to_vec(),
-        whole[..whole.len() - 1].to_vec(),
+        complete[..1].to_vec(),
+        complete[..2].to_vec(),
+        complete[..3].to_vec(),
+        complete[..complete.len() - 1].to_vec(),
     ]
 }
 
-/// Also `[wire 30]` item 10.
-async fn wire_17_06_late_head_on_a_one_way_stream(case: Case) {
-    let mut world = World::tuned(case, &hurried()).await;
-    for stall in stalls(&world) {
-        let mut stream = world.raw.uni(&stall).await;
-        stopped(&stream, 3).await;
-        // It is too late now, whatever comes.
-        drop(stream.write_all(&data(world.path())[stall.len()..]).await);
+async fn stalled_head_on_a_unidirectional_stream_is_stopped(case: Case) {
+    let mut fixture = Fixture::connect_with(case, &short_header_timeout()).await;
+    for partial in partial_heads(&fixture) {
+        let mut stream = fixture.raw.uni(&partial).await;
+        assert_stopped(&stream, 3).await;
+        // The rest of the head is ignored after the timeout.
+        drop(
+            stream
+                .write_all(&data(fixture.path())[partial.len()..])
+                .await,
+        );
     }
-    world.survives().await;
-    world.took_nothing();
+    fixture.assert_alive().await;
+    fixture.assert_nothing_delivered();
 }
 
-/// The neighbour: slow, and with the longest form of its length, but in time.
-async fn wire_17_06_a_head_in_single_bytes_is_in_time(case: Case) {
-    let mut world = World::greeted(case).await;
-    let whole = world.transfer(b"slow");
-    let length = [0xC0, 0, 0, 0, 0, 0, 0, whole[2]];
-    let whole = [&whole[..2], &length, &whole[3..]].concat();
-    let mut stream = world.raw.uni(&[]).await;
-    for byte in whole {
+/// Also uses the longest encoding of the header length.
+async fn head_sent_byte_by_byte_is_accepted(case: Case) {
+    let mut fixture = Fixture::connect(case).await;
+    let complete = fixture.transfer(b"slow");
+    let length = [0xC0, 0, 0, 0, 0, 0, 0, complete[2]];
+    let complete = [&complete[..2], &length, &complete[3..]].concat();
+    let mut stream = fixture.raw.uni(&[]).await;
+    for byte in complete {
         stream.write_all(&[byte]).await.unwrap();
-        // A packet of its own.
+        // Send each byte in its own packet.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     stream.finish().unwrap();
-    assert_eq!(world.arrival().await, Ok(b"slow".to_vec()));
-    world.survives().await;
+    assert_eq!(fixture.next_message().await, Ok(b"slow".to_vec()));
+    fixture.assert_alive().await;
 }
 
-async fn wire_17_06_late_head_on_an_exchange(case: Case) {
-    let mut world = World::tuned(case, &hurried()).await;
-    for stall in stalls(&world) {
-        let (request, mut reply) = world.raw.exchange(&stall).await;
-        stopped(&request, 3).await;
-        was_reset(&mut reply, 3).await;
+async fn stalled_head_on_a_bidirectional_stream_is_stopped(case: Case) {
+    let mut fixture = Fixture::connect_with(case, &short_header_timeout()).await;
+    for partial in partial_heads(&fixture) {
+        let (request, mut reply) = fixture.raw.exchange(&partial).await;
+        assert_stopped(&request, 3).await;
+        assert_reset(&mut reply, 3).await;
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-async fn wire_17_06_a_late_head_is_stopped_before_hello_too(case: Case) {
-    let mut world = World::silent(case, &hurried()).await;
-    let stream = world.raw.uni(&[0x57, 0x01]).await;
-    stopped(&stream, 3).await;
-    // A head whose preamble is there waits for HELLO, and its time with it.
-    let nobody = data("/nobody");
-    let mut parked = world.raw.uni(&nobody[..3]).await;
-    let twice_its_time = Duration::from_millis(300);
-    let early = tokio::time::timeout(twice_its_time, parked.stopped()).await;
+async fn stalled_preamble_is_stopped_before_hello(case: Case) {
+    let mut fixture = Fixture::without_hello(case, &short_header_timeout()).await;
+    let stream = fixture.raw.uni(&[0x57, 0x01]).await;
+    assert_stopped(&stream, 3).await;
+    // After a complete preamble, the header timeout starts only with HELLO.
+    let unknown_path = data("/nobody");
+    let mut parked = fixture.raw.uni(&unknown_path[..3]).await;
+    let twice_the_timeout = Duration::from_millis(300);
+    let early = tokio::time::timeout(twice_the_timeout, parked.stopped()).await;
     assert!(early.is_err(), "{early:?}");
-    parked.write_all(&nobody[3..]).await.unwrap();
-    world.greet().await;
-    stopped(&parked, 8).await;
-    world.survives().await;
+    parked.write_all(&unknown_path[3..]).await.unwrap();
+    fixture.exchange_hello().await;
+    assert_stopped(&parked, 8).await;
+    fixture.assert_alive().await;
 }
 
-async fn wire_17_24_bytes_after_a_header_only_frame(case: Case) {
-    let mut world = World::tuned(case, &hurried()).await;
+async fn bytes_after_a_header_only_frame_are_ignored(case: Case) {
+    let mut fixture = Fixture::connect_with(case, &short_header_timeout()).await;
     for kind in [3, 4] {
-        let whole = subscription(kind, "/md", "a");
-        world.raw.say(&whole).await;
-        world.raw.say(&[&whole[..], &[0xFF; 4096]].concat()).await;
-        world
+        let complete = subscription(kind, "/md", "a");
+        fixture.raw.write_stream(&complete).await;
+        fixture
             .raw
-            .say(&[&whole[..], &vec![0; 256 << 10]].concat())
+            .write_stream(&[&complete[..], &[0xFF; 4096]].concat())
+            .await;
+        fixture
+            .raw
+            .write_stream(&[&complete[..], &vec![0; 256 << 10]].concat())
             .await;
     }
-    world.survives().await;
-    // No FIN, ever: the stream may be given up, the connection is not.
-    let unfinished = world.raw.uni(&subscription(3, "/md", "b")).await;
-    let given_up = tokio::time::timeout(Duration::from_millis(400), unfinished.stopped());
-    drop(given_up.await);
-    world.survives().await;
+    fixture.assert_alive().await;
+    // Without a FIN, the stream may be stopped but the connection stays open.
+    let unfinished = fixture.raw.uni(&subscription(3, "/md", "b")).await;
+    let stopping = tokio::time::timeout(Duration::from_millis(400), unfinished.stopped());
+    drop(stopping.await);
+    fixture.assert_alive().await;
 }

@@ -1,39 +1,40 @@
-//! HELLO: late, twice, contradictory, and what may come before it.
-//! `[wire 5, 17]`, `[weida CN-11]`
+//! Tests of late, repeated and invalid HELLOs, and of streams that arrive before HELLO.
 
 use std::time::Duration;
 
 use weida_core::codes;
 
-use crate::raw::{HELLO, data, frame, stopped, subscription};
+use crate::fixture::{Case, Fixture, Role};
+use crate::raw::{HELLO, assert_stopped, data, frame, subscription};
 use crate::subject::Tuning;
-use crate::world::{Case, Role, World};
 use crate::{everywhere, ours};
 
 everywhere! {
-    wire_17_11_second_hello
-    wire_17_12_no_common_version
-    wire_17_12_capability_we_lack
-    wire_17_12_guarantee_we_lack
-    wire_17_13_hello_that_contradicts_itself
-    wire_17_14_no_hello_in_time
-    cn_11_what_comes_before_hello_is_parked
+    second_hello_is_a_violation
+    no_common_version_fails_negotiation
+    unsupported_required_capability_fails_negotiation
+    unsupported_required_guarantee_fails_negotiation
+    invalid_hello_is_a_violation
+    missing_hello_times_out
+    streams_before_hello_are_deferred
 }
 
 ours! {
-    cn_11_parked_streams_of_every_kind
+    deferred_streams_do_not_block_hello
 }
 
-/// Also `[wire 30]` item 11.
-async fn wire_17_11_second_hello(case: Case) {
-    let mut world = World::greeted(case).await;
-    world.survives().await;
-    world.raw.say(HELLO).await;
-    world.raw.closed_with(codes::PROTOCOL_VIOLATION).await;
-    world.took_nothing();
+async fn second_hello_is_a_violation(case: Case) {
+    let mut fixture = Fixture::connect(case).await;
+    fixture.assert_alive().await;
+    fixture.raw.write_stream(HELLO).await;
+    fixture
+        .raw
+        .assert_closed_with(codes::PROTOCOL_VIOLATION)
+        .await;
+    fixture.assert_nothing_delivered();
 }
 
-/// A HELLO with the parts that vary.
+/// Encodes a HELLO from its variable parts.
 fn hello(versions: &[u8], required: &[u8], more: u8, guarantees: &[u8]) -> Vec<u8> {
     let mut header = vec![0xA5 + more, 0x00];
     header.extend_from_slice(versions);
@@ -43,165 +44,165 @@ fn hello(versions: &[u8], required: &[u8], more: u8, guarantees: &[u8]) -> Vec<u
     frame(0, &header)
 }
 
-/// `good` is agreed with; `bad` is answered with CLOSE(`code`).
-async fn greeting(case: Case, good: &[u8], bad: &[u8], code: u64) {
-    let mut world = World::silent(case, &Tuning::default()).await;
-    world.raw.say(good).await;
-    world.raw.hears_hello().await;
-    if let Some(outcome) = world.dialled().await {
+/// Asserts that `good` negotiates and that `bad` closes the connection with `code`.
+async fn check_hellos(case: Case, good: &[u8], bad: &[u8], code: u64) {
+    let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
+    fixture.raw.write_stream(good).await;
+    fixture.raw.expect_hello().await;
+    if let Some(outcome) = fixture.connect_result().await {
         assert_eq!(outcome, Ok(()));
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 
-    let mut world = World::silent(case, &Tuning::default()).await;
-    let transfer = world.transfer(b"never taken");
-    world.raw.say(&transfer).await;
-    world.raw.say(bad).await;
-    world.raw.closed_with(code).await;
-    world.took_nothing();
-    let why = match code {
+    let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
+    let transfer = fixture.transfer(b"never taken");
+    fixture.raw.write_stream(&transfer).await;
+    fixture.raw.write_stream(bad).await;
+    fixture.raw.assert_closed_with(code).await;
+    fixture.assert_nothing_delivered();
+    let expected_error = match code {
         codes::NEGOTIATION_FAILED => "Negotiation",
         _ => "Protocol",
     };
-    world.dial_failed(why).await;
+    fixture.assert_connect_failed(expected_error).await;
 }
 
-async fn wire_17_12_no_common_version(case: Case) {
-    // [0, 1] has one in common; [1], [] and a version before a capability not.
+async fn no_common_version_fails_negotiation(case: Case) {
+    // The version is checked before the capabilities.
     let good = hello(&[0x82, 0x00, 0x01], &[0x80], 0, &[]);
     for bad in [
         hello(&[0x81, 0x01], &[0x80], 0, &[]),
         hello(&[0x80], &[0x80], 0, &[]),
         hello(&[0x81, 0x01], &[0x81, 0x07], 0, &[]),
     ] {
-        greeting(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
+        check_hellos(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
     }
 }
 
-async fn wire_17_12_capability_we_lack(case: Case) {
+async fn unsupported_required_capability_fails_negotiation(case: Case) {
     let v0 = [0x81, 0x00];
     let mut optional = hello(&v0, &[0x80], 0, &[]);
-    // Capability 7 offered and not required is nothing to us.
-    let at = optional.len() - 3;
-    optional[at] = 0x81;
-    optional.insert(at + 1, 0x07);
+    // An unknown capability that is not required is ignored.
+    let index = optional.len() - 3;
+    optional[index] = 0x81;
+    optional.insert(index + 1, 0x07);
     optional[2] += 1;
     for required in [&[0x81, 0x07][..], &[0x81, 0x01], &[0x81, 0x02]] {
         let bad = hello(&v0, required, 0, &[]);
-        greeting(case, &optional, &bad, codes::NEGOTIATION_FAILED).await;
+        check_hellos(case, &optional, &bad, codes::NEGOTIATION_FAILED).await;
     }
 }
 
-async fn wire_17_12_guarantee_we_lack(case: Case) {
+async fn unsupported_required_guarantee_fails_negotiation(case: Case) {
     let v0 = [0x81, 0x00];
-    // Offered ordering meets a core peer; required ordering does not.
+    // Offering ordering to a core peer succeeds; requiring it fails.
     let offered = [0x05, 0xA1, 0x04, 0x01];
     let good = hello(&v0, &[0x80], 1, &offered);
     let both = [&offered[..], &[0x06, 0xA1, 0x04, 0x01]].concat();
     let bad = hello(&v0, &[0x80], 2, &both);
-    greeting(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
-    // An unordered dimension that differs, honestly required.
+    check_hellos(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
+    // A different backpressure behaviour, both offered and required.
     let drops = [0x05, 0xA1, 0x07, 0x02, 0x06, 0xA1, 0x07, 0x02];
     let bad = hello(&v0, &[0x80], 2, &drops);
-    greeting(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
+    check_hellos(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
 }
 
-async fn wire_17_13_hello_that_contradicts_itself(case: Case) {
+async fn invalid_hello_is_a_violation(case: Case) {
     let v0 = [0x81, 0x00];
     let good = hello(&v0, &[0x80], 1, &[0x05, 0xA2, 0x05, 0x01, 0x06, 0x18, 0x64]);
     for (more, guarantees) in [
         // Requires more than it offers.
         (1, &[0x06, 0xA1, 0x04, 0x01][..]),
-        // A level that is none.
+        // An undefined level.
         (1, &[0x05, 0xA1, 0x04, 0x09]),
         // A window without deduplication, and the reverse.
         (1, &[0x05, 0xA1, 0x06, 0x01]),
         (1, &[0x05, 0xA1, 0x05, 0x01]),
     ] {
         let bad = hello(&v0, &[0x80], more, guarantees);
-        greeting(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
+        check_hellos(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
     }
     // A key is missing.
     let bad = frame(
         0,
         &[0xA4, 0x00, 0x81, 0x00, 0x01, 0x01, 0x02, 0x01, 0x03, 0x80],
     );
-    greeting(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
+    check_hellos(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
 }
 
-/// Also `[wire 30]` item 9.
-async fn wire_17_14_no_hello_in_time(case: Case) {
-    let hurried = Tuning {
+async fn missing_hello_times_out(case: Case) {
+    let short_timeout = Tuning {
         hello_timeout_ms: 400,
         ..Tuning::default()
     };
-    // In time is in time.
-    let mut world = World::silent(case, &hurried).await;
-    world.greet().await;
+    // A HELLO within the timeout cancels it.
+    let mut fixture = Fixture::without_hello(case, &short_timeout).await;
+    fixture.exchange_hello().await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    world.survives().await;
+    fixture.assert_alive().await;
 
-    // Anything else said meanwhile is no HELLO.
-    let mut world = World::silent(case, &hurried).await;
-    let transfer = world.transfer(b"never taken");
-    world.raw.say(&transfer).await;
-    world.raw.closed_with(codes::NEGOTIATION_FAILED).await;
-    world.took_nothing();
-    world.dial_failed("Io").await;
+    // Other frames do not.
+    let mut fixture = Fixture::without_hello(case, &short_timeout).await;
+    let transfer = fixture.transfer(b"never taken");
+    fixture.raw.write_stream(&transfer).await;
+    fixture
+        .raw
+        .assert_closed_with(codes::NEGOTIATION_FAILED)
+        .await;
+    fixture.assert_nothing_delivered();
+    fixture.assert_connect_failed("Io").await;
 }
 
-/// Also `[wire 30]` item 3.
-async fn cn_11_what_comes_before_hello_is_parked(case: Case) {
-    let mut world = World::silent(case, &Tuning::default()).await;
-    let parked = world.raw.uni(&data("/nobody")).await;
+async fn streams_before_hello_are_deferred(case: Case) {
+    let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
+    let parked = fixture.raw.uni(&data("/nobody")).await;
     if case.role == Role::Server {
-        // A dialler's path is registered only once it is connected.
+        // A client registers its path only once it is connected.
         for body in [b"one", b"two"] {
-            let transfer = world.transfer(body);
-            world.raw.say(&transfer).await;
+            let transfer = fixture.transfer(body);
+            fixture.raw.write_stream(&transfer).await;
         }
     }
-    world.raw.hears_hello().await;
-    world.raw.hears_nothing().await;
-    world.took_nothing();
+    fixture.raw.expect_hello().await;
+    fixture.raw.assert_idle().await;
+    fixture.assert_nothing_delivered();
     let early = tokio::time::timeout(Duration::from_millis(100), parked.stopped()).await;
     assert!(early.is_err(), "{early:?}");
-    world.raw.say(HELLO).await;
-    stopped(&parked, 8).await;
+    fixture.raw.write_stream(HELLO).await;
+    assert_stopped(&parked, 8).await;
     if case.role == Role::Server {
         let mut bodies = [
-            world.arrival().await.unwrap(),
-            world.arrival().await.unwrap(),
+            fixture.next_message().await.unwrap(),
+            fixture.next_message().await.unwrap(),
         ];
         bodies.sort();
         assert_eq!(bodies, [b"one".to_vec(), b"two".to_vec()]);
     }
-    if let Some(outcome) = world.dialled().await {
+    if let Some(outcome) = fixture.connect_result().await {
         assert_eq!(outcome, Ok(()));
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-/// More streams than heads may be read at once, of every kind, all before
-/// HELLO: they are parked without keeping HELLO out.
-async fn cn_11_parked_streams_of_every_kind(case: Case) {
+/// More early streams than header slots must not keep the HELLO from being read.
+async fn deferred_streams_do_not_block_hello(case: Case) {
     let tuning = Tuning {
         max_header_streams: 4,
         ..Tuning::default()
     };
-    let mut world = World::silent(case, &tuning).await;
+    let mut fixture = Fixture::without_hello(case, &tuning).await;
     let mut parked = Vec::new();
-    for at in 0..40_u8 {
-        match at % 4 {
-            0 => world.raw.say(&subscription(3, "/md", "a")).await,
-            1 => world.raw.say(&subscription(4, "/md", "a")).await,
-            2 => parked.push((world.raw.uni(&data("/nobody")).await, 8)),
-            _ => parked.push((world.raw.uni(&frame(6, &[0xA1, 0x00, 0x01])).await, 3)),
+    for index in 0..40_u8 {
+        match index % 4 {
+            0 => fixture.raw.write_stream(&subscription(3, "/md", "a")).await,
+            1 => fixture.raw.write_stream(&subscription(4, "/md", "a")).await,
+            2 => parked.push((fixture.raw.uni(&data("/nobody")).await, 8)),
+            _ => parked.push((fixture.raw.uni(&frame(6, &[0xA1, 0x00, 0x01])).await, 3)),
         }
     }
-    world.greet().await;
+    fixture.exchange_hello().await;
     for (stream, code) in &parked {
-        stopped(stream, *code).await;
+        assert_stopped(stream, *code).await;
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }

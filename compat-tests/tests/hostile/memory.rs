@@ -1,7 +1,6 @@
-//! What this process has allocated and not freed; both ends are in it.
+//! Measures the live allocations of this process, which contains both peers.
 //!
-//! Resident memory would tell of the allocator, which keeps what it was given
-//! back and hides a flood behind that.
+//! Resident memory would hide leaks, because the allocator retains freed memory.
 
 use std::alloc::System;
 use std::future::Future;
@@ -10,22 +9,22 @@ use std::time::Duration;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
-static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Bytes that are allocated now.
+/// Returns the number of allocated bytes.
 pub(crate) fn allocated() -> usize {
-    let stats = COUNTED.stats();
+    let stats = ALLOCATOR.stats();
     stats.bytes_allocated - stats.bytes_deallocated
 }
 
-/// Bytes that are left once they have not fallen for a while: QUIC forgets a
-/// stream some round trips after its end, and a connection later than that.
-pub(crate) async fn settled() -> usize {
+/// Returns the allocated bytes once they have stopped falling. QUIC frees streams and connections a
+/// few round trips after they end.
+pub(crate) async fn settled_allocations() -> usize {
     let mut least = allocated();
     let mut unchanged = 0;
     while unchanged < 20 {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // A few bytes less are a timer or a line that somebody waits for.
+        // Ignore small fluctuations, such as timers.
         let now = allocated();
         if now + 1024 < least {
             unchanged = 0;
@@ -37,18 +36,17 @@ pub(crate) async fn settled() -> usize {
     least
 }
 
-/// Runs `what` and tells by how much the memory it held at once passed what
-/// there was before.
-pub(crate) async fn most_during<T>(what: impl Future<Output = T>) -> (T, usize) {
+/// Runs `what` and returns its output and the peak growth of allocated bytes.
+pub(crate) async fn peak_during<T>(future: impl Future<Output = T>) -> (T, usize) {
     let before = allocated();
-    let mut most = before;
-    let mut looks = tokio::time::interval(Duration::from_millis(2));
-    tokio::pin!(what);
+    let mut peak = before;
+    let mut samples = tokio::time::interval(Duration::from_millis(2));
+    tokio::pin!(future);
     loop {
         tokio::select! {
             biased;
-            done = &mut what => return (done, most.max(allocated()) - before),
-            _ = looks.tick() => most = most.max(allocated()),
+            output = &mut future => return (output, peak.max(allocated()) - before),
+            _ = samples.tick() => peak = peak.max(allocated()),
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Numbers from a peer that names producers and topics without end.
-//! `[wire 13]`, `[weida 16: INV-6]`
+//! Tests that a peer cannot exhaust memory with ordering scopes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,10 +9,10 @@ use weida::{
     Binding, GuaranteeSet, Identity, Listener, OrderingMode, Runtime, RuntimeConfig, TransferMeta,
 };
 
-use crate::memory::settled;
-use crate::raw::{Dial, Raw, data, data_with, eventually, loopback, socket, soon, text};
+use crate::memory::settled_allocations;
+use crate::raw::{DialOptions, Raw, data, data_with, eventually, loopback, socket, soon, text};
 
-/// HELLO of a side that offers and requires `ordering`. [wire 25.1: G5]
+/// Encodes a HELLO that offers and requires `ordering`, like test vector G5.
 fn hello(ordering: OrderingMode) -> Vec<u8> {
     let level = match ordering {
         OrderingMode::PerProducerDetect => 1,
@@ -31,8 +30,8 @@ fn hello(ordering: OrderingMode) -> Vec<u8> {
     .concat()
 }
 
-/// A numbered message of a producer and a topic of its own for every `scope`,
-/// with names as long as they may be.
+/// Encodes a numbered message whose topic, of maximum length, and producer ID are unique to
+/// `scope`.
 fn numbered(scope: usize, number: u8) -> Vec<u8> {
     let mut more = vec![0x05];
     more.extend(text(&format!("{scope:0>256}")));
@@ -43,16 +42,15 @@ fn numbered(scope: usize, number: u8) -> Vec<u8> {
     data_with("/jobs", 3, &more)
 }
 
-/// A binding that agreed to an ordering, with a puller that is read and a
-/// replier that answers.
-struct Ordered {
+/// A server with an ordering guarantee, a puller that counts messages, and a replier.
+struct OrderedServer {
     ordering: OrderingMode,
     addr: SocketAddr,
-    taken: Arc<AtomicUsize>,
+    received: Arc<AtomicUsize>,
     _serving: (Runtime, Listener, Binding, JoinSet<()>),
 }
 
-impl Ordered {
+impl OrderedServer {
     async fn serve(ordering: OrderingMode) -> Self {
         let guarantees = GuaranteeSet {
             ordering,
@@ -69,8 +67,8 @@ impl Ordered {
         let identity = Identity::generate().unwrap();
         let binding = listener.bind_quic(loopback(), identity).await.unwrap();
         let addr = binding.local_addr();
-        let taken = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&taken);
+        let received = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&received);
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             while let Ok(transfer) = puller.recv().await {
@@ -88,83 +86,81 @@ impl Ordered {
         Self {
             ordering,
             addr,
-            taken,
+            received,
             _serving: (runtime, listener, binding, serving),
         }
     }
 
-    /// A raw peer that agreed; `from` as in [`Dial`].
+    /// Connects a raw peer and negotiates the ordering. For `from`, see [`DialOptions`].
     async fn peer(&self, from: Option<quinn::Endpoint>) -> Raw {
-        let dial = Dial {
+        let dial = DialOptions {
             from,
-            ..Dial::default()
+            ..DialOptions::default()
         };
         let raw = dial.dial(self.addr).await.unwrap();
-        raw.say(&hello(self.ordering)).await;
-        assert!(raw.hears().await.starts_with(&[0x57, 0x00]));
+        raw.write_stream(&hello(self.ordering)).await;
+        assert!(raw.read_stream().await.starts_with(&[0x57, 0x00]));
         raw
     }
 
-    fn taken(&self) -> usize {
-        self.taken.load(Ordering::Relaxed)
+    fn received(&self) -> usize {
+        self.received.load(Ordering::Relaxed)
     }
 }
 
-/// The neighbour is answered, whatever somebody else does.
-async fn is_served(neighbour: &Raw) {
+/// Asserts that a request of `neighbour` succeeds.
+async fn assert_served(other_peer: &Raw) {
     let ping = [data("/echo"), b"ping".to_vec()].concat();
-    assert!(neighbour.request(&ping).await.ends_with(b"pong"));
-    neighbour.is_open();
+    assert!(other_peer.request(&ping).await.ends_with(b"pong"));
+    other_peer.assert_open();
 }
 
-/// Forty times as many scopes as are kept, on one connection: their names alone
-/// are more than the memory that may be lost to them.
+/// Sends forty times as many scopes as the table holds.
 #[tokio::test]
-async fn inv_6_a_flood_of_scopes_costs_no_memory_and_no_neighbour() {
+async fn scope_flood_uses_bounded_memory() {
     const SCOPES: usize = 40_000;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let served = Ordered::serve(OrderingMode::PerProducerDetect).await;
-    let neighbour = served.peer(None).await;
-    let hostile = served.peer(None).await;
-    // The table and the windows fill up first.
+    let server = OrderedServer::serve(OrderingMode::PerProducerDetect).await;
+    let other_peer = server.peer(None).await;
+    let hostile = server.peer(None).await;
+    // Let the table and the windows fill up before taking the baseline.
     let mut before = 0;
     for scope in 0..SCOPES {
         if scope == 4_000 {
-            before = settled().await;
+            before = settled_allocations().await;
         }
-        hostile.say(&numbered(scope, 7)).await;
+        hostile.write_stream(&numbered(scope, 7)).await;
         if scope % 4_000 == 0 {
-            is_served(&neighbour).await;
+            assert_served(&other_peer).await;
         }
     }
-    eventually(|| served.taken() == SCOPES).await;
-    let left = settled().await.saturating_sub(before);
-    assert!(left < SCOPES * 8, "{left}");
-    is_served(&neighbour).await;
-    hostile.is_open();
+    eventually(|| server.received() == SCOPES).await;
+    let leaked = settled_allocations().await.saturating_sub(before);
+    assert!(leaked < SCOPES * 8, "{leaked}");
+    assert_served(&other_peer).await;
+    hostile.assert_open();
 }
 
-/// Holes in more scopes than may hold anything, again and again: what a
-/// connection held is handed out when it ends, and nothing of it stays.
+/// Buffered messages are delivered when their connection closes, and nothing is leaked.
 #[tokio::test]
-async fn inv_6_holes_in_a_flood_of_scopes_end_with_their_connection() {
+async fn gaps_in_many_scopes_leak_no_memory() {
     const SCOPES: usize = 1_500;
     const ROUNDS: usize = 24;
     if !weida_testkit::in_own_process() {
         return;
     }
-    let served = Ordered::serve(OrderingMode::PerProducerReassemble).await;
-    let neighbour = served.peer(None).await;
-    // One socket, so that what grows is the runtime's and not ours.
+    let server = OrderedServer::serve(OrderingMode::PerProducerReassemble).await;
+    let other_peer = server.peer(None).await;
+    // Reuse one socket, so that any growth is the runtime's.
     let socket = socket();
     let mut before = 0;
     for round in 1..=ROUNDS {
         if round == ROUNDS / 2 {
-            before = settled().await;
+            before = settled_allocations().await;
         }
-        let hostile = served.peer(Some(socket.clone())).await;
+        let hostile = server.peer(Some(socket.clone())).await;
         let mut sent_streams = Vec::new();
         for scope in 0..SCOPES {
             for number in [0, 2] {
@@ -173,22 +169,22 @@ async fn inv_6_holes_in_a_flood_of_scopes_end_with_their_connection() {
                 sent_streams.push(stream);
             }
         }
-        // All but what may be held is handed out while the connection lives.
-        let held = RuntimeConfig::default().limits.max_reorder_hold;
+        // All but `max_reorder_hold` messages are delivered while the connection is open.
+        let max_buffered = RuntimeConfig::default().limits.max_reorder_hold;
         let sent = 2 * SCOPES * round;
-        eventually(|| served.taken() >= sent - held).await;
-        is_served(&neighbour).await;
-        hostile.is_open();
-        // A close takes along what has not arrived.
+        eventually(|| server.received() >= sent - max_buffered).await;
+        assert_served(&other_peer).await;
+        hostile.assert_open();
+        // Wait for the receipts, since a close discards unacknowledged data.
         for stream in &sent_streams {
             assert_eq!(soon(stream.stopped()).await, Ok(None));
         }
         hostile.connection.close(0_u32.into(), b"");
         soon(hostile.connection.closed()).await;
-        eventually(|| served.taken() == sent).await;
+        eventually(|| server.received() == sent).await;
     }
-    // What one connection held, had it stayed; there were twelve.
-    let left = settled().await.saturating_sub(before);
-    assert!(left < 256 << 10, "{left}");
-    is_served(&neighbour).await;
+    // Less than the state of one of the twelve measured connections.
+    let leaked = settled_allocations().await.saturating_sub(before);
+    assert!(leaked < 256 << 10, "{leaked}");
+    assert_served(&other_peer).await;
 }

@@ -1,7 +1,6 @@
-//! A peer that writes its own bytes, as the dialler or as the server.
+//! A raw QUIC peer, as client or server.
 //!
-//! It is quinn and rustls with nothing of weida in it: every frame is written
-//! by hand, so that it can be wrong.
+//! It uses only quinn and rustls, and encodes every frame by hand so that frames can be malformed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,21 +12,19 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-pub(crate) use crate::raw_server::{
-    HELLO, Key, PATIENCE, Raw, RawServer, loopback, provider, soon,
-};
+pub(crate) use crate::raw_server::{HELLO, Key, Raw, RawServer, TIMEOUT, loopback, provider, soon};
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition() {
-        let left = tokio::time::Instant::now() < deadline;
-        assert!(left, "the condition never held");
+        let has_time = tokio::time::Instant::now() < deadline;
+        assert!(has_time, "the condition never held");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// A frame head around `header`, with the shortest length.
+/// Prefixes `header` with a preamble.
 pub(crate) fn frame(kind: u8, header: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x57, kind];
     match header.len() {
@@ -41,7 +38,7 @@ pub(crate) fn frame(kind: u8, header: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A CBOR text string.
+/// Encodes a CBOR text string.
 pub(crate) fn text(text: &str) -> Vec<u8> {
     let mut out = match text.len() {
         short @ 0..24 => vec![0x60 | u8::try_from(short).unwrap()],
@@ -55,12 +52,12 @@ pub(crate) fn text(text: &str) -> Vec<u8> {
     out
 }
 
-/// DATA to `path` with no other key.
+/// Encodes a DATA frame with only a path.
 pub(crate) fn data(path: &str) -> Vec<u8> {
     data_with(path, 0, &[])
 }
 
-/// DATA to `path`; `more` is `count` more keys with their values, ascending.
+/// Encodes a DATA frame for `path`. `more` contains `count` further entries in ascending key order.
 pub(crate) fn data_with(path: &str, count: u8, more: &[u8]) -> Vec<u8> {
     let mut header = vec![0xA1 + count, 0x00];
     header.extend(text(path));
@@ -68,7 +65,7 @@ pub(crate) fn data_with(path: &str, count: u8, more: &[u8]) -> Vec<u8> {
     frame(1, &header)
 }
 
-/// SUBSCRIBE (3) or UNSUBSCRIBE (4) of `filter` at `path`. [wire 8.4]
+/// Encodes a SUBSCRIBE (kind 3) or UNSUBSCRIBE (kind 4) frame.
 pub(crate) fn subscription(kind: u8, path: &str, filter: &str) -> Vec<u8> {
     let mut header = vec![0xA2, 0x00];
     header.extend(text(path));
@@ -77,24 +74,23 @@ pub(crate) fn subscription(kind: u8, path: &str, filter: &str) -> Vec<u8> {
     frame(kind, &header)
 }
 
-/// ERROR with `code`. [wire 8.3]
+/// Encodes an ERROR frame with `code`.
 pub(crate) fn error(code: u8) -> Vec<u8> {
     frame(2, &[0xA1, 0x00, code])
 }
 
 impl Key {
-    /// The same key, presented with `more` certificates behind its own.
-    pub(crate) fn behind(mut self, more: usize) -> Self {
+    /// Appends `more` certificates to the chain.
+    pub(crate) fn with_extra_certs(mut self, more: usize) -> Self {
         let leaf = self.chain[0].clone();
         self.chain.extend(std::iter::repeat_n(leaf, more));
         self
     }
 
-    /// The same key, presented with `more` certificates of `bytes` and a bit
-    /// each behind its own.
-    pub(crate) fn behind_large(mut self, more: usize, bytes: usize) -> Self {
+    /// Appends `more` certificates of slightly more than `bytes` each to the chain.
+    pub(crate) fn with_large_certs(mut self, more: usize, bytes: usize) -> Self {
         let mut params = rcgen::CertificateParams::new(["large".to_owned()]).unwrap();
-        // An extension nobody knows and nobody has to.
+        // Pad with an unknown, non-critical extension.
         let oid = [1, 3, 6, 1, 4, 1, 99_999, 1];
         let filler = rcgen::CustomExtension::from_oid_content(&oid, vec![0; bytes]);
         params.custom_extensions.push(filler);
@@ -106,16 +102,16 @@ impl Key {
     }
 }
 
-/// How a raw peer dials.
-pub(crate) struct Dial {
+/// Connection options of a raw client.
+pub(crate) struct DialOptions {
     pub(crate) alpn: &'static [u8],
     pub(crate) key: Option<Key>,
     pub(crate) transport: TransportConfig,
-    /// The socket to dial from; one of its own if there is none.
+    /// The endpoint to connect from. If `None`, a new one is created.
     pub(crate) from: Option<quinn::Endpoint>,
 }
 
-impl Default for Dial {
+impl Default for DialOptions {
     fn default() -> Self {
         let mut transport = TransportConfig::default();
         transport.max_concurrent_uni_streams(VarInt::from_u32(4096));
@@ -128,13 +124,13 @@ impl Default for Dial {
     }
 }
 
-impl Dial {
+impl DialOptions {
     pub(crate) fn tls(&self) -> rustls::ClientConfig {
         let builder = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServer(provider())));
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(provider())));
         let mut tls = match &self.key {
             None => builder.with_no_client_auth(),
             Some(key) => builder
@@ -145,7 +141,7 @@ impl Dial {
         tls
     }
 
-    /// The QUIC handshake with `server`, and nothing after it.
+    /// Performs the QUIC handshake with `server`, without sending a HELLO.
     pub(crate) async fn dial(self, server: SocketAddr) -> Result<Raw, ConnectionError> {
         let tls = self.tls();
         self.dial_tls(tls, server).await
@@ -160,87 +156,86 @@ impl Dial {
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(Arc::new(self.transport));
         let endpoint = self.from.unwrap_or_else(socket);
-        let dialling = endpoint.connect_with(config, server, "localhost").unwrap();
+        let connecting = endpoint.connect_with(config, server, "localhost").unwrap();
         Ok(Raw {
-            connection: soon(dialling).await?,
+            connection: soon(connecting).await?,
             _endpoint: endpoint,
         })
     }
 }
 
-/// A socket to dial from.
+/// Creates a client endpoint on loopback.
 pub(crate) fn socket() -> quinn::Endpoint {
     quinn::Endpoint::client(loopback()).unwrap()
 }
 
 impl Raw {
-    /// Dials `server` and exchanges HELLO.
+    /// Connects to `server` and exchanges HELLOs.
     pub(crate) async fn dial(server: SocketAddr) -> Self {
-        let raw = Dial::default().dial(server).await.unwrap();
-        raw.greet().await;
+        let raw = DialOptions::default().dial(server).await.unwrap();
+        raw.exchange_hello().await;
         raw
     }
 
-    pub(crate) async fn greeted(self) -> Self {
-        self.greet().await;
+    pub(crate) async fn with_hello(self) -> Self {
+        self.exchange_hello().await;
         self
     }
 
-    /// HELLO both ways.
-    pub(crate) async fn greet(&self) {
-        self.say(HELLO).await;
-        self.hears_hello().await;
+    /// Exchanges HELLOs.
+    pub(crate) async fn exchange_hello(&self) {
+        self.write_stream(HELLO).await;
+        self.expect_hello().await;
     }
 
-    pub(crate) async fn hears_hello(&self) {
-        assert_eq!(self.hears().await, HELLO);
+    pub(crate) async fn expect_hello(&self) {
+        assert_eq!(self.read_stream().await, HELLO);
     }
 
-    /// Fails if the other side opens anything within a moment, or closes.
-    pub(crate) async fn hears_nothing(&self) {
-        let moment = Duration::from_millis(100);
+    /// Asserts that the peer neither opens a stream nor closes the connection for 100 ms.
+    pub(crate) async fn assert_idle(&self) {
+        let timeout = Duration::from_millis(100);
         tokio::select! {
             stream = self.connection.accept_uni() => panic!("{stream:?}"),
             stream = self.connection.accept_bi() => panic!("{stream:?}"),
-            () = tokio::time::sleep(moment) => {}
+            () = tokio::time::sleep(timeout) => {}
         }
     }
 
-    /// Writes `bytes` on a one-way stream and leaves it open.
+    /// Writes `bytes` on a new unidirectional stream and leaves it open.
     ///
-    /// The other side may close while they are written, so a failure is the
-    /// business of whoever looks at the close.
+    /// Write errors are ignored, because the peer may close the connection in response.
     pub(crate) async fn uni(&self, bytes: &[u8]) -> SendStream {
         let mut stream = soon(self.connection.open_uni()).await.unwrap();
         drop(soon(stream.write_all(bytes)).await);
         stream
     }
 
-    /// Opens an exchange with `bytes` and leaves the request half open.
+    /// Writes `bytes` on a new bidirectional stream and leaves it open.
     pub(crate) async fn exchange(&self, bytes: &[u8]) -> (SendStream, RecvStream) {
         let (mut send, recv) = soon(self.connection.open_bi()).await.unwrap();
         drop(soon(send.write_all(bytes)).await);
         (send, recv)
     }
 
-    /// A whole request; the bytes of the reply half.
+    /// Sends a complete request and returns the bytes of the reply stream.
     pub(crate) async fn request(&self, bytes: &[u8]) -> Vec<u8> {
         let (mut send, mut recv) = self.exchange(bytes).await;
         drop(send.finish());
         soon(recv.read_to_end(1 << 20)).await.unwrap()
     }
 
-    /// The next exchange the other side opens.
-    pub(crate) async fn accepts_exchange(&self) -> (SendStream, RecvStream) {
+    /// Accepts the next bidirectional stream.
+    pub(crate) async fn accept_bi(&self) -> (SendStream, RecvStream) {
         soon(self.connection.accept_bi()).await.unwrap()
     }
 
-    pub(crate) fn is_open(&self) {
+    pub(crate) fn assert_open(&self) {
         let closed = self.connection.close_reason();
         assert!(closed.is_none(), "{closed:?}");
     }
 
-    /// The code and sentence the other side closes with.
+    /// Waits for the peer to close, and returns the error code and reason phrase.
     pub(crate) async fn closed(&self) -> (u64, String) {
         match soon(self.connection.closed()).await {
             ConnectionError::ApplicationClosed(close) => (
@@ -251,27 +246,27 @@ impl Raw {
         }
     }
 
-    /// Asserts CLOSE(`code`).
-    pub(crate) async fn closed_with(&self, code: u64) {
+    /// Asserts that the peer closes the connection with `code`.
+    pub(crate) async fn assert_closed_with(&self, code: u64) {
         let (found, reason) = self.closed().await;
         assert_eq!(found, code, "closed with {reason:?}");
     }
 }
 
-/// Asserts STOP(`code`).
-pub(crate) async fn stopped(stream: &SendStream, code: u32) {
+/// Asserts that the peer sends STOP_SENDING with `code`.
+pub(crate) async fn assert_stopped(stream: &SendStream, code: u32) {
     let found = soon(stream.stopped()).await.unwrap();
     assert_eq!(found, Some(VarInt::from_u32(code)));
 }
 
-/// Whether the other side has not stopped it yet.
-pub(crate) async fn goes_on(stream: &SendStream) -> bool {
+/// Returns `true` if the peer has not stopped the stream.
+pub(crate) async fn is_unstopped(stream: &SendStream) -> bool {
     let stopped = tokio::time::timeout(Duration::ZERO, stream.stopped());
     stopped.await.is_err()
 }
 
-/// Asserts RESET(`code`) before any FIN.
-pub(crate) async fn was_reset(stream: &mut RecvStream, code: u32) {
+/// Asserts that the peer resets the stream with `code`.
+pub(crate) async fn assert_reset(stream: &mut RecvStream, code: u32) {
     let mut buffer = [0; 64];
     loop {
         match soon(stream.read(&mut buffer)).await {
@@ -286,11 +281,11 @@ pub(crate) async fn was_reset(stream: &mut RecvStream, code: u32) {
     }
 }
 
-/// Believes any certificate. A test's, and nobody else's.
+/// A certificate verifier that accepts any server.
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AcceptAnyCert(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,4 +1,4 @@
-//! A UDP relay in front of a binding that can swallow the answers.
+//! A UDP relay that can drop a server's packets.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-use crate::raw::{Dial, eventually, loopback};
+use crate::raw::{DialOptions, eventually, loopback};
 
-/// Passes on everything clients say, and what is answered only while open.
+/// Forwards all client packets, and server packets only while open.
 pub(crate) struct Relay {
     pub(crate) addr: SocketAddr,
     shared: Arc<Shared>,
@@ -20,45 +20,45 @@ pub(crate) struct Relay {
 #[derive(Default)]
 struct Shared {
     open: AtomicBool,
-    /// Who spoke last.
+    /// Address of the most recent client.
     client: Mutex<Option<SocketAddr>>,
-    /// First bytes of the answers, passed on or not.
-    answers: Mutex<Vec<u8>>,
+    /// First byte of each server packet, whether forwarded or not.
+    server_packets: Mutex<Vec<u8>>,
 }
 
 impl Relay {
-    /// A relay that swallows every answer until it is opened.
-    pub(crate) async fn toward(server: SocketAddr) -> Self {
-        let inside = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
-        let outside = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
-        outside.connect(server).await.unwrap();
-        let addr = inside.local_addr().unwrap();
+    /// Starts a relay that drops server packets until it is opened.
+    pub(crate) async fn start(server: SocketAddr) -> Self {
+        let client_side = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
+        let server_side = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
+        server_side.connect(server).await.unwrap();
+        let addr = client_side.local_addr().unwrap();
         let shared = Arc::<Shared>::default();
         let mut tasks = JoinSet::new();
-        let (from, to, noted) = (
-            Arc::clone(&inside),
-            Arc::clone(&outside),
+        let (from, to, state) = (
+            Arc::clone(&client_side),
+            Arc::clone(&server_side),
             Arc::clone(&shared),
         );
         tasks.spawn(async move {
             let mut packet = [0; 10_000];
             while let Ok((len, client)) = from.recv_from(&mut packet).await {
-                *noted.client.lock().unwrap_or_else(PoisonError::into_inner) = Some(client);
+                *state.client.lock().unwrap_or_else(PoisonError::into_inner) = Some(client);
                 drop(to.send(&packet[..len]).await);
             }
         });
-        let noted = Arc::clone(&shared);
+        let state = Arc::clone(&shared);
         tasks.spawn(async move {
             let mut packet = [0; 10_000];
-            while let Ok(len) = outside.recv(&mut packet).await {
-                noted
-                    .answers
+            while let Ok(len) = server_side.recv(&mut packet).await {
+                state
+                    .server_packets
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .push(packet[0]);
-                let client = *noted.client.lock().unwrap_or_else(PoisonError::into_inner);
-                if let (true, Some(client)) = (noted.open.load(Ordering::Relaxed), client) {
-                    drop(inside.send_to(&packet[..len], client).await);
+                let client = *state.client.lock().unwrap_or_else(PoisonError::into_inner);
+                if let (true, Some(client)) = (state.open.load(Ordering::Relaxed), client) {
+                    drop(client_side.send_to(&packet[..len], client).await);
                 }
             }
         });
@@ -69,47 +69,49 @@ impl Relay {
         }
     }
 
-    /// Passes answers on, or swallows them.
-    pub(crate) fn open(&self, open: bool) {
+    /// Sets whether server packets are forwarded.
+    pub(crate) fn set_open(&self, open: bool) {
         self.shared.open.store(open, Ordering::Relaxed);
     }
 
-    fn answers(&self) -> Vec<u8> {
-        let answers = self.shared.answers.lock();
-        answers.unwrap_or_else(PoisonError::into_inner).clone()
+    fn server_packets(&self) -> Vec<u8> {
+        let server_packets = self.shared.server_packets.lock();
+        server_packets
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
-    /// Waits for `count` more answers.
-    pub(crate) async fn answered(&self, count: usize) {
-        let before = self.answers().len();
-        eventually(|| self.answers().len() >= before + count).await;
+    /// Waits for `count` more server packets.
+    pub(crate) async fn wait_for_packets(&self, count: usize) {
+        let before = self.server_packets().len();
+        eventually(|| self.server_packets().len() >= before + count).await;
     }
 
-    /// Stateless Retry packets among the answers.
+    /// Returns the number of Retry packets that the server has sent.
     pub(crate) fn retries(&self) -> usize {
-        // Long header, type 3. [RFC 9000 17.2.5]
-        let answers = self.answers();
-        answers
+        // Long header with packet type 3 (RFC 9000 §17.2.5).
+        let server_packets = self.server_packets();
+        server_packets
             .iter()
             .filter(|first| **first & 0xF0 == 0xF0)
             .count()
     }
 
-    /// Begins `count` handshakes, one at a time, and waits for each to be
-    /// answered: then it is one in progress, and will stay so.
-    pub(crate) async fn begin(&self, count: usize) -> JoinSet<()> {
+    /// Starts `count` handshakes that stall because the server's packets are dropped. Returns once
+    /// the server has responded to each.
+    pub(crate) async fn stall_handshakes(&self, count: usize) -> JoinSet<()> {
         let mut dials = JoinSet::new();
         for _ in 0..count {
-            let before = self.answers().len();
+            let before = self.server_packets().len();
             let addr = self.addr;
             dials.spawn(async move {
-                let mut dial = Dial::default();
+                let mut dial = DialOptions::default();
                 let idle = Duration::from_secs(20).try_into().unwrap();
                 dial.transport.max_idle_timeout(Some(idle));
-                // Never returns: no answer arrives.
+                // Does not complete, because no response arrives.
                 drop(dial.dial(addr).await);
             });
-            eventually(|| self.answers().len() > before).await;
+            eventually(|| self.server_packets().len() > before).await;
         }
         dials
     }

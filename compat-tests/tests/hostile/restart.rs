@@ -1,8 +1,6 @@
-//! A server that says it restarts, and one that merely leaves.
-//! `[wire 22, 30 item 18]`, `[weida DR-10]`
+//! Tests of how a client reconnects after RESTARTING and after other close codes.
 //!
-//! No dial of the runtime under test waits less than an hour of its own accord:
-//! one that comes within a moment was told to.
+//! The client's backoff is one hour, so only RESTARTING can cause an immediate reconnect.
 
 use std::any::Any;
 use std::time::Duration;
@@ -15,8 +13,8 @@ use crate::raw::{RawServer, soon};
 use crate::subject::Subject;
 
 both! {
-    wire_30_18_close_10_of_a_raw_server_is_redialled_at_once_and_once
-    wire_30_18_a_server_that_merely_leaves_is_not
+    restarting_triggers_one_immediate_reconnect
+    shutdown_triggers_no_immediate_reconnect
 }
 
 macro_rules! dials {
@@ -29,8 +27,8 @@ macro_rules! dials {
             use tokio::task::JoinSet;
             use $weida::{PeerEvent, ReconnectPolicy, Runtime, RuntimeConfig, Trust};
 
-            /// A requester that dials `url` and tells when it is connected, and
-            /// of each loss and how long the dial after it waits.
+            /// Connects a requester to `url`. Sends an event for each connection, and the cause and
+            /// retry delay for each loss.
             pub(super) fn dial(
                 url: String,
                 tell: mpsc::Sender<(String, Duration)>,
@@ -77,43 +75,41 @@ dials!(published, weida_published);
 fn dial(
     subject: Subject,
     url: String,
-    tell: mpsc::Sender<(String, Duration)>,
+    events_tx: mpsc::Sender<(String, Duration)>,
 ) -> Box<dyn Any + Send> {
     match subject {
-        Subject::Ours => ours::dial(url, tell),
-        Subject::Published => published::dial(url, tell),
+        Subject::Ours => ours::dial(url, events_tx),
+        Subject::Published => published::dial(url, events_tx),
     }
 }
 
-async fn wire_30_18_close_10_of_a_raw_server_is_redialled_at_once_and_once(subject: Subject) {
+async fn restarting_triggers_one_immediate_reconnect(subject: Subject) {
     let server = RawServer::bind();
-    let (tell, mut told) = mpsc::channel(8);
-    let _guard = dial(subject, server.url("/echo"), tell);
+    let (events_tx, mut events_rx) = mpsc::channel(8);
+    let _guard = dial(subject, server.url("/echo"), events_tx);
     let close = |code: u64| u32::try_from(code).unwrap().into();
-    // The first time at once. A server that is restarting whenever it is asked
-    // gets no handshakes without a pause for it.
-    for hurries in [true, false] {
-        let raw = server.accept().await.unwrap().greeted().await;
-        // A close before that is the dial's.
-        assert_eq!(soon(told.recv()).await.unwrap().0, "connected");
+    // Only the first reconnect is immediate, so that a server that keeps restarting is not flooded.
+    for is_immediate in [true, false] {
+        let raw = server.accept().await.unwrap().with_hello().await;
+        // An earlier close would fail the connect instead.
+        assert_eq!(soon(events_rx.recv()).await.unwrap().0, "connected");
         raw.connection
             .close(close(codes::RESTARTING), b"restarting");
-        let (lost, delay) = soon(told.recv()).await.unwrap();
+        let (lost, delay) = soon(events_rx.recv()).await.unwrap();
         assert_eq!(lost, "PeerRestarting");
-        assert_eq!(delay.is_zero(), hurries, "{delay:?}");
+        assert_eq!(delay.is_zero(), is_immediate, "{delay:?}");
     }
 }
 
-/// Another close is no reason to hurry.
-async fn wire_30_18_a_server_that_merely_leaves_is_not(subject: Subject) {
+async fn shutdown_triggers_no_immediate_reconnect(subject: Subject) {
     let server = RawServer::bind();
-    let (tell, mut told) = mpsc::channel(8);
-    let _guard = dial(subject, server.url("/echo"), tell);
-    let raw = server.accept().await.unwrap().greeted().await;
-    assert_eq!(soon(told.recv()).await.unwrap().0, "connected");
+    let (events_tx, mut events_rx) = mpsc::channel(8);
+    let _guard = dial(subject, server.url("/echo"), events_tx);
+    let raw = server.accept().await.unwrap().with_hello().await;
+    assert_eq!(soon(events_rx.recv()).await.unwrap().0, "connected");
     let shutdown = u32::try_from(codes::SHUTDOWN).unwrap();
     raw.connection.close(shutdown.into(), b"leaving");
-    let (lost, delay) = soon(told.recv()).await.unwrap();
+    let (lost, delay) = soon(events_rx.recv()).await.unwrap();
     assert_ne!(lost, "PeerRestarting");
     assert!(!delay.is_zero());
 }

@@ -1,12 +1,12 @@
-//! Segments without end on topics nobody asked for. `[wire 15.4]`,
-//! `[weida 16: INV-6]`
+//! Tests that a peer cannot exhaust memory with segment topics.
 
 use weida::{Runtime, RuntimeConfig};
 
-use crate::memory::settled;
-use crate::raw::{Raw, data_with, loopback, soon, stopped};
+use crate::memory::settled_allocations;
+use crate::raw::{Raw, assert_stopped, data_with, loopback, soon};
 
-/// DATA to `/jobs` with a topic of `topic` and a segment of `number`, below 24.
+/// Encodes a segment for `/jobs` with a 200-byte topic derived from `topic`. `number` must be
+/// below 24.
 fn segment(topic: u32, number: u8) -> Vec<u8> {
     let topic = format!("{topic:0>200}");
     let mut more = vec![0x05, 0x78, 200];
@@ -15,10 +15,9 @@ fn segment(topic: u32, number: u8) -> Vec<u8> {
     data_with("/jobs", 2, &more)
 }
 
-/// Each topic is remembered, up to the bound; the sender pays with its own
-/// oldest topics and nobody else notices.
+/// The table of segment numbers evicts its oldest topics.
 #[tokio::test]
-async fn inv_6_segment_topics_without_end() {
+async fn segment_topic_flood_uses_bounded_memory() {
     if !weida_testkit::in_own_process() {
         return;
     }
@@ -32,19 +31,19 @@ async fn inv_6_segment_topics_without_end() {
     for topic in 0..12_000 {
         // The first topics fill the table.
         if topic == 4000 {
-            before = settled().await;
+            before = settled_allocations().await;
         }
-        hostile.say(&segment(topic, 5)).await;
-        let arrived = soon(puller.recv()).await.unwrap();
-        assert_eq!(arrived.meta().segment, Some(5));
+        hostile.write_stream(&segment(topic, 5)).await;
+        let incoming = soon(puller.recv()).await.unwrap();
+        assert_eq!(incoming.meta().segment, Some(5));
     }
-    // Their names alone are 1.6 MB.
-    let left = settled().await.saturating_sub(before);
-    assert!(left < 128 << 10, "{left}");
-    // The newest is known, and what is older than it is late.
+    // The topics alone amount to 1.6 MB.
+    let leaked = settled_allocations().await.saturating_sub(before);
+    assert!(leaked < 128 << 10, "{leaked}");
+    // The newest topic is still tracked, and the oldest has been evicted.
     let late = hostile.uni(&segment(11_999, 4)).await;
-    stopped(&late, 3).await;
-    hostile.say(&segment(0, 0)).await;
+    assert_stopped(&late, 3).await;
+    hostile.write_stream(&segment(0, 0)).await;
     soon(puller.recv()).await.unwrap();
-    hostile.is_open();
+    hostile.assert_open();
 }

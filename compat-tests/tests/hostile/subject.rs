@@ -1,5 +1,5 @@
-//! The runtimes under test: ours, and the published one the expectations were
-//! observed at. One body for both; only the crate differs.
+//! The runtimes under test: this workspace's and the published release. A macro generates the same
+//! code for both.
 
 use std::any::Any;
 use std::future::Future;
@@ -11,14 +11,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::raw::Key;
 
-/// Which runtime.
+/// The implementation under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     Ours,
     Published,
 }
 
-/// What a test sets; everything else is the runtime's default.
+/// The settings that tests vary. All others have their default values.
 #[derive(Clone, Debug)]
 pub(crate) struct Tuning {
     pub(crate) hello_timeout_ms: u64,
@@ -31,9 +31,9 @@ pub(crate) struct Tuning {
     pub(crate) max_connections_per_peer: usize,
     pub(crate) max_handshakes: usize,
     pub(crate) retry_above_handshakes: usize,
-    /// The binding lets in any key, and nobody without one.
+    /// Whether the server requires a client key, and accepts any.
     pub(crate) any_key: bool,
-    /// Datagram flows and path reports are on, where the runtime has them.
+    /// Whether datagram flows and path reports are enabled.
     pub(crate) flows_and_reports: bool,
 }
 
@@ -56,48 +56,48 @@ impl Default for Tuning {
     }
 }
 
-/// What arrived at a puller or subscriber: the body, or the name of the error.
-pub(crate) type Arrival = Result<Vec<u8>, String>;
+/// A received message body, or the name of the error variant.
+pub(crate) type ReceiveResult = Result<Vec<u8>, String>;
 
 type Drain = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A binding with a replier at `/echo`, a puller at `/jobs`, a publisher at
-/// `/md` and a raw acceptor at `/raw`.
-pub(crate) struct Served {
+/// A server with a replier at `/echo`, a puller at `/jobs`, a publisher at `/md` and a raw acceptor
+/// at `/raw`.
+pub(crate) struct TestServer {
     pub(crate) addr: SocketAddr,
-    pub(crate) arrivals: mpsc::Receiver<Arrival>,
-    /// Drains the runtime, given time for what is outstanding.
+    pub(crate) arrivals: mpsc::Receiver<ReceiveResult>,
+    /// A future that drains the runtime.
     pub(crate) drain: Drain,
     pub(crate) guard: Box<dyn Any + Send>,
 }
 
-/// A subscriber that is dialling.
-pub(crate) struct Dialled {
+/// A subscriber that is connecting.
+pub(crate) struct TestSubscriber {
     pub(crate) connected: oneshot::Receiver<Result<(), String>>,
-    /// Takes further addresses to dial, and whom to tell when that is done.
+    /// Requests to connect to further addresses, each with a completion channel.
     pub(crate) more: mpsc::Sender<(String, oneshot::Sender<()>)>,
-    pub(crate) arrivals: mpsc::Receiver<Arrival>,
+    pub(crate) arrivals: mpsc::Receiver<ReceiveResult>,
     pub(crate) guard: Box<dyn Any + Send>,
 }
 
-/// A question to a requester, and where its outcome goes.
-pub(crate) type Ask = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, String>>);
+/// A request body and the channel for its result.
+pub(crate) type RequestCommand = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, String>>);
 
-/// A requester that is dialling.
-pub(crate) struct Asking {
+/// A requester that is connecting.
+pub(crate) struct TestRequester {
     pub(crate) connected: oneshot::Receiver<Result<(), String>>,
-    pub(crate) asks: mpsc::Sender<Ask>,
+    pub(crate) asks: mpsc::Sender<RequestCommand>,
     pub(crate) guard: Box<dyn Any + Send>,
 }
 
-/// A requester that dials again whenever its connection is gone.
-pub(crate) struct Redialling {
+/// A requester that reconnects whenever its connection is closed.
+pub(crate) struct ReconnectingRequester {
     pub(crate) connected: mpsc::Receiver<Result<(), String>>,
     _guard: Box<dyn Any + Send>,
 }
 
-/// The variant of an error without what is in it.
-fn name(error: &impl std::fmt::Debug) -> String {
+/// Returns the name of an error's variant.
+fn variant_name(error: &impl std::fmt::Debug) -> String {
     let text = format!("{error:?}");
     let end = text.find(|c: char| !c.is_alphanumeric());
     text[..end.unwrap_or(text.len())].to_owned()
@@ -116,7 +116,10 @@ macro_rules! subject {
                 TransferMeta, Trust,
             };
 
-            use super::{Ask, Asking, Dialled, Redialling, Served, Tuning, name};
+            use super::{
+                ReconnectingRequester, RequestCommand, TestRequester, TestServer, TestSubscriber,
+                Tuning, variant_name,
+            };
             use crate::raw::{Key, loopback};
 
             const BODY_BYTES: usize = 4 << 20;
@@ -146,7 +149,7 @@ macro_rules! subject {
                 Runtime::new(config).unwrap()
             }
 
-            pub(super) async fn serve(tuning: &Tuning, key: &Key) -> Served {
+            pub(super) async fn serve(tuning: &Tuning, key: &Key) -> TestServer {
                 let runtime = runtime(tuning);
                 let listener = runtime.listener();
                 let identity = Identity::from_pem(key.pem.0.clone(), key.pem.1.clone());
@@ -168,7 +171,7 @@ macro_rules! subject {
                         let tell = tell.clone();
                         bodies.spawn(async move {
                             let body = transfer.collect(BODY_BYTES).await;
-                            drop(tell.send(body.map_err(|error| name(&error))).await);
+                            drop(tell.send(body.map_err(|error| variant_name(&error))).await);
                         });
                     }
                 });
@@ -189,14 +192,14 @@ macro_rules! subject {
                     }
                 });
                 tasks.spawn(async move {
-                    // Held, neither read nor refused.
+                    // Keep incoming streams open without reading them.
                     let mut held = Vec::new();
                     while let Ok(incoming) = acceptor.accept().await {
                         held.push(incoming);
                     }
                 });
                 let draining = runtime.clone();
-                Served {
+                TestServer {
                     addr,
                     arrivals,
                     drain: Box::pin(async move {
@@ -206,25 +209,25 @@ macro_rules! subject {
                 }
             }
 
-            pub(super) fn subscribe(tuning: &Tuning, url: String) -> Dialled {
+            pub(super) fn subscribe(tuning: &Tuning, url: String) -> TestSubscriber {
                 let runtime = runtime(tuning);
                 let (connecting, connected) = oneshot::channel();
                 let (tell, arrivals) = mpsc::channel(4096);
                 let subscriber = Arc::new(runtime.subscriber(Trust::by_address()));
                 let mut tasks = JoinSet::new();
                 let (more, mut further) = mpsc::channel::<(String, oneshot::Sender<()>)>(1);
-                let dialling = Arc::clone(&subscriber);
+                let dialing = Arc::clone(&subscriber);
                 tasks.spawn(async move {
                     while let Some((url, done)) = further.recv().await {
-                        dialling.connect(&url).await.unwrap();
-                        // Gone when the test is over.
+                        dialing.connect(&url).await.unwrap();
+                        // The receiver is gone once the test has ended.
                         let _: Result<(), ()> = done.send(());
                     }
                 });
                 tasks.spawn(async move {
                     let outcome = subscriber.connect(&url).await;
                     let failed = outcome.is_err();
-                    drop(connecting.send(outcome.map_err(|error| name(&error))));
+                    drop(connecting.send(outcome.map_err(|error| variant_name(&error))));
                     if failed {
                         return;
                     }
@@ -233,11 +236,11 @@ macro_rules! subject {
                         let tell = tell.clone();
                         bodies.spawn(async move {
                             let body = transfer.collect(BODY_BYTES).await;
-                            drop(tell.send(body.map_err(|error| name(&error))).await);
+                            drop(tell.send(body.map_err(|error| variant_name(&error))).await);
                         });
                     }
                 });
-                Dialled {
+                TestSubscriber {
                     connected,
                     more,
                     arrivals,
@@ -245,7 +248,7 @@ macro_rules! subject {
                 }
             }
 
-            pub(super) fn redial(url: String) -> Redialling {
+            pub(super) fn redial(url: String) -> ReconnectingRequester {
                 let config = RuntimeConfig {
                     reconnect: ReconnectPolicy::never(),
                     ..RuntimeConfig::default()
@@ -253,34 +256,37 @@ macro_rules! subject {
                 let runtime = Runtime::new(config).unwrap();
                 let (tell, connected) = mpsc::channel(8);
                 let mut tasks = JoinSet::new();
-                let dialling = runtime.clone();
+                let dialing = runtime.clone();
                 tasks.spawn(async move {
                     loop {
-                        let requester = dialling.requester(Trust::by_address());
+                        let requester = dialing.requester(Trust::by_address());
                         let outcome = requester.connect(&url).await;
-                        drop(tell.send(outcome.map_err(|error| name(&error))).await);
-                        // Until this connection is gone and the next one is new.
+                        drop(
+                            tell.send(outcome.map_err(|error| variant_name(&error)))
+                                .await,
+                        );
+                        // Wait for the close, so that the next connection is a new one.
                         while requester.peer_count() > 0 {
                             tokio::time::sleep(Duration::from_millis(2)).await;
                         }
                     }
                 });
-                Redialling {
+                ReconnectingRequester {
                     connected,
                     _guard: Box::new((tasks, runtime)),
                 }
             }
 
-            pub(super) fn request(tuning: &Tuning, url: String) -> Asking {
+            pub(super) fn request(tuning: &Tuning, url: String) -> TestRequester {
                 let runtime = runtime(tuning);
                 let (connecting, connected) = oneshot::channel();
-                let (asks, mut asked) = mpsc::channel::<Ask>(16);
+                let (asks, mut asked) = mpsc::channel::<RequestCommand>(16);
                 let requester = Arc::new(runtime.requester(Trust::by_address()));
                 let mut tasks = JoinSet::new();
                 tasks.spawn(async move {
                     let outcome = requester.connect(&url).await;
                     let failed = outcome.is_err();
-                    drop(connecting.send(outcome.map_err(|error| name(&error))));
+                    drop(connecting.send(outcome.map_err(|error| variant_name(&error))));
                     if failed {
                         return;
                     }
@@ -293,11 +299,11 @@ macro_rules! subject {
                                 reply.collect(BODY_BYTES).await
                             };
                             let outcome = outcome.await;
-                            drop(tell.send(outcome.map_err(|error| name(&error))));
+                            drop(tell.send(outcome.map_err(|error| variant_name(&error))));
                         });
                     }
                 });
-                Asking {
+                TestRequester {
                     connected,
                     asks,
                     guard: Box::new((tasks, runtime)),
@@ -310,7 +316,7 @@ macro_rules! subject {
 subject!(ours, weida);
 subject!(published, weida_published);
 
-pub(crate) async fn serve(subject: Subject, tuning: &Tuning) -> Served {
+pub(crate) async fn serve(subject: Subject, tuning: &Tuning) -> TestServer {
     let key = Key::generate();
     match subject {
         Subject::Ours => ours::serve(tuning, &key).await,
@@ -318,21 +324,21 @@ pub(crate) async fn serve(subject: Subject, tuning: &Tuning) -> Served {
     }
 }
 
-pub(crate) fn subscribe(subject: Subject, tuning: &Tuning, url: String) -> Dialled {
+pub(crate) fn subscribe(subject: Subject, tuning: &Tuning, url: String) -> TestSubscriber {
     match subject {
         Subject::Ours => ours::subscribe(tuning, url),
         Subject::Published => published::subscribe(tuning, url),
     }
 }
 
-pub(crate) fn request(subject: Subject, tuning: &Tuning, url: String) -> Asking {
+pub(crate) fn request(subject: Subject, tuning: &Tuning, url: String) -> TestRequester {
     match subject {
         Subject::Ours => ours::request(tuning, url),
         Subject::Published => published::request(tuning, url),
     }
 }
 
-pub(crate) fn redial(subject: Subject, url: String) -> Redialling {
+pub(crate) fn redial(subject: Subject, url: String) -> ReconnectingRequester {
     match subject {
         Subject::Ours => ours::redial(url),
         Subject::Published => published::redial(url),

@@ -1,42 +1,42 @@
-//! Every golden rejection, fired at a live peer. `[wire 25.3]`
+//! Sends the test vectors to live runtimes.
 
 use weida_core::codes;
 use weida_protocol::{CreditHeader, CursorHeader, DataHeader, Hello, SubscriptionHeader};
 
-use crate::raw::{Raw, data, frame, stopped};
+use crate::fixture::{Case, Fixture, ReplyFixture};
+use crate::raw::{Raw, assert_stopped, data, frame};
 use crate::subject::{Subject, Tuning};
-use crate::world::{Case, Replying, World};
 use crate::{both, everywhere};
 
 everywhere! {
-    golden_rejections_close_the_connection
-    golden_negotiation_failures
-    golden_oddities_are_accepted
+    rejected_vectors_close_the_connection
+    negotiation_vectors_fail_negotiation
+    accepted_vectors_are_accepted
 }
 
 both! {
-    golden_rejections_fail_one_exchange_on_a_reply_half
-    golden_oddities_are_replies
+    rejected_vectors_in_a_reply_fail_only_the_request
+    accepted_vectors_are_accepted_as_replies
 }
 
 const REJECTED: &str = include_str!("../../../weida/protocol/tests/vectors/rejected.txt");
 
 const ACCEPTED: &str = include_str!("../../../weida/protocol/tests/vectors/accepted.txt");
 
-/// What is read although no encoder writes it: place and header.
+/// Returns the decoder name and bytes of each vector in `accepted.txt`.
 fn accepted() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     let lines = ACCEPTED.lines();
     let lines = lines.filter(|line| !line.starts_with('#') && !line.is_empty());
     lines.map(|line| match line.split(" ; ").collect::<Vec<_>>()[..] {
-        [_, place, header] => (place, hex(header)),
+        [_, decoder, header] => (decoder, hex(header)),
         _ => panic!("{line}"),
     })
 }
 
-/// One line: id, where the bytes stand, what is refused, what is not.
+/// One line of `rejected.txt`: ID, decoder name, invalid bytes and their valid counterpart.
 struct Vector {
     id: &'static str,
-    place: &'static str,
+    decoder: &'static str,
     bad: Vec<u8>,
     good: Vec<u8>,
 }
@@ -47,13 +47,13 @@ fn vectors() -> Vec<Vector> {
         .filter(|line| !line.starts_with('#') && !line.is_empty())
         .map(|line| {
             let columns: Vec<_> = line.split(" ; ").collect();
-            let [id, place, bad, good] = columns[..] else {
+            let [id, decoder, bad, good] = columns[..] else {
                 panic!("{line}");
             };
             let (bad, good) = (hex(bad), hex(good));
             Vector {
                 id,
-                place,
+                decoder,
                 bad,
                 good,
             }
@@ -66,7 +66,7 @@ fn vectors() -> Vec<Vector> {
     vectors
 }
 
-/// `57 00*3` is 57 00 00 00.
+/// Parses space-separated hex bytes. `XX*n` repeats a byte: `57 00*3` is `57 00 00 00`.
 fn hex(text: &str) -> Vec<u8> {
     text.split_whitespace()
         .flat_map(|word| {
@@ -77,161 +77,167 @@ fn hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Asserts CLOSE(2), and that ours says what the codec says.
-async fn violation(case: Case, raw: &Raw, vector: &Vector, why: Option<String>) {
+/// Asserts a close with PROTOCOL_VIOLATION, and that this workspace's runtime sends the codec's
+/// error as the reason.
+async fn assert_violation(case: Case, raw: &Raw, vector: &Vector, expected_reason: Option<String>) {
     let (code, reason) = raw.closed().await;
     let id = vector.id;
     assert_eq!(code, codes::PROTOCOL_VIOLATION, "{id}: {reason}");
-    if let (Subject::Ours, Some(why)) = (case.subject, why) {
-        assert_eq!(reason, why, "{id}");
+    if let (Subject::Ours, Some(expected_reason)) = (case.subject, expected_reason) {
+        assert_eq!(reason, expected_reason, "{id}");
     }
 }
 
-async fn golden_rejections_close_the_connection(case: Case) {
+async fn rejected_vectors_close_the_connection(case: Case) {
     for vector in vectors() {
-        let Vector { place, bad, .. } = &vector;
-        if *place == "HELLO" {
-            let world = World::silent(case, &Tuning::default()).await;
-            world.raw.say(&frame(0, bad)).await;
-            violation(case, &world.raw, &vector, None).await;
+        let Vector { decoder, bad, .. } = &vector;
+        if *decoder == "HELLO" {
+            let fixture = Fixture::without_hello(case, &Tuning::default()).await;
+            fixture.raw.write_stream(&frame(0, bad)).await;
+            assert_violation(case, &fixture.raw, &vector, None).await;
             continue;
         }
-        if *place == "ERROR" {
-            // Of a reply half only; see below.
+        if *decoder == "ERROR" {
+            // ERROR is valid only on a reply stream; see the next test.
             continue;
         }
-        let mut world = World::greeted(case).await;
-        let raw = &world.raw;
-        let why = match *place {
+        let mut fixture = Fixture::connect(case).await;
+        let raw = &fixture.raw;
+        let expected_reason = match *decoder {
             "preamble" => {
                 let _open = raw.uni(bad).await;
-                violation(case, raw, &vector, None).await;
+                assert_violation(case, raw, &vector, None).await;
                 continue;
             }
             "uni stream" => {
-                raw.say(bad).await;
+                raw.write_stream(bad).await;
                 None
             }
             "bidi stream" => {
                 let _open = raw.exchange(bad).await;
-                violation(case, raw, &vector, None).await;
+                assert_violation(case, raw, &vector, None).await;
                 continue;
             }
             "DATA" => {
-                raw.say(&frame(1, bad)).await;
+                raw.write_stream(&frame(1, bad)).await;
                 DataHeader::decode(bad).err()
             }
             "SUBSCRIBE" => {
-                raw.say(&frame(3, &vector.good)).await;
-                world.survives().await;
-                world.raw.say(&frame(3, bad)).await;
+                raw.write_stream(&frame(3, &vector.good)).await;
+                fixture.assert_alive().await;
+                fixture.raw.write_stream(&frame(3, bad)).await;
                 SubscriptionHeader::decode(bad).err()
             }
             "CREDIT" => {
-                raw.say(&frame(5, &vector.good)).await;
-                world.survives().await;
-                world.raw.say(&frame(5, bad)).await;
+                raw.write_stream(&frame(5, &vector.good)).await;
+                fixture.assert_alive().await;
+                fixture.raw.write_stream(&frame(5, bad)).await;
                 CreditHeader::decode(bad).err()
             }
             "CURSOR" => {
-                raw.say(&frame(6, &vector.good)).await;
-                world.survives().await;
-                world.raw.say(&frame(6, bad)).await;
+                raw.write_stream(&frame(6, &vector.good)).await;
+                fixture.assert_alive().await;
+                fixture.raw.write_stream(&frame(6, bad)).await;
                 CursorHeader::decode(bad).err()
             }
             "FLOW" => {
-                raw.say(&frame(7, bad)).await;
+                raw.write_stream(&frame(7, bad)).await;
                 None
             }
             "cursor records" => {
-                // No report was ordered, so the id is unknown, whatever records
-                // follow. [wire 17]
+                // No report was requested, so the stream is stopped regardless of its records.
                 let bytes = [frame(6, &[0xA1, 0x00, 0x01]), bad.clone()].concat();
                 let cursor = raw.uni(&bytes).await;
-                stopped(&cursor, 3).await;
-                world.survives().await;
+                assert_stopped(&cursor, 3).await;
+                fixture.assert_alive().await;
                 continue;
             }
             "report records" => {
-                raw.say(&[frame(8, &[0xA0]), bad.clone()].concat()).await;
+                raw.write_stream(&[frame(8, &[0xA0]), bad.clone()].concat())
+                    .await;
                 None
             }
             other => panic!("unknown decoder {other:?}"),
         };
-        let why = why.map(|error| error.to_string());
-        violation(case, &world.raw, &vector, why).await;
+        let expected_reason = expected_reason.map(|error| error.to_string());
+        assert_violation(case, &fixture.raw, &vector, expected_reason).await;
     }
 }
 
-async fn golden_rejections_fail_one_exchange_on_a_reply_half(subject: Subject) {
-    let world = Replying::new(subject).await;
+async fn rejected_vectors_in_a_reply_fail_only_the_request(subject: Subject) {
+    let fixture = ReplyFixture::new(subject).await;
     for vector in vectors() {
-        let kind = match vector.place {
+        let kind = match vector.decoder {
             "DATA" => 1,
             "ERROR" => 2,
             _ => continue,
         };
-        let good = world.answered(&frame(kind, &vector.good)).await;
+        let good = fixture.reply_with(&frame(kind, &vector.good)).await;
         assert_ne!(good, Err("Protocol".into()), "{}", vector.id);
-        let bad = world.answered(&frame(kind, &vector.bad)).await;
+        let bad = fixture.reply_with(&frame(kind, &vector.bad)).await;
         assert_eq!(bad, Err("Protocol".into()), "{}", vector.id);
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }
 
-/// N1 to N3.
-async fn golden_negotiation_failures(case: Case) {
+/// Test vectors N1 to N3.
+async fn negotiation_vectors_fail_negotiation(case: Case) {
     for hello in [
         "57 00 0E A5 00 81 01 01 19 40 00 02 01 03 80 04 80",
         "57 00 0F A5 00 81 00 01 19 40 00 02 01 03 80 04 81 07",
         "57 00 16 A7 00 81 00 01 19 40 00 02 01 03 80 04 80 05 A1 04 01 06 A1 04 01",
     ] {
-        let mut world = World::greeted(case).await;
-        world.survives().await;
-        let world = World::silent(case, &Tuning::default()).await;
-        world.raw.say(&data("/nobody")).await;
-        world.raw.say(&hex(hello)).await;
-        world.raw.closed_with(codes::NEGOTIATION_FAILED).await;
+        let mut fixture = Fixture::connect(case).await;
+        fixture.assert_alive().await;
+        let fixture = Fixture::without_hello(case, &Tuning::default()).await;
+        fixture.raw.write_stream(&data("/nobody")).await;
+        fixture.raw.write_stream(&hex(hello)).await;
+        fixture
+            .raw
+            .assert_closed_with(codes::NEGOTIATION_FAILED)
+            .await;
     }
 }
 
-/// [wire 25.2]
-async fn golden_oddities_are_accepted(case: Case) {
-    let mut world = World::greeted(case).await;
-    let mut tried = 0;
-    for (place, header) in accepted() {
-        match place {
+async fn accepted_vectors_are_accepted(case: Case) {
+    let mut fixture = Fixture::connect(case).await;
+    let mut count = 0;
+    for (decoder, header) in accepted() {
+        match decoder {
             "DATA" if DataHeader::decode(&header).unwrap().endpoint.is_some() => {
-                let stream = world.raw.uni(&frame(1, &header)).await;
-                stopped(&stream, 8).await;
+                let stream = fixture.raw.uni(&frame(1, &header)).await;
+                assert_stopped(&stream, 8).await;
             }
             "HELLO" => {
-                let mut world = World::silent(case, &Tuning::default()).await;
-                world.raw.say(&frame(0, &header)).await;
+                let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
+                fixture.raw.write_stream(&frame(0, &header)).await;
                 if Hello::decode(&header).unwrap().versions.is_empty() {
-                    // Legal to say, and nothing to agree on.
-                    world.raw.closed_with(codes::NEGOTIATION_FAILED).await;
+                    // An empty version list is well-formed but fails negotiation.
+                    fixture
+                        .raw
+                        .assert_closed_with(codes::NEGOTIATION_FAILED)
+                        .await;
                     continue;
                 }
-                world.raw.hears_hello().await;
-                if let Some(outcome) = world.dialled().await {
+                fixture.raw.expect_hello().await;
+                if let Some(outcome) = fixture.connect_result().await {
                     assert_eq!(outcome, Ok(()));
                 }
-                world.survives().await;
+                fixture.assert_alive().await;
             }
             _ => continue,
         }
-        tried += 1;
+        count += 1;
     }
-    assert!(tried > 5, "{tried}");
-    world.survives().await;
+    assert!(count > 5, "{count}");
+    fixture.assert_alive().await;
 }
 
-async fn golden_oddities_are_replies(subject: Subject) {
-    let world = Replying::new(subject).await;
-    for (_, header) in accepted().filter(|(place, _)| *place == "DATA") {
+async fn accepted_vectors_are_accepted_as_replies(subject: Subject) {
+    let fixture = ReplyFixture::new(subject).await;
+    for (_, header) in accepted().filter(|(decoder, _)| *decoder == "DATA") {
         let reply = [frame(1, &header), b"odd".to_vec()].concat();
-        assert_eq!(world.answered(&reply).await, Ok(b"odd".to_vec()));
+        assert_eq!(fixture.reply_with(&reply).await, Ok(b"odd".to_vec()));
     }
-    world.survives().await;
+    fixture.assert_alive().await;
 }

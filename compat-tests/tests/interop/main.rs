@@ -1,7 +1,8 @@
-//! Our runtime against the published one, in both roles: one suite, three instances.
+//! Interoperability tests between this workspace's runtime and the published release.
 //!
-//! The suite is one file that names its two sides `server` and `client`. Ours against ours shows that a case is sound before
-//! the other two show that the two implementations agree.
+//! The same test modules are compiled three times, with different crates as `server` and `client`.
+//! The first instance uses this workspace's runtime on both sides and validates the tests
+//! themselves.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 #![expect(
@@ -9,27 +10,27 @@
     reason = "the suite is compiled once per pair of implementations"
 )]
 
-/// Each case over QUIC and over a local socket.
+/// Runs each listed function over QUIC and over a Unix socket.
 macro_rules! over_both {
     ($($(#[$doc:meta])* $body:ident,)*) => {
         mod quic {
             $($(#[$doc])* #[tokio::test(flavor = "multi_thread")]
-            async fn $body() { super::$body(super::Via::Quic).await; })*
+            async fn $body() { super::$body(super::Transport::Quic).await; })*
         }
         mod unix {
             $($(#[$doc])* #[tokio::test(flavor = "multi_thread")]
-            async fn $body() { super::$body(super::Via::Unix).await; })*
+            async fn $body() { super::$body(super::Transport::Unix).await; })*
         }
     };
 }
 
-mod patience;
+mod timeouts;
 
 #[path = "."]
 mod ours_alone {
     use ::weida as client;
     use ::weida as server;
-    /// Where the two answer differently, this tells which is asked.
+    /// Selects the expected result where the implementations differ.
     const SERVER_IS_OURS: bool = true;
     #[path = "handover.rs"]
     mod handover;
@@ -53,7 +54,7 @@ mod ours_alone {
 mod published_serves {
     use ::weida as client;
     use ::weida_published as server;
-    /// Where the two answer differently, this tells which is asked.
+    /// Selects the expected result where the implementations differ.
     const SERVER_IS_OURS: bool = false;
     #[path = "handover.rs"]
     mod handover;
@@ -77,7 +78,7 @@ mod published_serves {
 mod published_dials {
     use ::weida as server;
     use ::weida_published as client;
-    /// Where the two answer differently, this tells which is asked.
+    /// Selects the expected result where the implementations differ.
     const SERVER_IS_OURS: bool = true;
     #[path = "handover.rs"]
     mod handover;

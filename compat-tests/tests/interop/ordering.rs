@@ -1,31 +1,33 @@
-//! Order and repeats per producer [wire 9, 13]: what both implementations make of the same guarantees.
+//! Interoperability of per-producer ordering and deduplication.
 
 use std::time::Duration;
 
 use super::{client, server};
-use crate::patience::{eventually, soon};
+use crate::timeouts::{eventually, with_timeout};
 
-/// What a case asks for, spelled for either side.
+/// A guarantee set, independent of the implementation's types.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Asks {
+enum Guarantees {
     Core,
     Detect,
     Reassemble,
-    /// Detect, and repeats suppressed for so many milliseconds.
-    Once(u64),
-    /// Suppression alone.
-    OnceOnly(u64),
+    /// Gap detection and deduplication with a window in milliseconds.
+    DetectAndDedup(u64),
+    /// Deduplication without ordering.
+    DedupOnly(u64),
 }
 
 macro_rules! guarantees {
     ($side:ident, $asks:expr) => {{
         let mut set = $side::GuaranteeSet::CORE;
         set.ordering = match $asks {
-            Asks::Core | Asks::OnceOnly(_) => $side::OrderingMode::None,
-            Asks::Detect | Asks::Once(_) => $side::OrderingMode::PerProducerDetect,
-            Asks::Reassemble => $side::OrderingMode::PerProducerReassemble,
+            Guarantees::Core | Guarantees::DedupOnly(_) => $side::OrderingMode::None,
+            Guarantees::Detect | Guarantees::DetectAndDedup(_) => {
+                $side::OrderingMode::PerProducerDetect
+            }
+            Guarantees::Reassemble => $side::OrderingMode::PerProducerReassemble,
         };
-        if let Asks::Once(window_ms) | Asks::OnceOnly(window_ms) = $asks {
+        if let Guarantees::DetectAndDedup(window_ms) | Guarantees::DedupOnly(window_ms) = $asks {
             set.deduplication = $side::Deduplication::Bounded;
             set.dedup_window_ms = Some(window_ms);
         }
@@ -33,17 +35,20 @@ macro_rules! guarantees {
     }};
 }
 
-struct Served {
+struct Server {
     runtime: server::Runtime,
     listener: server::Listener,
     binding: server::Binding,
     fingerprint: String,
 }
 
-impl Served {
-    async fn with(asks: Asks, adjust: impl FnOnce(&mut server::RuntimeConfig)) -> Self {
+impl Server {
+    async fn start(
+        guarantees: Guarantees,
+        adjust: impl FnOnce(&mut server::RuntimeConfig),
+    ) -> Self {
         let mut config = server::RuntimeConfig {
-            guarantees: guarantees!(server, asks),
+            guarantees: guarantees!(server, guarantees),
             ..Default::default()
         };
         adjust(&mut config);
@@ -52,7 +57,9 @@ impl Served {
         let identity = server::Identity::generate().unwrap();
         let fingerprint = identity.fingerprint().unwrap().to_string();
         let loopback = "127.0.0.1:0".parse().unwrap();
-        let binding = soon(listener.bind_quic(loopback, identity)).await.unwrap();
+        let binding = with_timeout(listener.bind_quic(loopback, identity))
+            .await
+            .unwrap();
         Self {
             runtime,
             listener,
@@ -70,117 +77,137 @@ impl Served {
     }
 }
 
-fn dialler(asks: Asks, adjust: impl FnOnce(&mut client::RuntimeConfig)) -> client::Runtime {
+fn client_runtime(
+    guarantees: Guarantees,
+    adjust: impl FnOnce(&mut client::RuntimeConfig),
+) -> client::Runtime {
     let mut config = client::RuntimeConfig {
-        guarantees: guarantees!(client, asks),
+        guarantees: guarantees!(client, guarantees),
         ..Default::default()
     };
     adjust(&mut config);
     client::Runtime::new(config).unwrap()
 }
 
-/// Number and gap of the next arrival at a puller, read to its end.
-async fn pulled(puller: &server::Puller) -> (Option<u64>, Option<(u64, u64)>) {
-    let mut transfer = soon(puller.recv()).await.unwrap();
-    soon(transfer.read_capped(1 << 20)).await.unwrap();
+/// Reads the next message and returns its sequence number and gap.
+async fn next_sequence(puller: &server::Puller) -> (Option<u64>, Option<(u64, u64)>) {
+    let mut transfer = with_timeout(puller.recv()).await.unwrap();
+    with_timeout(transfer.read_capped(1 << 20)).await.unwrap();
     let gap = transfer.meta().gap.map(|gap| (gap.expected, gap.seen));
     (transfer.meta().sequence, gap)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_14_s8_15_pushes_are_numbered_from_zero_on_every_connection() {
-    for asks in [Asks::Detect, Asks::Reassemble, Asks::Once(60_000)] {
-        let server = Served::with(asks, |_| {}).await;
+async fn pushes_are_numbered_from_zero_on_each_connection() {
+    for guarantees in [
+        Guarantees::Detect,
+        Guarantees::Reassemble,
+        Guarantees::DetectAndDedup(60_000),
+    ] {
+        let server = Server::start(guarantees, |_| {}).await;
         let puller = server.listener.puller("/jobs").unwrap();
         for _ in 0..2 {
-            let client = dialler(asks, |_| {});
+            let client = client_runtime(guarantees, |_| {});
             let pusher = client.pusher(client::Trust::by_address());
-            soon(pusher.connect(&server.url("/jobs"))).await.unwrap();
+            with_timeout(pusher.connect(&server.url("/jobs")))
+                .await
+                .unwrap();
             for number in 0..50 {
                 if number % 2 == 0 {
-                    soon(pusher.send(b"x")).await.unwrap();
+                    with_timeout(pusher.send(b"x")).await.unwrap();
                 } else {
                     let opened = pusher.open(client::TransferMeta::default());
-                    let mut transfer = soon(opened).await.unwrap();
+                    let mut transfer = with_timeout(opened).await.unwrap();
                     transfer.write_all(&[7; 3000]).await.unwrap();
-                    soon(transfer.finish().unwrap().delivered()).await.unwrap();
+                    with_timeout(transfer.finish().unwrap().delivered())
+                        .await
+                        .unwrap();
                 }
-                assert_eq!(pulled(&puller).await, (Some(number), None), "{asks:?}");
+                assert_eq!(
+                    next_sequence(&puller).await,
+                    (Some(number), None),
+                    "{guarantees:?}"
+                );
             }
-            soon(client.shutdown()).await;
+            with_timeout(client.shutdown()).await;
         }
         assert_eq!(server.runtime.suppressed_duplicates(), 0);
     }
 }
 
-/// A message that is cancelled before its head left is a hole. One thread: nothing leaves between the two calls.
+/// On a single thread, a transfer that is canceled immediately sends no header.
 #[tokio::test]
-async fn gs_5_detect_reports_a_cancelled_message_as_a_gap() {
-    let server = Served::with(Asks::Detect, |_| {}).await;
+async fn detect_reports_a_canceled_message_as_a_gap() {
+    let server = Server::start(Guarantees::Detect, |_| {}).await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler(Asks::Detect, |_| {});
+    let client = client_runtime(Guarantees::Detect, |_| {});
     let pusher = client.pusher(client::Trust::by_address());
-    soon(pusher.connect(&server.url("/jobs"))).await.unwrap();
-    soon(pusher.send(b"0")).await.unwrap();
+    with_timeout(pusher.connect(&server.url("/jobs")))
+        .await
+        .unwrap();
+    with_timeout(pusher.send(b"0")).await.unwrap();
     for _ in 1..3 {
-        soon(pusher.open(client::TransferMeta::default()))
+        with_timeout(pusher.open(client::TransferMeta::default()))
             .await
             .unwrap()
             .cancel();
     }
-    soon(pusher.send(b"3")).await.unwrap();
-    soon(pusher.send(b"4")).await.unwrap();
+    with_timeout(pusher.send(b"3")).await.unwrap();
+    with_timeout(pusher.send(b"4")).await.unwrap();
     let expected = [(Some(0), None), (Some(3), Some((1, 3))), (Some(4), None)];
-    for arrival in expected {
-        assert_eq!(pulled(&puller).await, arrival);
+    for message in expected {
+        assert_eq!(next_sequence(&puller).await, message);
     }
 }
 
-/// The hole is waited for until the hold is full; then the oldest goes with its gap, and the run behind it.
+/// When the buffer is full, the oldest message is delivered with a gap, followed by its successors.
 #[tokio::test]
-async fn gs_5_reassemble_holds_behind_a_hole_up_to_its_bound() {
-    let server = Served::with(Asks::Reassemble, |config| {
+async fn reassembly_buffers_up_to_its_limit() {
+    let server = Server::start(Guarantees::Reassemble, |config| {
         config.limits.max_reorder_hold = 3;
     })
     .await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler(Asks::Reassemble, |_| {});
+    let client = client_runtime(Guarantees::Reassemble, |_| {});
     let pusher = client.pusher(client::Trust::by_address());
-    soon(pusher.connect(&server.url("/jobs"))).await.unwrap();
-    soon(pusher.send(b"0")).await.unwrap();
-    soon(pusher.open(client::TransferMeta::default()))
+    with_timeout(pusher.connect(&server.url("/jobs")))
+        .await
+        .unwrap();
+    with_timeout(pusher.send(b"0")).await.unwrap();
+    with_timeout(pusher.open(client::TransferMeta::default()))
         .await
         .unwrap()
         .cancel();
     for _ in 2..5 {
-        soon(pusher.send(b"held")).await.unwrap();
+        with_timeout(pusher.send(b"held")).await.unwrap();
     }
-    assert_eq!(pulled(&puller).await, (Some(0), None));
-    let moment = Duration::from_millis(300);
-    assert!(tokio::time::timeout(moment, puller.recv()).await.is_err());
-    soon(pusher.send(b"one too many")).await.unwrap();
-    assert_eq!(pulled(&puller).await, (Some(2), Some((1, 2))));
+    assert_eq!(next_sequence(&puller).await, (Some(0), None));
+    let timeout = Duration::from_millis(300);
+    assert!(tokio::time::timeout(timeout, puller.recv()).await.is_err());
+    with_timeout(pusher.send(b"one too many")).await.unwrap();
+    assert_eq!(next_sequence(&puller).await, (Some(2), Some((1, 2))));
     for number in 3..6 {
-        assert_eq!(pulled(&puller).await, (Some(number), None));
+        assert_eq!(next_sequence(&puller).await, (Some(number), None));
     }
 }
 
-/// A subscriber that stood still sees how many copies it lost: numbers are given before the fan-out. One thread:
-/// what waits for room keeps its order.
+/// Messages are numbered before fan-out. On a single thread, queued copies keep their order.
 #[tokio::test]
-async fn wire_30_15_ps_13_s17_18_a_dropped_copy_is_a_gap() {
+async fn dropped_copies_appear_as_gaps() {
     const MESSAGES: u64 = 200;
-    let server = Served::with(Asks::Detect, |config| {
+    let server = Server::start(Guarantees::Detect, |config| {
         config.limits.subscriber_buffer_bytes = 8 << 10;
     })
     .await;
     let publisher = server.listener.publisher("/md").unwrap();
-    let client = dialler(Asks::Detect, |config| {
+    let client = client_runtime(Guarantees::Detect, |config| {
         config.limits.max_concurrent_uni_streams = 8;
     });
     let subscriber = client.subscriber(client::Trust::by_address());
-    soon(subscriber.subscribe("px")).await.unwrap();
-    soon(subscriber.connect(&server.url("/md"))).await.unwrap();
+    with_timeout(subscriber.subscribe("px")).await.unwrap();
+    with_timeout(subscriber.connect(&server.url("/md")))
+        .await
+        .unwrap();
     eventually(|| publisher.filter_count() == 1).await;
     for _ in 0..MESSAGES {
         publisher.publish("px", vec![7; 1 << 10]).unwrap();
@@ -190,11 +217,11 @@ async fn wire_30_15_ps_13_s17_18_a_dropped_copy_is_a_gap() {
     let (mut received, mut missed, mut last) = (0, 0, None);
     while last != Some(MESSAGES) {
         if received + dropped == MESSAGES {
-            // Everything queued was read, so this one has room; it closes the last gap.
+            // The queue is empty, so this message is not dropped and reveals the last gap.
             publisher.publish("px", "last").unwrap();
         }
-        let mut copy = soon(subscriber.recv()).await.unwrap();
-        soon(copy.read_capped(1 << 20)).await.unwrap();
+        let mut copy = with_timeout(subscriber.recv()).await.unwrap();
+        with_timeout(copy.read_capped(1 << 20)).await.unwrap();
         received += 1;
         missed += copy.meta().gap.map_or(0, |gap| gap.missed());
         last = copy.meta().sequence;
@@ -202,32 +229,36 @@ async fn wire_30_15_ps_13_s17_18_a_dropped_copy_is_a_gap() {
     assert_eq!((received, missed), (MESSAGES + 1 - dropped, dropped));
 }
 
-/// Senders number a path, receivers count each topic of it: the pitfall is the same on both sides.
+/// In both implementations, a pusher numbers per path while the receiver tracks each topic.
 #[tokio::test]
 async fn topics_on_numbered_pushes_look_like_gaps() {
-    let server = Served::with(Asks::Detect, |_| {}).await;
+    let server = Server::start(Guarantees::Detect, |_| {}).await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler(Asks::Detect, |_| {});
+    let client = client_runtime(Guarantees::Detect, |_| {});
     let pusher = client.pusher(client::Trust::by_address());
-    soon(pusher.connect(&server.url("/jobs"))).await.unwrap();
+    with_timeout(pusher.connect(&server.url("/jobs")))
+        .await
+        .unwrap();
     for topic in ["a", "b", "a"] {
         let meta = client::TransferMeta::default().with_topic(topic);
-        soon(pusher.send_with(meta, b"x")).await.unwrap();
+        with_timeout(pusher.send_with(meta, b"x")).await.unwrap();
     }
-    for arrival in [(0, None), (1, None), (2, Some((1, 2)))] {
-        assert_eq!(pulled(&puller).await, (Some(arrival.0), arrival.1));
+    for message in [(0, None), (1, None), (2, Some((1, 2)))] {
+        assert_eq!(next_sequence(&puller).await, (Some(message.0), message.1));
     }
 }
 
 #[tokio::test]
-async fn gs_8_exchanges_are_not_numbered() {
-    let server = Served::with(Asks::Detect, |_| {}).await;
+async fn requests_and_replies_are_not_numbered() {
+    let server = Server::start(Guarantees::Detect, |_| {}).await;
     let replier = server.listener.replier("/ask").unwrap();
-    let client = dialler(Asks::Detect, |_| {});
+    let client = client_runtime(Guarantees::Detect, |_| {});
     let requester = client.requester(client::Trust::by_address());
-    soon(requester.connect(&server.url("/ask"))).await.unwrap();
+    with_timeout(requester.connect(&server.url("/ask")))
+        .await
+        .unwrap();
     for _ in 0..3 {
-        let answer = async {
+        let serve = async {
             let request = replier.accept().await.unwrap();
             assert!(request.meta().sequence.is_none() && request.meta().gap.is_none());
             let reply = request
@@ -236,61 +267,65 @@ async fn gs_8_exchanges_are_not_numbered() {
                 .unwrap();
             reply.finish().unwrap()
         };
-        let (_receipt, reply) = soon(async { tokio::join!(answer, requester.request(b"?")) }).await;
+        let (_receipt, reply) =
+            with_timeout(async { tokio::join!(serve, requester.request(b"?")) }).await;
         let reply = reply.unwrap();
         assert!(reply.meta().sequence.is_none() && reply.meta().gap.is_none());
     }
 }
 
-/// Alike they agree; otherwise the dial fails, whoever asks for more.
 #[tokio::test]
-async fn gs_1_sides_agree_exactly_when_they_are_configured_alike() {
+async fn peers_connect_only_with_equal_guarantees() {
     let all = [
-        Asks::Core,
-        Asks::Detect,
-        Asks::Reassemble,
-        Asks::Once(1000),
-        Asks::Once(2000),
-        Asks::OnceOnly(1000),
+        Guarantees::Core,
+        Guarantees::Detect,
+        Guarantees::Reassemble,
+        Guarantees::DetectAndDedup(1000),
+        Guarantees::DetectAndDedup(2000),
+        Guarantees::DedupOnly(1000),
     ];
     for ours in all {
-        let server = Served::with(ours, |_| {}).await;
+        let server = Server::start(ours, |_| {}).await;
         let puller = server.listener.puller("/jobs").unwrap();
         for theirs in all {
-            let client = dialler(theirs, |config| {
+            let client = client_runtime(theirs, |config| {
                 config.reconnect = client::ReconnectPolicy::never();
             });
             let pusher = client.pusher(client::Trust::by_address());
-            let dialled = soon(pusher.connect(&server.url("/jobs"))).await;
+            let connected = with_timeout(pusher.connect(&server.url("/jobs"))).await;
             if ours == theirs {
-                dialled.unwrap();
-                soon(pusher.send(b"x")).await.unwrap();
-                soon(puller.recv()).await.unwrap();
+                connected.unwrap();
+                with_timeout(pusher.send(b"x")).await.unwrap();
+                with_timeout(puller.recv()).await.unwrap();
             } else {
-                let error = dialled.unwrap_err();
-                // The published dialler calls its own close a loss.
-                let refused = matches!(
+                let error = connected.unwrap_err();
+                // The published client reports its own close as a connection loss.
+                let is_rejected = matches!(
                     error,
                     client::Error::Negotiation(_) | client::Error::ConnectionLost(_)
                 );
-                assert!(refused, "{ours:?} {theirs:?}: {error}");
+                assert!(is_rejected, "{ours:?} {theirs:?}: {error}");
             }
         }
     }
 }
 
-/// Over a local socket the numbers are the same, and begin again with every group of its connections.
+/// The sequence restarts with each group of connections.
 #[tokio::test]
-async fn gs_5_s8_14_a_socket_carries_the_same_numbers() {
-    let folder = tempfile::tempdir().unwrap();
-    for asks in [Asks::Detect, Asks::Reassemble, Asks::Once(60_000)] {
+async fn pushes_are_numbered_over_a_unix_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    for guarantees in [
+        Guarantees::Detect,
+        Guarantees::Reassemble,
+        Guarantees::DetectAndDedup(60_000),
+    ] {
         let config = server::RuntimeConfig {
-            guarantees: guarantees!(server, asks),
+            guarantees: guarantees!(server, guarantees),
             ..Default::default()
         };
         let runtime = server::Runtime::new(config).unwrap();
         let listener = runtime.listener();
-        let binding = listener.bind_unix(folder.path().join("w.sock")).unwrap();
+        let binding = listener.bind_unix(dir.path().join("w.sock")).unwrap();
         let puller = listener.puller("/jobs").unwrap();
         let url = |path: &str| {
             client::UnixAddr {
@@ -300,16 +335,20 @@ async fn gs_5_s8_14_a_socket_carries_the_same_numbers() {
             .to_string()
         };
         for _ in 0..2 {
-            let client = dialler(asks, |_| {});
+            let client = client_runtime(guarantees, |_| {});
             let pusher = client.pusher(client::Trust::by_address());
-            soon(pusher.connect(&url("/jobs"))).await.unwrap();
+            with_timeout(pusher.connect(&url("/jobs"))).await.unwrap();
             for number in 0..20 {
-                soon(pusher.send(b"x")).await.unwrap();
-                assert_eq!(pulled(&puller).await, (Some(number), None), "{asks:?}");
+                with_timeout(pusher.send(b"x")).await.unwrap();
+                assert_eq!(
+                    next_sequence(&puller).await,
+                    (Some(number), None),
+                    "{guarantees:?}"
+                );
             }
-            soon(client.shutdown()).await;
+            with_timeout(client.shutdown()).await;
         }
         drop((binding, puller));
-        soon(runtime.shutdown()).await;
+        with_timeout(runtime.shutdown()).await;
     }
 }

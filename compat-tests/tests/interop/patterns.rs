@@ -1,48 +1,50 @@
-//! PAIR, SURVEY, BUS and datagram flows [wire 11, 15]: what the two implementations make of each other, over QUIC and over a local socket.
+//! Interoperability of PAIR, SURVEY, BUS and datagram flows, over QUIC and Unix sockets.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{client, server};
-use crate::patience::{eventually, soon, stays_pending};
+use crate::timeouts::{eventually, stays_pending, with_timeout};
 
-const LONG: Duration = Duration::from_secs(30);
-const SHORT: Duration = Duration::from_millis(400);
+const LONG_DEADLINE: Duration = Duration::from_secs(30);
+const SHORT_DEADLINE: Duration = Duration::from_millis(400);
 
-/// The two spell this variant differently: ours carries the peer's reason.
+/// Matches `LimitExceeded`, which has a payload only in this workspace's runtime.
 fn is_limit(error: &impl std::fmt::Debug) -> bool {
     format!("{error:?}").starts_with("LimitExceeded")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Via {
+enum Transport {
     Quic,
     Unix,
 }
 
-/// A serving runtime of either side, and the address it answers on.
+/// Defines a server fixture for one implementation.
 macro_rules! served {
     ($name:ident, $side:ident) => {
         struct $name {
             runtime: $side::Runtime,
             listener: $side::Listener,
-            /// The binding, and the folder of its socket.
+            /// The binding and the directory of its socket.
             _bound: (Box<dyn std::fmt::Debug>, Option<tempfile::TempDir>),
             base: String,
         }
 
         impl $name {
-            async fn start(via: Via) -> Self {
+            async fn start(via: Transport) -> Self {
                 let mut config = $side::RuntimeConfig::default();
                 config.limits.datagram_receive_bytes = 65_536;
                 let runtime = $side::Runtime::new(config).unwrap();
                 let listener = runtime.listener();
                 match via {
-                    Via::Quic => {
+                    Transport::Quic => {
                         let identity = $side::Identity::generate().unwrap();
                         let key = identity.fingerprint().unwrap().to_string();
                         let loopback = "127.0.0.1:0".parse().unwrap();
-                        let binding = soon(listener.bind_quic(loopback, identity)).await.unwrap();
+                        let binding = with_timeout(listener.bind_quic(loopback, identity))
+                            .await
+                            .unwrap();
                         let base = format!("weida://{key}@{}", binding.local_addr());
                         Self {
                             runtime,
@@ -51,7 +53,7 @@ macro_rules! served {
                             base,
                         }
                     }
-                    Via::Unix => {
+                    Transport::Unix => {
                         let dir = tempfile::tempdir().unwrap();
                         let socket = dir.path().join("w.sock");
                         let binding = listener.bind_unix(&socket).unwrap();
@@ -76,7 +78,7 @@ macro_rules! served {
 served!(Served, server);
 served!(Here, client);
 
-fn dialler() -> client::Runtime {
+fn client_runtime() -> client::Runtime {
     let mut config = client::RuntimeConfig::default();
     config.limits.datagram_receive_bytes = 65_536;
     client::Runtime::new(config).unwrap()
@@ -84,157 +86,178 @@ fn dialler() -> client::Runtime {
 
 macro_rules! body {
     ($endpoint:expr) => {{
-        let transfer = soon($endpoint.recv()).await.unwrap();
-        soon(transfer.collect(32 << 20)).await.unwrap()
+        let transfer = with_timeout($endpoint.recv()).await.unwrap();
+        with_timeout(transfer.collect(32 << 20)).await.unwrap()
     }};
 }
 
 over_both! {
-    wire_11_pair_talks_both_ways,
-    wire_10_pair_taken_is_refused,
-    wire_11_survey_collects_answers_and_refusals,
-    wire_11_survey_leaves_late_answers_behind,
-    wire_11_bus_reaches_every_other_member,
-    wire_15_1_flow_carries_datagrams_and_ends,
+    pair_is_bidirectional,
+    pair_rejects_a_second_peer,
+    survey_collects_replies_and_errors,
+    survey_discards_late_replies,
+    bus_reaches_every_other_member,
+    flow_carries_datagrams_until_closed,
 }
 
-async fn wire_11_pair_talks_both_ways(via: Via) {
-    let there = Served::start(via).await;
-    let bound = there.listener.pair("/pair").unwrap();
-    let runtime = dialler();
-    let dialling = runtime.pair(client::Trust::by_address());
-    assert_eq!(dialling.path(), "");
-    soon(dialling.connect(&there.url("/pair"))).await.unwrap();
-    // `path` of the dialling end and `peer_count` of the bound one differ: docs/migration.md.
+async fn pair_is_bidirectional(transport: Transport) {
+    let remote = Served::start(transport).await;
+    let bound = remote.listener.pair("/pair").unwrap();
+    let runtime = client_runtime();
+    let client_pair = runtime.pair(client::Trust::by_address());
+    assert_eq!(client_pair.path(), "");
+    with_timeout(client_pair.connect(&remote.url("/pair")))
+        .await
+        .unwrap();
+    // The client's `path` and the server's `peer_count` differ between the implementations; see
+    // `docs/migration.md`.
     assert_eq!(bound.path(), "/pair");
     assert!(stays_pending(bound.send(b"too early")).await);
-    soon(dialling.send(b"hello")).await.unwrap();
+    with_timeout(client_pair.send(b"hello")).await.unwrap();
     assert_eq!(body!(bound), b"hello");
-    assert_eq!(dialling.peer_count(), 1);
+    assert_eq!(client_pair.peer_count(), 1);
     let large = vec![7; 3 << 20];
     for sent in [&b"x"[..], b"", &large] {
-        let (back, got) = tokio::join!(soon(bound.send(sent)), async { body!(dialling) });
-        back.unwrap();
-        assert!(got == sent);
-        let (forth, got) = tokio::join!(soon(dialling.send(sent)), async { body!(bound) });
-        forth.unwrap();
-        assert!(got == sent);
+        let (result, received) =
+            tokio::join!(with_timeout(bound.send(sent)), async { body!(client_pair) });
+        result.unwrap();
+        assert!(received == sent);
+        let (result, received) =
+            tokio::join!(with_timeout(client_pair.send(sent)), async { body!(bound) });
+        result.unwrap();
+        assert!(received == sent);
     }
-    // One by one, because the published bound end does not wait for a parked connection.
+    // Send one at a time, because the published server does not wait for a parked connection.
     for n in 0..20_u8 {
         let meta = server::TransferMeta::default().with_topic("t");
-        soon(bound.send_with(meta, &[n])).await.unwrap();
-        let transfer = soon(dialling.recv()).await.unwrap();
+        with_timeout(bound.send_with(meta, &[n])).await.unwrap();
+        let transfer = with_timeout(client_pair.recv()).await.unwrap();
         assert_eq!(transfer.meta().topic.as_deref(), Some("t"));
-        assert_eq!(soon(transfer.collect(8)).await.unwrap(), [n]);
-        tokio::time::sleep(Duration::from_millis(u64::from(via == Via::Unix) * 10)).await;
+        assert_eq!(with_timeout(transfer.collect(8)).await.unwrap(), [n]);
+        tokio::time::sleep(Duration::from_millis(
+            u64::from(transport == Transport::Unix) * 10,
+        ))
+        .await;
     }
-    let error = soon(dialling.connect(&there.url("/pair")))
+    let error = with_timeout(client_pair.connect(&remote.url("/pair")))
         .await
         .unwrap_err();
     assert!(is_limit(&error), "{error}");
-    let error = soon(bound.connect(&there.url("/pair"))).await.unwrap_err();
+    let error = with_timeout(bound.connect(&remote.url("/pair")))
+        .await
+        .unwrap_err();
     assert!(matches!(error, server::Error::Unsupported), "{error}");
 }
 
-async fn wire_10_pair_taken_is_refused(via: Via) {
-    let there = Served::start(via).await;
-    let bound = there.listener.pair("/pair").unwrap();
-    let (first_runtime, second_runtime) = (dialler(), dialler());
+async fn pair_rejects_a_second_peer(transport: Transport) {
+    let remote = Served::start(transport).await;
+    let bound = remote.listener.pair("/pair").unwrap();
+    let (first_runtime, second_runtime) = (client_runtime(), client_runtime());
     let first = first_runtime.pair(client::Trust::by_address());
     let second = second_runtime.pair(client::Trust::by_address());
     for pair in [&first, &second] {
-        soon(pair.connect(&there.url("/pair"))).await.unwrap();
+        with_timeout(pair.connect(&remote.url("/pair")))
+            .await
+            .unwrap();
     }
-    soon(first.send(b"1")).await.unwrap();
+    with_timeout(first.send(b"1")).await.unwrap();
     assert_eq!(body!(bound), b"1");
-    let mut refused = soon(second.open(client::TransferMeta::default()))
+    let mut rejected = with_timeout(second.open(client::TransferMeta::default()))
         .await
         .unwrap();
-    let written = soon(async {
-        refused.write_all(&vec![7; 4 << 20]).await?;
-        refused.finish()?.delivered().await
+    let written = with_timeout(async {
+        rejected.write_all(&vec![7; 4 << 20]).await?;
+        rejected.finish()?.delivered().await
     })
     .await;
-    // Over a socket a refusal is invisible. [wire 20.4]
-    if via == Via::Quic {
+    // Unix sockets cannot signal a rejection.
+    if transport == Transport::Quic {
         let error = written.unwrap_err();
         assert!(is_limit(&error), "{error}");
     }
     assert!(stays_pending(bound.recv()).await);
-    soon(first.send(b"2")).await.unwrap();
+    with_timeout(first.send(b"2")).await.unwrap();
     assert_eq!(body!(bound), b"2", "the first keeps working");
     drop(first);
-    soon(first_runtime.shutdown()).await;
-    // Until the bound end knows, the next one is refused too; the published one does not say when.
-    let heard = soon(async {
+    with_timeout(first_runtime.shutdown()).await;
+    // Retry until the server has noticed the disconnect, which the published release does not
+    // expose.
+    let received = with_timeout(async {
         loop {
             second.send(b"3").await.unwrap();
-            let moment = Duration::from_millis(100);
-            if let Ok(transfer) = tokio::time::timeout(moment, bound.recv()).await {
+            let timeout = Duration::from_millis(100);
+            if let Ok(transfer) = tokio::time::timeout(timeout, bound.recv()).await {
                 break transfer.unwrap();
             }
         }
     });
-    let heard = heard.await;
-    assert_eq!(soon(heard.collect(8)).await.unwrap(), b"3");
-    soon(bound.send(b"4")).await.unwrap();
+    let received = received.await;
+    assert_eq!(with_timeout(received.collect(8)).await.unwrap(), b"3");
+    with_timeout(bound.send(b"4")).await.unwrap();
     assert_eq!(body!(second), b"4");
 }
 
-/// Answers each question on `respondent` with `answer`; none is a refusal.
-async fn answering(respondent: &server::Respondent, answer: Option<&[u8]>) {
-    let mut request = soon(respondent.accept()).await.unwrap();
-    let question = soon(request.body().read_capped(1 << 20)).await.unwrap();
-    assert_eq!(question, b"load?");
-    match answer {
+/// Accepts one request and replies with `answer`, or rejects it if `answer` is `None`.
+async fn respond(respondent: &server::Respondent, reply_body: Option<&[u8]>) {
+    let mut request = with_timeout(respondent.accept()).await.unwrap();
+    let body = with_timeout(request.body().read_capped(1 << 20))
+        .await
+        .unwrap();
+    assert_eq!(body, b"load?");
+    match reply_body {
         None => request.refuse(server::ErrorCode::Rejected).await,
-        Some(answer) => {
+        Some(reply_body) => {
             let reply = request.reply(server::TransferMeta::default());
-            let mut reply = soon(reply).await.unwrap();
-            reply.write_all(answer).await.unwrap();
+            let mut reply = with_timeout(reply).await.unwrap();
+            reply.write_all(reply_body).await.unwrap();
             reply.finish().unwrap();
         }
     }
 }
 
-async fn wire_11_survey_collects_answers_and_refusals(via: Via) {
-    let runtime = dialler();
+async fn survey_collects_replies_and_errors(transport: Transport) {
+    let runtime = client_runtime();
     let surveyor = runtime.surveyor(client::Trust::by_address());
-    let mut run = soon(surveyor.survey(b"?", LONG)).await.unwrap();
+    let mut run = with_timeout(surveyor.survey(b"?", LONG_DEADLINE))
+        .await
+        .unwrap();
     assert!(
-        soon(run.next(16)).await.is_none(),
+        with_timeout(run.next(16)).await.is_none(),
         "having no respondent is not an error"
     );
     assert_eq!(run.respondents(), 0);
     let mut all = Vec::new();
     for _ in 0..3 {
-        let there = Served::start(via).await;
-        let respondent = there.listener.respondent("/s").unwrap();
-        soon(surveyor.connect(&there.url("/s"))).await.unwrap();
-        all.push((there, respondent));
+        let remote = Served::start(transport).await;
+        let respondent = remote.listener.respondent("/s").unwrap();
+        with_timeout(surveyor.connect(&remote.url("/s")))
+            .await
+            .unwrap();
+        all.push((remote, respondent));
     }
     assert_eq!(surveyor.peer_count(), 3);
     let large = vec![7; 300_000];
-    let mut run = soon(surveyor.survey(b"load?", LONG)).await.unwrap();
+    let mut run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))
+        .await
+        .unwrap();
     assert_eq!(run.respondents(), 3);
-    let answers = async {
-        answering(&all[0].1, Some(b"low")).await;
-        answering(&all[1].1, None).await;
-        answering(&all[2].1, Some(&large)).await;
+    let replies = async {
+        respond(&all[0].1, Some(b"low")).await;
+        respond(&all[1].1, None).await;
+        respond(&all[2].1, Some(&large)).await;
     };
     let collected = async {
-        let (mut answers, mut errors) = (BTreeSet::new(), Vec::new());
-        while let Some(answer) = soon(run.next(1 << 20)).await {
-            match answer {
-                Ok(answer) => drop(answers.insert(answer)),
+        let (mut replies, mut errors) = (BTreeSet::new(), Vec::new());
+        while let Some(reply_body) = with_timeout(run.next(1 << 20)).await {
+            match reply_body {
+                Ok(reply_body) => drop(replies.insert(reply_body)),
                 Err(error) => errors.push(error),
             }
         }
-        (answers, errors)
+        (replies, errors)
     };
-    let ((), (answers, errors)) = tokio::join!(answers, collected);
-    assert!(answers == [b"low".to_vec(), large.clone()].into());
+    let ((), (replies, errors)) = tokio::join!(replies, collected);
+    assert!(replies == [b"low".to_vec(), large.clone()].into());
     assert!(
         matches!(errors[..], [client::Error::Rejected]),
         "{errors:?}"
@@ -248,129 +271,145 @@ async fn wire_11_survey_collects_answers_and_refusals(via: Via) {
     }
 }
 
-async fn wire_11_survey_leaves_late_answers_behind(via: Via) {
-    let runtime = dialler();
+async fn survey_discards_late_replies(transport: Transport) {
+    let runtime = client_runtime();
     let surveyor = runtime.surveyor(client::Trust::by_address());
-    let there = Served::start(via).await;
-    let respondent = there.listener.respondent("/s").unwrap();
-    soon(surveyor.connect(&there.url("/s"))).await.unwrap();
-    let mut run = soon(surveyor.survey(b"load?", SHORT)).await.unwrap();
-    let mut late = soon(respondent.accept()).await.unwrap();
-    soon(late.body().read_capped(64)).await.unwrap();
-    assert!(soon(run.next(64)).await.is_none());
-    let mut reply = soon(late.reply(server::TransferMeta::default()))
+    let remote = Served::start(transport).await;
+    let respondent = remote.listener.respondent("/s").unwrap();
+    with_timeout(surveyor.connect(&remote.url("/s")))
+        .await
+        .unwrap();
+    let mut run = with_timeout(surveyor.survey(b"load?", SHORT_DEADLINE))
+        .await
+        .unwrap();
+    let mut late = with_timeout(respondent.accept()).await.unwrap();
+    with_timeout(late.body().read_capped(64)).await.unwrap();
+    assert!(with_timeout(run.next(64)).await.is_none());
+    let mut reply = with_timeout(late.reply(server::TransferMeta::default()))
         .await
         .unwrap();
     drop(reply.write_all(b"late").await);
     drop(reply.finish());
     eventually(|| run.late() == 1).await;
     drop(run);
-    // A run that is dropped ends its exchanges.
-    let run = soon(surveyor.survey(b"load?", LONG)).await.unwrap();
-    let request = soon(respondent.accept()).await.unwrap();
+    // Dropping a survey cancels its requests.
+    let run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let request = with_timeout(respondent.accept()).await.unwrap();
     let canceled = request.canceled();
     drop(run);
-    // The published dialler says nothing of it on a socket.
-    if via == Via::Quic {
-        soon(canceled).await;
+    // The published client does not signal this on a Unix socket.
+    if transport == Transport::Quic {
+        with_timeout(canceled).await;
     }
 }
 
-async fn wire_11_bus_reaches_every_other_member(via: Via) {
-    let (there, here) = (Served::start(via).await, Here::start(via).await);
-    let third = Here::start(via).await;
-    let at_there = there
+async fn bus_reaches_every_other_member(transport: Transport) {
+    let (remote, local) = (Served::start(transport).await, Here::start(transport).await);
+    let third = Here::start(transport).await;
+    let remote_member = remote
         .listener
         .bus("/bus", server::Trust::by_address())
         .unwrap();
-    let at_here = here
+    let local_member = local
         .listener
         .bus("/bus", client::Trust::by_address())
         .unwrap();
-    let at_third = third
+    let third_member = third
         .listener
         .bus("/bus", client::Trust::by_address())
         .unwrap();
-    assert_eq!(soon(at_there.send(b"alone")).await.unwrap(), 0);
-    for url in [&here.url("/bus"), &third.url("/bus")] {
-        soon(at_there.connect(url)).await.unwrap();
+    assert_eq!(with_timeout(remote_member.send(b"alone")).await.unwrap(), 0);
+    for url in [&local.url("/bus"), &third.url("/bus")] {
+        with_timeout(remote_member.connect(url)).await.unwrap();
     }
-    for url in [&there.url("/bus"), &third.url("/bus")] {
-        soon(at_here.connect(url)).await.unwrap();
+    for url in [&remote.url("/bus"), &third.url("/bus")] {
+        with_timeout(local_member.connect(url)).await.unwrap();
     }
-    for url in [&there.url("/bus"), &here.url("/bus")] {
-        soon(at_third.connect(url)).await.unwrap();
+    for url in [&remote.url("/bus"), &local.url("/bus")] {
+        with_timeout(third_member.connect(url)).await.unwrap();
     }
-    assert_eq!((at_there.peer_count(), at_here.peer_count()), (2, 2));
+    assert_eq!(
+        (remote_member.peer_count(), local_member.peer_count()),
+        (2, 2)
+    );
     let large = vec![7; 300_000];
     for sent in [&b"x"[..], b"", &large] {
-        assert_eq!(soon(at_there.send(sent)).await.unwrap(), 2);
-        assert!(body!(at_here) == sent && body!(at_third) == sent);
-        assert_eq!(soon(at_here.send(sent)).await.unwrap(), 2);
-        assert!(body!(at_there) == sent && body!(at_third) == sent);
-        assert_eq!(soon(at_third.send(sent)).await.unwrap(), 2);
-        assert!(body!(at_there) == sent && body!(at_here) == sent);
+        assert_eq!(with_timeout(remote_member.send(sent)).await.unwrap(), 2);
+        assert!(body!(local_member) == sent && body!(third_member) == sent);
+        assert_eq!(with_timeout(local_member.send(sent)).await.unwrap(), 2);
+        assert!(body!(remote_member) == sent && body!(third_member) == sent);
+        assert_eq!(with_timeout(third_member.send(sent)).await.unwrap(), 2);
+        assert!(body!(remote_member) == sent && body!(local_member) == sent);
     }
     assert!(
-        stays_pending(at_there.recv()).await,
+        stays_pending(remote_member.recv()).await,
         "one copy each, no relay"
     );
-    assert!(stays_pending(at_here.recv()).await);
-    assert!(stays_pending(at_third.recv()).await);
-    assert_eq!((at_there.dropped(), at_here.dropped()), (0, 0));
+    assert!(stays_pending(local_member.recv()).await);
+    assert!(stays_pending(third_member.recv()).await);
+    assert_eq!((remote_member.dropped(), local_member.dropped()), (0, 0));
     let max = server::Limits::default().subscriber_buffer_bytes;
-    let error = soon(at_there.send(&vec![0; max + 1])).await.unwrap_err();
+    let error = with_timeout(remote_member.send(&vec![0; max + 1]))
+        .await
+        .unwrap_err();
     assert!(is_limit(&error), "{error}");
-    soon(there.runtime.shutdown()).await;
-    // A dialler that does not watch its group notices with its next stream. [wire 20.4]
-    soon(async {
-        while at_here.send(b"left").await.unwrap() > 1 {
+    with_timeout(remote.runtime.shutdown()).await;
+    // The published client notices a closed Unix socket only when it opens its next stream.
+    with_timeout(async {
+        while local_member.send(b"left").await.unwrap() > 1 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
     .await;
-    assert_eq!(at_here.peer_count(), 1);
-    assert_eq!(body!(at_third), b"left");
-    soon(here.runtime.shutdown()).await;
-    soon(third.runtime.shutdown()).await;
+    assert_eq!(local_member.peer_count(), 1);
+    assert_eq!(body!(third_member), b"left");
+    with_timeout(local.runtime.shutdown()).await;
+    with_timeout(third.runtime.shutdown()).await;
 }
 
-async fn wire_15_1_flow_carries_datagrams_and_ends(via: Via) {
-    let there = Served::start(via).await;
-    let acceptor = there.listener.acceptor("/cam").unwrap();
-    let _puller = there.listener.puller("/pull").unwrap();
-    let runtime = dialler();
+async fn flow_carries_datagrams_until_closed(transport: Transport) {
+    let remote = Served::start(transport).await;
+    let acceptor = remote.listener.acceptor("/cam").unwrap();
+    let _puller = remote.listener.puller("/pull").unwrap();
+    let runtime = client_runtime();
     let peer = runtime.peer(client::Trust::by_address());
-    soon(peer.connect(&there.url("/cam"))).await.unwrap();
+    with_timeout(peer.connect(&remote.url("/cam")))
+        .await
+        .unwrap();
     let meta = client::FlowMeta::default()
         .with_topic("t")
         .with_content_type("video");
-    let flow = soon(peer.open_flow(meta)).await.unwrap();
-    let arrived = soon(acceptor.accept()).await.unwrap();
-    let server::Incoming::Flow(arriving) = arrived else {
-        panic!("not a flow: {arrived:?}");
+    let flow = with_timeout(peer.open_flow(meta)).await.unwrap();
+    let incoming = with_timeout(acceptor.accept()).await.unwrap();
+    let server::Incoming::Flow(incoming_flow) = incoming else {
+        panic!("not a flow: {incoming:?}");
     };
-    let info = arriving.info();
+    let info = incoming_flow.info();
     assert_eq!(info.endpoint, "/cam");
     assert_eq!(info.topic.as_deref(), Some("t"));
     assert_eq!(info.content_type.as_deref(), Some("video"));
     for n in 0..100_usize {
         flow.send(vec![n as u8; n * 10]).unwrap();
-        assert_eq!(soon(arriving.recv()).await.unwrap(), vec![n as u8; n * 10]);
+        assert_eq!(
+            with_timeout(incoming_flow.recv()).await.unwrap(),
+            vec![n as u8; n * 10]
+        );
     }
     let max = flow.max_payload().unwrap();
     assert!((1000..10_000).contains(&max), "{max}");
     let error = flow.send(vec![0; 10_000]).unwrap_err();
     assert!(matches!(error, client::Error::TooLarge { .. }), "{error}");
     assert_eq!((flow.stats().sent, flow.stats().too_large), (100, 1));
-    assert_eq!(arriving.stats().received, 100);
+    assert_eq!(incoming_flow.stats().received, 100);
     flow.close();
-    assert_eq!(soon(arriving.recv()).await, None);
-    if via == Via::Unix {
-        return; // A refusal is invisible there. [wire 20.4]
+    assert_eq!(with_timeout(incoming_flow.recv()).await, None);
+    if transport == Transport::Unix {
+        return; // Unix sockets cannot signal a rejection.
     }
-    let ended = async |flow: client::Flow| {
-        soon(async {
+    let send_until_error = async |flow: client::Flow| {
+        with_timeout(async {
             loop {
                 if let Err(error) = flow.send("x") {
                     return error;
@@ -380,26 +419,27 @@ async fn wire_15_1_flow_carries_datagrams_and_ends(via: Via) {
         })
         .await
     };
-    let flow = soon(peer.open_flow(client::FlowMeta::default()))
+    let flow = with_timeout(peer.open_flow(client::FlowMeta::default()))
         .await
         .unwrap();
-    let server::Incoming::Flow(arriving) = soon(acceptor.accept()).await.unwrap() else {
+    let server::Incoming::Flow(incoming_flow) = with_timeout(acceptor.accept()).await.unwrap()
+    else {
         panic!("not a flow");
     };
-    arriving.refuse();
-    let error = ended(flow).await;
+    incoming_flow.refuse();
+    let error = send_until_error(flow).await;
     assert!(matches!(error, client::Error::Rejected), "{error}");
     for (path, expected) in [
         ("/pull", client::Error::Unsupported),
         ("/nope", client::Error::UnknownEndpoint),
     ] {
         let peer = runtime.peer(client::Trust::by_address());
-        soon(peer.connect(&there.url(path))).await.unwrap();
-        let flow = soon(peer.open_flow(client::FlowMeta::default()))
+        with_timeout(peer.connect(&remote.url(path))).await.unwrap();
+        let flow = with_timeout(peer.open_flow(client::FlowMeta::default()))
             .await
             .unwrap();
         assert_eq!(
-            ended(flow).await.to_string(),
+            send_until_error(flow).await.to_string(),
             expected.to_string(),
             "{path}"
         );

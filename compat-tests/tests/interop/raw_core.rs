@@ -1,40 +1,42 @@
-//! The raw core, streamed copies, counted drops, reports and drains: what the two implementations make of each other over QUIC
-//! and over a local socket. [wire 10, 14, 20, 22]
+//! Interoperability of raw streams, streaming publishes, drop counts, reports and drains, over QUIC
+//! and Unix sockets.
 
 use std::time::Duration;
 
 use super::{client, server};
-use crate::patience::{PATIENCE, eventually, soon};
+use crate::timeouts::{TEST_TIMEOUT, eventually, with_timeout};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Via {
+enum Transport {
     Quic,
     Unix,
 }
 
-/// A serving runtime, and the address it answers on.
-struct Served {
+/// A runtime with a listener bound on one transport.
+struct Server {
     listener: server::Listener,
     _runtime: server::Runtime,
-    /// The binding, and the folder of its socket.
+    /// The binding and the directory of its socket.
     _bound: (Box<dyn std::fmt::Debug>, Option<tempfile::TempDir>),
     base: String,
 }
 
-impl Served {
-    async fn start(via: Via) -> Self {
+impl Server {
+    async fn start(transport: Transport) -> Self {
         let runtime = server::Runtime::new(server::RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
-        let (bound, base): ((Box<dyn std::fmt::Debug>, _), _) = match via {
-            Via::Quic => {
+        let (bound, base): ((Box<dyn std::fmt::Debug>, _), _) = match transport {
+            Transport::Quic => {
                 let identity = server::Identity::generate().unwrap();
                 let key = identity.fingerprint().unwrap().to_string();
                 let loopback = "127.0.0.1:0".parse().unwrap();
-                let binding = soon(listener.bind_quic(loopback, identity)).await.unwrap();
+                let binding = with_timeout(listener.bind_quic(loopback, identity))
+                    .await
+                    .unwrap();
                 let base = format!("weida://{key}@{}", binding.local_addr());
                 ((Box::new(binding), None), base)
             }
-            Via::Unix => {
+            Transport::Unix => {
                 let dir = tempfile::tempdir().unwrap();
                 let socket = dir.path().join("w.sock");
                 let binding = listener.bind_unix(&socket).unwrap();
@@ -56,82 +58,86 @@ impl Served {
     }
 }
 
-fn dialler() -> client::Runtime {
+fn client_runtime() -> client::Runtime {
     client::Runtime::new(client::RuntimeConfig::default()).unwrap()
 }
 
-fn terms() -> client::Trust {
+fn trust() -> client::Trust {
     client::Trust::by_address()
 }
 
 over_both! {
-    raw_streams_and_exchanges_reach_an_acceptor,
-    a_streamed_copy_arrives_in_one_piece,
-    copies_nobody_reads_are_dropped_and_counted,
-    both_halves_of_one_exchange_are_reported,
-    a_drain_hands_over_what_was_sent,
+    raw_streams_and_requests_reach_an_acceptor,
+    streaming_publish_arrives_complete,
+    messages_for_a_stalled_subscriber_are_dropped,
+    request_and_reply_are_reported,
+    drain_delivers_sent_messages,
 }
 
-/// On a socket the path alone says what a stream is, so there everything at an acceptor is an exchange. [wire 20.4]
-async fn raw_streams_and_exchanges_reach_an_acceptor(via: Via) {
-    let there = Served::start(via).await;
-    let acceptor = there.listener.acceptor("/raw").unwrap();
-    let runtime = dialler();
-    let peer = runtime.peer(terms());
-    soon(peer.connect(&there.url("/raw"))).await.unwrap();
+/// A Unix socket does not distinguish stream types, so an acceptor sees every stream as a request.
+async fn raw_streams_and_requests_reach_an_acceptor(transport: Transport) {
+    let remote = Server::start(transport).await;
+    let acceptor = remote.listener.acceptor("/raw").unwrap();
+    let runtime = client_runtime();
+    let peer = runtime.peer(trust());
+    with_timeout(peer.connect(&remote.url("/raw")))
+        .await
+        .unwrap();
     let meta = || client::TransferMeta::default().with_topic("t");
 
-    soon(peer.send(meta(), b"one way")).await.unwrap();
-    let mut arrived = soon(acceptor.accept()).await.unwrap();
-    let body = match &mut arrived {
-        server::Incoming::Stream(stream) if via == Via::Quic => {
+    with_timeout(peer.send(meta(), b"one way")).await.unwrap();
+    let mut incoming = with_timeout(acceptor.accept()).await.unwrap();
+    let body = match &mut incoming {
+        server::Incoming::Stream(stream) if transport == Transport::Quic => {
             assert_eq!(stream.meta().topic.as_deref(), Some("t"));
-            soon(stream.read_capped(64)).await.unwrap()
+            with_timeout(stream.read_capped(64)).await.unwrap()
         }
-        server::Incoming::Exchange(request) if via == Via::Unix => {
+        server::Incoming::Exchange(request) if transport == Transport::Unix => {
             assert_eq!(request.meta().topic.as_deref(), Some("t"));
-            soon(request.body().read_capped(64)).await.unwrap()
+            with_timeout(request.body().read_capped(64)).await.unwrap()
         }
-        other => panic!("{via:?}: {other:?}"),
+        other => panic!("{transport:?}: {other:?}"),
     };
     assert_eq!(body, b"one way");
-    drop(arrived);
+    drop(incoming);
 
-    let asking = async {
-        let (mut request, reply) = soon(peer.open_bi(meta())).await.unwrap();
-        soon(request.write_all(b"ask")).await.unwrap();
+    let requesting = async {
+        let (mut request, reply) = with_timeout(peer.open_bi(meta())).await.unwrap();
+        with_timeout(request.write_all(b"ask")).await.unwrap();
         drop(request.finish().unwrap());
-        let reply = soon(reply.recv()).await.unwrap();
-        soon(reply.collect(64)).await.unwrap()
+        let reply = with_timeout(reply.recv()).await.unwrap();
+        with_timeout(reply.collect(64)).await.unwrap()
     };
-    let answering = async {
-        let arrived = soon(acceptor.accept()).await.unwrap();
-        let server::Incoming::Exchange(mut request) = arrived else {
-            panic!("not an exchange: {arrived:?}");
+    let replying = async {
+        let incoming = with_timeout(acceptor.accept()).await.unwrap();
+        let server::Incoming::Exchange(mut request) = incoming else {
+            panic!("not an exchange: {incoming:?}");
         };
-        let body = soon(request.body().read_capped(64)).await.unwrap();
-        let mut reply = soon(request.reply(server::TransferMeta::default()))
+        let body = with_timeout(request.body().read_capped(64)).await.unwrap();
+        let mut reply = with_timeout(request.reply(server::TransferMeta::default()))
             .await
             .unwrap();
-        soon(reply.write_all(&body)).await.unwrap();
+        with_timeout(reply.write_all(&body)).await.unwrap();
         drop(reply.finish().unwrap());
     };
-    let (reply, ()) = tokio::join!(asking, answering);
+    let (reply, ()) = tokio::join!(requesting, replying);
     assert_eq!(reply, b"ask");
 }
 
-async fn a_streamed_copy_arrives_in_one_piece(via: Via) {
-    let there = Served::start(via).await;
-    let publisher = there.listener.publisher("/md").unwrap();
-    let runtime = dialler();
-    let subscriber = runtime.subscriber(terms());
+async fn streaming_publish_arrives_complete(transport: Transport) {
+    let remote = Server::start(transport).await;
+    let publisher = remote.listener.publisher("/md").unwrap();
+    let runtime = client_runtime();
+    let subscriber = runtime.subscriber(trust());
     subscriber.subscribe("big").await.unwrap();
-    soon(subscriber.connect(&there.url("/md"))).await.unwrap();
+    with_timeout(subscriber.connect(&remote.url("/md")))
+        .await
+        .unwrap();
     eventually(|| publisher.filter_count() == 1).await;
     let sending = async {
         let mut fan_out = publisher.open("big");
         for n in 0..30u8 {
-            let reached = fan_out.write_within(vec![n; 100_000], PATIENCE).await;
+            let reached = fan_out.write_within(vec![n; 100_000], TEST_TIMEOUT).await;
             assert_eq!(reached.unwrap(), 1);
         }
         assert_eq!(fan_out.finish(), 1);
@@ -140,19 +146,20 @@ async fn a_streamed_copy_arrives_in_one_piece(via: Via) {
         let copy = subscriber.recv().await.unwrap();
         copy.collect(4 << 20).await.unwrap()
     };
-    let ((), copy) = soon(async { tokio::join!(sending, receiving) }).await;
+    let ((), copy) = with_timeout(async { tokio::join!(sending, receiving) }).await;
     assert_eq!(copy.len(), 3_000_000);
     assert!((0..30u8).all(|n| copy[usize::from(n) * 100_000] == n));
 }
 
-/// Too many for a subscriber that reads nothing: each copy is on its way or counted, and none is both.
-async fn copies_nobody_reads_are_dropped_and_counted(via: Via) {
-    let there = Served::start(via).await;
-    let publisher = there.listener.publisher("/md").unwrap();
-    let runtime = dialler();
-    let subscriber = runtime.subscriber(terms());
+async fn messages_for_a_stalled_subscriber_are_dropped(transport: Transport) {
+    let remote = Server::start(transport).await;
+    let publisher = remote.listener.publisher("/md").unwrap();
+    let runtime = client_runtime();
+    let subscriber = runtime.subscriber(trust());
     subscriber.subscribe("").await.unwrap();
-    soon(subscriber.connect(&there.url("/md"))).await.unwrap();
+    with_timeout(subscriber.connect(&remote.url("/md")))
+        .await
+        .unwrap();
     eventually(|| publisher.filter_count() == 1).await;
     let mut published: u64 = 0;
     eventually(|| {
@@ -165,9 +172,12 @@ async fn copies_nobody_reads_are_dropped_and_counted(via: Via) {
     .await;
     assert!(publisher.dropped() <= published);
     assert_eq!(publisher.filter_count(), 1, "the subscription is kept");
-    // What was not dropped arrives, and reading makes room again.
-    let copy = soon(subscriber.recv()).await.unwrap();
-    assert_eq!(soon(copy.collect(1 << 20)).await.unwrap().len(), 50_000);
+    // The queued messages still arrive.
+    let copy = with_timeout(subscriber.recv()).await.unwrap();
+    assert_eq!(
+        with_timeout(copy.collect(1 << 20)).await.unwrap().len(),
+        50_000
+    );
     let reading = async {
         loop {
             let copy = subscriber.recv().await.unwrap();
@@ -177,96 +187,105 @@ async fn copies_nobody_reads_are_dropped_and_counted(via: Via) {
             drop(copy.collect(1 << 20).await);
         }
     };
-    // Again and again: over a socket a copy that was queued may still find no connection parked for it, and is dropped then.
+    // Publish repeatedly, because on a Unix socket a queued copy is dropped if no connection is
+    // parked.
     let last = async {
         loop {
             publisher.publish("last", "done").unwrap();
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let done = soon(async {
+    let body = with_timeout(async {
         tokio::select! {
-            done = reading => done,
+            body = reading => body,
             () = last => unreachable!("the loop never ends"),
         }
     });
-    assert_eq!(done.await, b"done");
+    assert_eq!(body.await, b"done");
 }
 
-/// The report on a request goes the server's way back, which over a socket is a parked connection: a published requester parks
-/// none, so that report stays away there and nothing fails for it. The report on a reply goes the client's way and arrives.
-async fn both_halves_of_one_exchange_are_reported(via: Via) {
-    let there = Served::start(via).await;
-    let replier = there.listener.replier("/ask").unwrap();
-    let runtime = dialler();
-    let requester = runtime.requester(terms());
-    soon(requester.connect(&there.url("/ask"))).await.unwrap();
-    let (ordered, said) = (
+/// On a Unix socket, the report for a request needs a parked connection. The published requester
+/// parks none, so it gets no report and no error.
+async fn request_and_reply_are_reported(transport: Transport) {
+    let remote = Server::start(transport).await;
+    let replier = remote.listener.replier("/ask").unwrap();
+    let runtime = client_runtime();
+    let requester = runtime.requester(trust());
+    with_timeout(requester.connect(&remote.url("/ask")))
+        .await
+        .unwrap();
+    let (client_level, server_level) = (
         client::CursorLevel::from_wire(2).unwrap(),
         server::CursorLevel::from_wire(2).unwrap(),
     );
-    let answering = async {
-        let mut request = soon(replier.accept()).await.unwrap();
+    let replying = async {
+        let mut request = with_timeout(replier.accept()).await.unwrap();
         let mut reporter = request.body().reporter().unwrap();
-        drop(soon(request.body().read_capped(64)).await.unwrap());
-        soon(reporter.report(said, 8)).await.unwrap();
-        soon(reporter.finish()).await.unwrap();
-        let meta = server::TransferMeta::default().with_report([said]);
-        let mut reply = soon(request.reply(meta)).await.unwrap();
+        drop(with_timeout(request.body().read_capped(64)).await.unwrap());
+        with_timeout(reporter.report(server_level, 8))
+            .await
+            .unwrap();
+        with_timeout(reporter.finish()).await.unwrap();
+        let meta = server::TransferMeta::default().with_report([server_level]);
+        let mut reply = with_timeout(request.reply(meta)).await.unwrap();
         let mut cursors = reply.cursors().unwrap();
-        soon(reply.write_all(b"answer")).await.unwrap();
+        with_timeout(reply.write_all(b"answer")).await.unwrap();
         drop(reply.finish().unwrap());
-        soon(async { while cursors.changed().await.is_some() {} }).await;
-        cursors.offset(said)
+        with_timeout(async { while cursors.changed().await.is_some() {} }).await;
+        cursors.offset(server_level)
     };
-    let asking = async {
-        let meta = client::TransferMeta::default().with_report([ordered]);
-        let (mut request, reply) = soon(requester.open(meta)).await.unwrap();
+    let requesting = async {
+        let meta = client::TransferMeta::default().with_report([client_level]);
+        let (mut request, reply) = with_timeout(requester.open(meta)).await.unwrap();
         let mut cursors = request.cursors().unwrap();
-        soon(request.write_all(b"question")).await.unwrap();
+        with_timeout(request.write_all(b"question")).await.unwrap();
         drop(request.finish().unwrap());
-        let reply = soon(reply.recv()).await.unwrap();
+        let reply = with_timeout(reply.recv()).await.unwrap();
         let mut reporter = reply.reporter().unwrap();
-        drop(soon(reply.collect(64)).await.unwrap());
-        soon(reporter.report(ordered, 6)).await.unwrap();
-        soon(reporter.finish()).await.unwrap();
-        if via == Via::Unix && !client_is_ours() {
+        drop(with_timeout(reply.collect(64)).await.unwrap());
+        with_timeout(reporter.report(client_level, 6))
+            .await
+            .unwrap();
+        with_timeout(reporter.finish()).await.unwrap();
+        if transport == Transport::Unix && !client_is_ours() {
             assert!(cursors.snapshot().is_empty());
             return Some(8);
         }
-        soon(async { while cursors.changed().await.is_some() {} }).await;
-        cursors.offset(ordered)
+        with_timeout(async { while cursors.changed().await.is_some() {} }).await;
+        cursors.offset(client_level)
     };
-    let (of_reply, of_request) = tokio::join!(answering, asking);
-    assert_eq!((of_request, of_reply), (Some(8), Some(6)));
+    let (reply_offset, request_offset) = tokio::join!(replying, requesting);
+    assert_eq!((request_offset, reply_offset), (Some(8), Some(6)));
 }
 
-/// Only ours parks a way back for what it pushes and asks.
+/// Returns `true` if the client is this workspace's runtime, which parks connections for reports.
 fn client_is_ours() -> bool {
     std::any::TypeId::of::<client::Runtime>() == std::any::TypeId::of::<::weida::Runtime>()
 }
 
-async fn a_drain_hands_over_what_was_sent(via: Via) {
-    let there = Served::start(via).await;
-    let puller = there.listener.puller("/jobs").unwrap();
-    let runtime = dialler();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&there.url("/jobs"))).await.unwrap();
+async fn drain_delivers_sent_messages(transport: Transport) {
+    let remote = Server::start(transport).await;
+    let puller = remote.listener.puller("/jobs").unwrap();
+    let runtime = client_runtime();
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&remote.url("/jobs")))
+        .await
+        .unwrap();
     for n in 0..50u8 {
-        soon(pusher.send(&[n])).await.unwrap();
+        with_timeout(pusher.send(&[n])).await.unwrap();
     }
     drop(pusher);
-    // Taken while it drains, see the case of a pusher that leaves.
-    let taking = async {
-        let mut seen = Vec::new();
+    // Receive during the drain, because the published release discards unread messages on close.
+    let receiving = async {
+        let mut received = Vec::new();
         for _ in 0..50 {
-            let job = soon(puller.recv()).await.unwrap();
-            seen.extend(soon(job.collect(1)).await.unwrap());
+            let job = with_timeout(puller.recv()).await.unwrap();
+            received.extend(with_timeout(job.collect(1)).await.unwrap());
         }
-        seen.sort_unstable();
-        seen
+        received.sort_unstable();
+        received
     };
-    let (drained, seen) = tokio::join!(soon(runtime.drain(PATIENCE)), taking);
+    let (drained, received) = tokio::join!(with_timeout(runtime.drain(TEST_TIMEOUT)), receiving);
     assert_eq!(drained.outstanding, 0);
-    assert_eq!(seen, (0..50).collect::<Vec<u8>>());
+    assert_eq!(received, (0..50).collect::<Vec<u8>>());
 }

@@ -1,12 +1,13 @@
-//! Cases of the interop checklist over local sockets [wire 20, 30]; `server` and `client` are two implementations with one API.
+//! Interoperability tests over Unix sockets. `server` and `client` are two implementations of the
+//! same API.
 
 use std::path::Path;
 use std::time::Duration;
 
 use super::{SERVER_IS_OURS, client, server};
-use crate::patience::named::{eventually, soon};
+use crate::timeouts::named::{eventually, with_timeout};
 
-/// A serving side with one socket.
+/// A server runtime with one socket.
 struct Server {
     runtime: server::Runtime,
     listener: server::Listener,
@@ -34,17 +35,17 @@ impl Server {
     }
 }
 
-fn dialler() -> client::Runtime {
+fn client_runtime() -> client::Runtime {
     let mut config = client::RuntimeConfig::default();
     config.reconnect.initial = Duration::from_millis(20);
     client::Runtime::new(config).unwrap()
 }
 
-fn terms() -> client::Trust {
+fn trust() -> client::Trust {
     client::Trust::by_address()
 }
 
-/// Bytes that differ everywhere, the same for the same length.
+/// Returns `len` deterministic pseudo-random bytes.
 fn pattern(len: usize) -> Vec<u8> {
     (0..len)
         .map(|i| (i as u32).wrapping_mul(2_654_435_761).rotate_left(9) as u8)
@@ -71,55 +72,62 @@ async fn echo(replier: server::Replier) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_19_requests_of_any_size_come_back() {
+async fn requests_of_any_size_are_echoed() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let _serving =
         tokio::task::JoinSet::from_iter([echo(server.listener.replier("/echo").unwrap())]);
-    let client = dialler();
-    let requester = client.requester(terms());
-    soon("connect", requester.connect(&server.url("/echo")))
+    let client = client_runtime();
+    let requester = client.requester(trust());
+    with_timeout("connect", requester.connect(&server.url("/echo")))
         .await
         .unwrap();
     for len in [0, 1, 64, 16_383, 65_536, 1_048_576] {
         let body = pattern(len);
         let meta = client::TransferMeta::default().with_topic("a.k");
-        // A large one must be read while it is sent.
-        let (mut request, reply) = soon("open", requester.open(meta)).await.unwrap();
+        // Read the reply concurrently, or a large request would deadlock.
+        let (mut request, reply) = with_timeout("open", requester.open(meta)).await.unwrap();
         let send = async {
-            soon("write", request.write_all(&body)).await.unwrap();
+            with_timeout("write", request.write_all(&body))
+                .await
+                .unwrap();
             drop(request.finish().unwrap());
         };
         let receive = async {
-            let reply = soon("reply", reply.recv()).await.unwrap();
+            let reply = with_timeout("reply", reply.recv()).await.unwrap();
             assert_eq!(reply.meta().topic.as_deref(), Some("a.k"));
-            soon("body", reply.collect(2 << 20)).await.unwrap()
+            with_timeout("body", reply.collect(2 << 20)).await.unwrap()
         };
-        let ((), back) = tokio::join!(send, receive);
-        assert!(back == body, "{len} bytes came back changed");
+        let ((), echoed) = tokio::join!(send, receive);
+        assert!(echoed == body, "{len} bytes came back changed");
     }
-    let asking = tokio::task::JoinSet::from_iter((0..100u32).map(|n| {
+    let requests = tokio::task::JoinSet::from_iter((0..100u32).map(|n| {
         let (runtime, url) = (client.clone(), server.url("/echo"));
         async move {
-            let requester = runtime.requester(terms());
+            let requester = runtime.requester(trust());
             requester.connect(&url).await.unwrap();
             let reply = requester.request(&n.to_be_bytes()).await.unwrap();
             assert_eq!(reply.collect(4).await.unwrap(), n.to_be_bytes());
         }
     }));
-    assert_eq!(soon("hundred requests", asking.join_all()).await.len(), 100);
+    assert_eq!(
+        with_timeout("hundred requests", requests.join_all())
+            .await
+            .len(),
+        100
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_19_every_refusal_is_understood() {
+async fn each_rejection_maps_to_its_error() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let replier = server.listener.replier("/x").unwrap();
     let _puller = server.listener.puller("/pull").unwrap();
     let _publisher = server.listener.publisher("/pub").unwrap();
-    let client = dialler();
-    let asks = client.requester(terms());
-    soon("connect", asks.connect(&server.url("/x")))
+    let client = client_runtime();
+    let requester = client.requester(trust());
+    with_timeout("connect", requester.connect(&server.url("/x")))
         .await
         .unwrap();
     for (code, expected) in [
@@ -130,26 +138,26 @@ async fn wire_30_19_every_refusal_is_understood() {
             client::Error::UnknownEndpoint,
         ),
     ] {
-        let (asked, ()) = tokio::join!(soon("refusal", asks.request(b"?")), async {
-            soon("accept", replier.accept())
+        let (result, ()) = tokio::join!(with_timeout("refusal", requester.request(b"?")), async {
+            with_timeout("accept", replier.accept())
                 .await
                 .unwrap()
                 .refuse(code)
                 .await;
         });
         assert_eq!(
-            asked.map(drop).unwrap_err().to_string(),
+            result.map(drop).unwrap_err().to_string(),
             expected.to_string()
         );
     }
-    let (asked, ()) = tokio::join!(soon("no reply", asks.request(b"?")), async {
-        drop(soon("accept", replier.accept()).await.unwrap());
+    let (result, ()) = tokio::join!(with_timeout("no reply", requester.request(b"?")), async {
+        drop(with_timeout("accept", replier.accept()).await.unwrap());
     });
     assert!(matches!(
-        asked.map(drop).unwrap_err(),
+        result.map(drop).unwrap_err(),
         client::Error::NoReply
     ));
-    // The published server answers less than its client understands. [wire 20.4]
+    // The published server sends only a RESET in these cases.
     let or_canceled = |ours| {
         if SERVER_IS_OURS {
             ours
@@ -162,17 +170,17 @@ async fn wire_30_19_every_refusal_is_understood() {
         ("/pub", or_canceled(client::Error::Unsupported)),
         ("/pull", client::Error::Canceled),
     ] {
-        let asks = client.requester(terms());
-        soon("connect", asks.connect(&server.url(path)))
+        let requester = client.requester(trust());
+        with_timeout("connect", requester.connect(&server.url(path)))
             .await
             .unwrap();
-        let error = soon("refusal", asks.request(b"?"))
+        let error = with_timeout("refusal", requester.request(b"?"))
             .await
             .map(drop)
             .unwrap_err();
         assert_eq!(error.to_string(), expected.to_string(), "{path}");
         assert_eq!(
-            asks.peer_count(),
+            requester.peer_count(),
             1,
             "a rejection keeps the connection open"
         );
@@ -180,20 +188,22 @@ async fn wire_30_19_every_refusal_is_understood() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_19_pushes_arrive_once_each_and_name_their_sender() {
+async fn pushes_arrive_once_with_the_senders_identity() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
-    let pusher = client.pusher(terms());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    let client = client_runtime();
+    let pusher = client.pusher(trust());
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     let meta = client::TransferMeta::default()
         .with_topic("a.b")
         .with_content_type("x/y");
-    soon("push", pusher.send_with(meta, b"job")).await.unwrap();
-    let job = soon("job", puller.recv()).await.unwrap();
+    with_timeout("push", pusher.send_with(meta, b"job"))
+        .await
+        .unwrap();
+    let job = with_timeout("job", puller.recv()).await.unwrap();
     assert_eq!(job.meta().topic.as_deref(), Some("a.b"));
     assert_eq!(job.meta().content_type.as_deref(), Some("x/y"));
     let principal = job
@@ -208,14 +218,16 @@ async fn wire_30_19_pushes_arrive_once_each_and_name_their_sender() {
     const MESSAGES: u32 = 1000;
     let send = async {
         for n in 0..MESSAGES {
-            soon("push", pusher.send(&n.to_be_bytes())).await.unwrap();
+            with_timeout("push", pusher.send(&n.to_be_bytes()))
+                .await
+                .unwrap();
         }
     };
     let receive = async {
         let mut seen = vec![false; MESSAGES as usize];
         for _ in 0..MESSAGES {
-            let job = soon("job", puller.recv()).await.unwrap();
-            let body = soon("body", job.collect(4)).await.unwrap();
+            let job = with_timeout("job", puller.recv()).await.unwrap();
+            let body = with_timeout("body", job.collect(4)).await.unwrap();
             let n = u32::from_be_bytes(body.try_into().unwrap()) as usize;
             assert!(!std::mem::replace(&mut seen[n], true), "{n} arrived twice");
         }
@@ -224,153 +236,160 @@ async fn wire_30_19_pushes_arrive_once_each_and_name_their_sender() {
 
     let body = pattern(5_000_000);
     let send = async {
-        let mut push = soon("open", pusher.open(client::TransferMeta::default()))
+        let mut push = with_timeout("open", pusher.open(client::TransferMeta::default()))
             .await
             .unwrap();
-        soon("write", push.write_all(&body)).await.unwrap();
-        soon("receipt", push.finish().unwrap().delivered())
+        with_timeout("write", push.write_all(&body)).await.unwrap();
+        with_timeout("receipt", push.finish().unwrap().delivered())
             .await
             .unwrap();
     };
     let receive = async {
-        soon(
+        with_timeout(
             "large",
-            soon("job", puller.recv()).await.unwrap().collect(6_000_000),
+            with_timeout("job", puller.recv())
+                .await
+                .unwrap()
+                .collect(6_000_000),
         )
         .await
     };
-    let ((), got) = tokio::join!(send, receive);
-    assert!(got.unwrap() == body);
+    let ((), received) = tokio::join!(send, receive);
+    assert!(received.unwrap() == body);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_payload_is_an_error_and_never_an_end() {
+async fn canceled_push_fails_the_reader() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
-    let pusher = client.pusher(terms());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    let client = client_runtime();
+    let pusher = client.pusher(trust());
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     for len in [0, 100, 100_000] {
-        let mut push = soon("open", pusher.open(client::TransferMeta::default()))
+        let mut push = with_timeout("open", pusher.open(client::TransferMeta::default()))
             .await
             .unwrap();
-        soon("write", push.write_all(&pattern(len))).await.unwrap();
-        let job = soon("job", puller.recv()).await.unwrap();
+        with_timeout("write", push.write_all(&pattern(len)))
+            .await
+            .unwrap();
+        let job = with_timeout("job", puller.recv()).await.unwrap();
         push.cancel();
-        assert!(soon("end", job.collect(1 << 20)).await.is_err(), "{len}");
+        assert!(
+            with_timeout("end", job.collect(1 << 20)).await.is_err(),
+            "{len}"
+        );
     }
-    soon("push", pusher.send(b"next")).await.unwrap();
-    let next = soon("job", puller.recv()).await.unwrap();
+    with_timeout("push", pusher.send(b"next")).await.unwrap();
+    let next = with_timeout("job", puller.recv()).await.unwrap();
     assert_eq!(next.collect(8).await.unwrap(), b"next");
 }
 
-/// What was pushed before the pusher left is delivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pusher_may_leave_right_after_its_last_push() {
+async fn pushes_are_delivered_after_the_pusher_exits() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
-    let pusher = client.pusher(terms());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    let client = client_runtime();
+    let pusher = client.pusher(trust());
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     for n in 0..100u8 {
-        soon("push", pusher.send(&[n])).await.unwrap();
+        with_timeout("push", pusher.send(&[n])).await.unwrap();
     }
-    let drained = soon("drain", client.drain(Duration::from_secs(5))).await;
+    let drained = with_timeout("drain", client.drain(Duration::from_secs(5))).await;
     assert_eq!(drained.outstanding, 0);
     let mut seen = Vec::new();
     for _ in 0..100 {
-        let job = soon("job", puller.recv()).await.unwrap();
-        seen.extend(soon("body", job.collect(1)).await.unwrap());
+        let job = with_timeout("job", puller.recv()).await.unwrap();
+        seen.extend(with_timeout("body", job.collect(1)).await.unwrap());
     }
     seen.sort_unstable();
     assert_eq!(seen, (0..100).collect::<Vec<u8>>());
 }
 
-/// Publishes until a copy arrives. One that comes before a connection is parked
-/// is a drop, which the published release may count as a copy. [wire 20.4]
-async fn copied(
+/// Publishes until a copy arrives. A copy is dropped if no connection is parked, and the published
+/// release may still count it as sent.
+async fn publish_until_received(
     publisher: &server::Publisher,
     subscriber: &client::Subscriber,
     topic: &str,
     body: &[u8],
 ) {
     const LATE: Duration = Duration::from_millis(200);
-    let arrived = async {
+    let receiving = async {
         loop {
             publisher.publish(topic, body.to_vec()).unwrap();
             while let Ok(copy) = tokio::time::timeout(LATE, subscriber.recv()).await {
                 let copy = copy.unwrap();
-                let topic_of_it = copy.meta().topic.clone();
-                // Else it is an earlier one that was only late.
+                let received_topic = copy.meta().topic.clone();
+                // Skip delayed copies of earlier messages.
                 if copy.collect(1 << 20).await.unwrap() == body {
-                    assert_eq!(topic_of_it.as_deref(), Some(topic));
+                    assert_eq!(received_topic.as_deref(), Some(topic));
                     return;
                 }
             }
         }
     };
-    soon("copy", arrived).await;
+    with_timeout("copy", receiving).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_19_copies_follow_filters() {
+async fn messages_are_delivered_by_filter() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
-    let client = dialler();
-    let subscriber = client.subscriber(terms());
+    let client = client_runtime();
+    let subscriber = client.subscriber(trust());
     subscriber.subscribe("a.*").await.unwrap();
-    soon("connect", subscriber.connect(&server.url("/md")))
+    with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
     let publisher = server.listener.publisher("/md").unwrap();
     eventually("the filter", || publisher.filter_count() == 1).await;
-    soon("subscribe", subscriber.subscribe("#")).await.unwrap();
+    with_timeout("subscribe", subscriber.subscribe("#"))
+        .await
+        .unwrap();
     eventually("both filters", || publisher.filter_count() == 2).await;
     for n in 0..50u8 {
-        copied(&publisher, &subscriber, "a.b", &[n]).await;
+        publish_until_received(&publisher, &subscriber, "a.b", &[n]).await;
     }
-    soon("unsubscribe", subscriber.unsubscribe("#"))
+    with_timeout("unsubscribe", subscriber.unsubscribe("#"))
         .await
         .unwrap();
     eventually("one filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("c", "no").unwrap(), 0);
-    copied(&publisher, &subscriber, "a.c", &pattern(500_000)).await;
-    // The subscriber goes, and its subscriptions with it. The published release
-    // may hold its sockets until its endpoints are gone.
-    soon("shutdown", client.shutdown()).await;
+    publish_until_received(&publisher, &subscriber, "a.c", &pattern(500_000)).await;
+    // Drop the subscriber too, because the published release keeps its sockets open until then.
+    with_timeout("shutdown", client.shutdown()).await;
     drop(subscriber);
     eventually("no filter", || publisher.filter_count() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_16_a_redial_finds_the_socket_again() {
+async fn client_reconnects_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let first = server.listener.publisher("/md").unwrap();
-    let client = dialler();
-    let subscriber = client.subscriber(terms());
+    let client = client_runtime();
+    let subscriber = client.subscriber(trust());
     subscriber.subscribe("a").await.unwrap();
-    soon("connect", subscriber.connect(&server.url("/md")))
+    with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
     eventually("the filter", || first.filter_count() == 1).await;
     drop((first, server.binding, server.listener));
-    soon("shutdown", server.runtime.shutdown()).await;
-    // A dialler that does not watch its group notices when its next stream
-    // finds nobody. [wire 20.4]
+    with_timeout("shutdown", server.runtime.shutdown()).await;
+    // The published client notices the closed socket only when it opens its next stream.
     let mut round = 0;
-    soon("the loss", async {
+    with_timeout("the loss", async {
         while subscriber.peer_count() > 0 {
             round += 1;
             let nudge = format!("nudge.{round}");
-            let said = subscriber.subscribe(&nudge);
-            drop(tokio::time::timeout(Duration::from_millis(100), said).await);
+            let subscribing = subscriber.subscribe(&nudge);
+            drop(tokio::time::timeout(Duration::from_millis(100), subscribing).await);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -384,19 +403,22 @@ async fn wire_30_16_a_redial_finds_the_socket_again() {
             .is_ok_and(|copies| copies == 1)
     })
     .await;
-    let copy = soon("copy", subscriber.recv()).await.unwrap();
-    assert_eq!(soon("body", copy.collect(8)).await.unwrap(), b"again");
+    let copy = with_timeout("copy", subscriber.recv()).await.unwrap();
+    assert_eq!(
+        with_timeout("body", copy.collect(8)).await.unwrap(),
+        b"again"
+    );
 }
 
-/// A pushed message is reported on over a socket if its client makes a way for that, which a published pusher does not.
+/// The report needs a parked connection, which the published pusher does not provide.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_over_a_socket_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
-    let pusher = client.pusher(terms());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    let client = client_runtime();
+    let pusher = client.pusher(trust());
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     for len in [0, 7, 100_000] {
@@ -404,36 +426,38 @@ async fn a_push_over_a_socket_is_reported() {
         let accepted = client::CursorLevel::Known(client::Acknowledgement::Accepted);
         let meta = client::TransferMeta::default().with_report([accepted]);
         let pushing = async {
-            let mut transfer = soon("open", pusher.open(meta)).await.unwrap();
+            let mut transfer = with_timeout("open", pusher.open(meta)).await.unwrap();
             let cursors = transfer.cursors().unwrap();
             transfer.write_all(&body).await.unwrap();
             drop(transfer.finish().unwrap());
             cursors
         };
-        let taking = async {
-            let arrived = soon("the push", puller.recv()).await.unwrap();
-            let mut reporter = arrived.reporter().unwrap();
-            let body = soon("the body", arrived.collect(1 << 20)).await.unwrap();
-            let accepted = server::CursorLevel::Known(server::Acknowledgement::Accepted);
-            soon("a report", reporter.report(accepted, body.len() as u64))
+        let receiving = async {
+            let incoming = with_timeout("the push", puller.recv()).await.unwrap();
+            let mut reporter = incoming.reporter().unwrap();
+            let body = with_timeout("the body", incoming.collect(1 << 20))
                 .await
                 .unwrap();
-            soon("the end", reporter.finish()).await.unwrap();
+            let accepted = server::CursorLevel::Known(server::Acknowledgement::Accepted);
+            with_timeout("a report", reporter.report(accepted, body.len() as u64))
+                .await
+                .unwrap();
+            with_timeout("the end", reporter.finish()).await.unwrap();
         };
-        let (mut cursors, ()) = tokio::join!(pushing, taking);
+        let (mut cursors, ()) = tokio::join!(pushing, receiving);
         if std::any::TypeId::of::<client::Runtime>() != std::any::TypeId::of::<::weida::Runtime>() {
-            // The reporter has given up by now, and nothing failed for it.
+            // The reporter has given up without an error.
             assert!(cursors.snapshot().is_empty());
             continue;
         }
-        let said = soon("the report", cursors.changed()).await;
+        let report = with_timeout("the report", cursors.changed()).await;
         assert_eq!(
-            said.and_then(|said| said.offset(accepted)),
+            report.and_then(|report| report.offset(accepted)),
             Some(len as u64)
         );
     }
 }
-/// Pushes on sockets of their own arrive in the order they were sent, where both sides agreed on it.
+/// Each push uses its own socket, so the order comes from reassembly.
 #[tokio::test(flavor = "multi_thread")]
 async fn order_is_kept_over_sockets() {
     let dir = tempfile::tempdir().unwrap();
@@ -451,27 +475,29 @@ async fn order_is_kept_over_sockets() {
     let mut config = client::RuntimeConfig::default();
     config.guarantees.ordering = client::OrderingMode::PerProducerReassemble;
     let client = client::Runtime::new(config).unwrap();
-    let pusher = client.pusher(terms());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    let pusher = client.pusher(trust());
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     let send = async {
         for n in 0..300u32 {
-            soon("push", pusher.send(&n.to_be_bytes())).await.unwrap();
+            with_timeout("push", pusher.send(&n.to_be_bytes()))
+                .await
+                .unwrap();
         }
     };
     let receive = async {
         let mut seen = Vec::new();
         for _ in 0..300 {
-            let job = soon("job", puller.recv()).await.unwrap();
-            let body = soon("body", job.collect(4)).await.unwrap();
+            let job = with_timeout("job", puller.recv()).await.unwrap();
+            let body = with_timeout("body", job.collect(4)).await.unwrap();
             seen.push(u32::from_be_bytes(body[..].try_into().unwrap()));
         }
         seen
     };
     let ((), mut seen) = tokio::join!(send, receive);
     if !SERVER_IS_OURS {
-        // The published release lets a late one pass about sixteen others, but loses none.
+        // The published release can reorder a message by about sixteen positions, but loses none.
         seen.sort_unstable();
     }
     assert_eq!(seen, (0..300).collect::<Vec<_>>());

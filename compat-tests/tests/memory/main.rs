@@ -1,4 +1,4 @@
-//! Constant memory: a body far larger than the bound goes both ways through processes of their own.
+//! Tests that the `weida` command echoes a large body in constant memory, as client and as server.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use weida_testkit::{Process, Ready, bin};
 /// Peak resident memory that either process may reach.
 const PEAK_BYTES: u64 = 64 << 20;
 
-/// Bytes echoed: 4 GiB in the long tier, a share of it with the same assertions in the short one.
+/// Returns the body size: 4 GiB if `WEIDA_LONG` is set, otherwise 256 MiB.
 fn body_bytes() -> u64 {
     if std::env::var_os("WEIDA_LONG").is_some() {
         4 << 30
@@ -19,7 +19,7 @@ fn body_bytes() -> u64 {
     }
 }
 
-/// Peak resident memory of a live process.
+/// Returns the peak resident memory of a running process.
 fn peak_bytes(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;
@@ -31,7 +31,7 @@ fn peak_bytes(pid: u32) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn item_7_an_echo_of_any_size_stays_below_64_mib() {
+async fn large_echo_stays_below_64_mib() {
     let weida = bin("weida").unwrap();
     let server = Process::builder(&weida)
         .args(["serve", "--echo", "weida://127.0.0.1:0/echo"])
@@ -40,9 +40,9 @@ async fn item_7_an_echo_of_any_size_stays_below_64_mib() {
         .await
         .unwrap();
     let address = server.stdout().into_iter().next().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let body = folder.path().join("body");
-    // Sparse: the file costs nothing, its bytes are read all the same.
+    let dir = tempfile::tempdir().unwrap();
+    let body = dir.path().join("body");
+    // A sparse file uses no disk space.
     std::fs::File::create(&body)
         .unwrap()
         .set_len(body_bytes())

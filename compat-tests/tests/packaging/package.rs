@@ -1,4 +1,4 @@
-//! The Debian package and the unit in it.
+//! The Debian package, its systemd unit and the SBOM.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -13,25 +13,25 @@ fn ok(command: &mut Command) -> String {
         stdout,
         stderr,
     } = command.output().unwrap();
-    let said = format!(
+    let output = format!(
         "{}{}",
         String::from_utf8_lossy(&stdout),
         String::from_utf8_lossy(&stderr)
     );
-    assert!(status.success(), "{command:?}: {said}");
-    said
+    assert!(status.success(), "{command:?}: {output}");
+    output
 }
 
-/// Built, installed below a folder, run from there, and taken away again with everything that it brought.
+/// Builds the package, installs it below a folder, runs the binary and purges the package.
 #[test]
-fn the_debian_package_installs_and_goes() {
+fn debian_package_installs_and_purges() {
     let folder = tempfile::tempdir().unwrap();
     let binary = weida_testkit::bin("weida-gateway").unwrap();
     ok(Command::new(package().join("deb"))
         .arg(binary)
         .arg(folder.path())
         .env("XZ_LEVEL", "0"));
-    let made = std::fs::read_dir(folder.path())
+    let deb = std::fs::read_dir(folder.path())
         .unwrap()
         .next()
         .unwrap()
@@ -50,7 +50,7 @@ fn the_debian_package_installs_and_goes() {
     let dpkg = |arguments: &[&str]| {
         let mut dpkg = Command::new("dpkg");
         dpkg.arg(format!("--root={}", root.display()));
-        // What it depends on is on this machine, not in the folder.
+        // The dependencies are installed on this machine, but not in the folder.
         dpkg.args([
             "--force-depends",
             "--force-script-chrootless",
@@ -58,7 +58,7 @@ fn the_debian_package_installs_and_goes() {
         ]);
         ok(dpkg.args(arguments))
     };
-    dpkg(&["--install", made.to_str().unwrap()]);
+    dpkg(&["--install", deb.to_str().unwrap()]);
     let version = ok(Command::new(root.join("usr/bin/weida-gateway")).arg("--version"));
     assert!(version.starts_with("weida-gateway "), "{version}");
     for file in [
@@ -74,30 +74,31 @@ fn the_debian_package_installs_and_goes() {
     assert!(!root.join("usr/bin/weida-gateway").exists());
 }
 
-/// systemd knows every line of the unit, and finds little that the service could do beyond its work.
+/// The unit must parse without warnings and have a low exposure score.
 #[test]
-fn systemd_takes_the_unit() {
+fn systemd_accepts_the_unit() {
     let folder = tempfile::tempdir().unwrap();
     let unit = std::fs::read_to_string(package().join("weida-gateway.service")).unwrap();
-    // The program is not installed here; anything that can be run stands for it.
+    // The gateway is not installed here, so any executable replaces it.
     let file = folder.path().join("weida-gateway.service");
     std::fs::write(
         &file,
         unit.replace("/usr/bin/weida-gateway run", "/bin/true"),
     )
     .unwrap();
-    let said = ok(Command::new("systemd-analyze")
+    let output = ok(Command::new("systemd-analyze")
         .args(["verify", "--man=no"])
         .arg(&file));
-    assert!(!said.contains("weida-gateway.service"), "{said}");
+    assert!(!output.contains("weida-gateway.service"), "{output}");
     ok(Command::new("systemd-analyze")
         .args(["security", "--offline=yes", "--threshold=20"])
         .arg(&file));
 }
 
-/// What is listed as inside the program is inside, with where it comes from; what only tests or builds need is not.
+/// The SBOM lists the runtime dependencies with hashes and licenses, and no test or build
+/// dependencies.
 #[test]
-fn the_list_of_parts_is_that_of_the_program() {
+fn sbom_lists_the_runtime_dependencies() {
     let list = Command::new(package().join("sbom")).output().unwrap();
     assert!(
         list.status.success(),
@@ -106,7 +107,7 @@ fn the_list_of_parts_is_that_of_the_program() {
     );
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let parts = list["components"].as_array().unwrap();
-    let find = |name: &str| parts.iter().find(|it| it["name"] == name);
+    let find = |name: &str| parts.iter().find(|component| component["name"] == name);
     for inside in ["weida", "weida-mqtt", "quinn", "rustls", "ring"] {
         assert!(find(inside).is_some(), "{inside}");
     }

@@ -1,4 +1,5 @@
-//! The scripts of the book. What they say to `weida` and `weida-gateway` is tested beside the arguments of each.
+//! Checks the syntax of the scripts in the documentation. Their arguments to `weida` and
+//! `weida-gateway` are tested in those crates.
 
 use std::process::Command;
 
@@ -8,7 +9,7 @@ use weida_testkit::book::{self, Snippet};
 fn every_script_of_the_book_is_well_formed() {
     let mut scripts = 0;
     for Snippet {
-        place,
+        location: place,
         language,
         text,
     } in book::snippets().unwrap()
@@ -24,8 +25,8 @@ fn every_script_of_the_book_is_well_formed() {
             .arg(text)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&read.stderr);
-        assert!(read.status.success(), "{place}: {said}");
+        let stderr = String::from_utf8_lossy(&read.stderr);
+        assert!(read.status.success(), "{place}: {stderr}");
         scripts += 1;
     }
     assert!(scripts >= 20, "{scripts}");

@@ -7,7 +7,7 @@ fn docker() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker")
 }
 
-/// A program that `compat-tests/install` brought, else one of the machine.
+/// Returns the program that `compat-tests/install` installed, or else the one on `PATH`.
 fn tool(name: &str) -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
@@ -23,7 +23,7 @@ fn output(command: &mut Command) -> Result<String, String> {
     let output =
         output.unwrap_or_else(|error| panic!("{command:?}: {error}: run compat-tests/install"));
     let [out, err] =
-        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     match output.status.success() {
         true => Ok(out),
         false => Err(format!("{out}{err}")),
@@ -41,31 +41,31 @@ fn render(more: &[&str]) -> Result<String, String> {
 
 const CONFIG: [&str; 2] = ["--set-file", "config=kubernetes/gateway.toml"];
 
-/// What Kubernetes' own schemas say of it; they know nothing of Prometheus' kinds.
-fn is_valid(text: &str) {
+/// Validates manifests against the Kubernetes schemas, skipping Prometheus custom resources.
+fn assert_valid(text: &str) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("all.yaml");
     let own = text
         .split("---\n")
-        .filter(|it| !it.contains("monitoring.coreos.com"));
+        .filter(|manifest| !manifest.contains("monitoring.coreos.com"));
     std::fs::write(&file, own.collect::<Vec<_>>().join("---\n")).unwrap();
     let venv = std::env::var_os("WEIDA_VENV").expect("WEIDA_VENV is set by compat-tests/run");
     let mut validate = Command::new(PathBuf::from(venv).join("bin/kubernetes-validate"));
-    output(validate.arg("--strict").arg(&file)).unwrap_or_else(|why| panic!("{why}\n{text}"));
+    output(validate.arg("--strict").arg(&file)).unwrap_or_else(|error| panic!("{error}\n{text}"));
 }
 
-/// The manifests for those who have no Helm are what the chart renders. `BLESS=1` writes them anew.
+/// The plain manifests must equal the rendered chart. `BLESS=1` rewrites them.
 #[test]
-fn the_manifests_are_those_of_the_chart() {
+fn manifests_match_the_chart() {
     let rendered = render(&CONFIG).unwrap();
-    is_valid(&rendered);
+    assert_valid(&rendered);
     let file = docker().join("kubernetes/gateway.yaml");
     if std::env::var_os("BLESS").is_some() {
         std::fs::write(&file, &rendered).unwrap();
     }
-    let kept = std::fs::read_to_string(&file).unwrap();
+    let committed = std::fs::read_to_string(&file).unwrap();
     assert!(
-        kept == rendered,
+        committed == rendered,
         "docker/kubernetes/gateway.yaml is out of date: run with BLESS=1"
     );
 }
@@ -74,23 +74,23 @@ fn the_manifests_are_those_of_the_chart() {
 fn every_part_of_the_chart_renders() {
     let all = "secret=passwords,networkPolicy.enabled=true,serviceMonitor.enabled=true,prometheusRule.enabled=true,storage.className=fast";
     let rendered = render(&[&CONFIG[..], &["--set", all]].concat()).unwrap();
-    is_valid(&rendered);
-    for wanted in [
+    assert_valid(&rendered);
+    for expected in [
         "kind: NetworkPolicy",
         "kind: ServiceMonitor",
         "alert: WeidaGatewayBrokerDown",
         "secretName: passwords",
         "storageClassName: fast",
     ] {
-        assert!(rendered.contains(wanted), "{wanted}");
+        assert!(rendered.contains(expected), "{expected}");
     }
-    let why = render(&[]).unwrap_err();
-    assert!(why.contains("give the configuration"), "{why}");
+    let error = render(&[]).unwrap_err();
+    assert!(error.contains("give the configuration"), "{error}");
 }
 
-/// Every page of the book is there, and no page that belongs into it is forgotten.
+/// Every page in `SUMMARY.md` exists, and every page is in `SUMMARY.md`.
 #[test]
-fn the_book_is_whole() {
+fn book_builds_and_lists_every_page() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let folder = tempfile::tempdir().unwrap();
     let mut mdbook = Command::new(tool("mdbook"));
@@ -102,7 +102,7 @@ fn the_book_is_whole() {
         .filter_map(|rest| rest.split(')').next());
     let linked: Vec<&str> = linked.collect();
     for page in &linked {
-        // A page that is missing is made, empty, by the program.
+        // mdBook creates an empty file for a missing page.
         let text = std::fs::read_to_string(docs.join(page)).unwrap();
         assert!(text.starts_with("# ") && text.lines().count() > 2, "{page}");
     }

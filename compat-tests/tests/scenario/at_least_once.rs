@@ -1,21 +1,21 @@
-//! A push route with QoS 1: nothing acknowledged is missing, whatever happens to the weida peer's connection.
+//! A push route with QoS 1 loses no acknowledged message when the weida peer's connection is cut.
 
 use std::time::Duration;
 
 use weida_testkit::{Process, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, python, script};
+use crate::world::{Gateway, TIMEOUT, python, script};
 
-/// Numbered messages, as the issue asks.
+/// The number of messages to publish.
 pub(crate) const MESSAGES: usize = 10_000;
-/// Unacknowledged messages at once, below the Receive Maximum that the gateway announces: Paho takes a window that it is given
-/// although the server granted less, and is then disconnected with 0x93.
+/// The maximum number of unacknowledged messages. It must be below the gateway's Receive Maximum,
+/// because Paho ignores that limit and would be disconnected with 0x93.
 const WINDOW: usize = 50;
 
-/// How often the peer's connection is cut while messages run over it.
+/// How often the peer's connection is cut during the test.
 const CUTS: usize = 5;
-const REDIALS: &str = r#"weida_gateway_route_redials_total{route="readings"}"#;
+const RECONNECTS: &str = r#"weida_gateway_route_redials_total{route="readings"}"#;
 
 pub(crate) fn configuration(url: &str) -> String {
     let admin = free_port();
@@ -47,13 +47,13 @@ bind = "127.0.0.1:{admin}"
     )
 }
 
-/// Publishes all of them; each may take so long to be acknowledged.
-pub(crate) async fn publisher(port: u16, patience: Duration) -> Process {
-    publisher_of(MESSAGES, port, patience).await
+/// Starts a publisher of `MESSAGES` numbers, with a timeout for each acknowledgement.
+pub(crate) async fn publisher(port: u16, ack_timeout: Duration) -> Process {
+    publisher_of(MESSAGES, port, ack_timeout).await
 }
 
-/// The same for so many messages.
-pub(crate) async fn publisher_of(messages: usize, port: u16, patience: Duration) -> Process {
+/// Starts a publisher of `messages` numbers.
+pub(crate) async fn publisher_of(messages: usize, port: u16, ack_timeout: Duration) -> Process {
     let arguments = [
         script("publish_numbered.py"),
         port.to_string(),
@@ -63,18 +63,17 @@ pub(crate) async fn publisher_of(messages: usize, port: u16, patience: Duration)
         "counter".to_owned(),
     ];
     Process::builder(python())
-        .env("PATIENCE", patience.as_secs().to_string())
+        .env("PATIENCE", ack_timeout.as_secs().to_string())
         .args(arguments)
         .spawn()
         .await
         .unwrap()
 }
 
-/// The peer's connection is cut and redialled in mid-flow: none that was acknowledged is missing, and what may have arrived
-/// twice is counted.
+/// No acknowledged message is missing, and possible duplicates are counted.
 #[tokio::test(flavor = "multi_thread")]
-async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
-    // Each cut finds a message that has arrived and has no report.
+async fn connection_cuts_lose_no_acknowledged_message() {
+    // Each cut happens while a message has arrived but is not acknowledged.
     let spacing = u32::try_from(MESSAGES / (CUTS + 2)).unwrap();
     let unreported = (1..).map(|nth| nth * spacing).take(CUTS);
     let peer = Peer::start_withholding(unreported.clone().collect()).await;
@@ -83,11 +82,15 @@ async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
     let mut publisher = publisher(gateway.mqtt_port, Duration::from_secs(60)).await;
     for (cut, number) in (1..=CUTS).zip(unreported) {
         assert!(
-            eventually(|| peer.seen().contains_key(&number), PATIENCE).await,
+            eventually(|| peer.seen().contains_key(&number), TIMEOUT).await,
             "the flow runs before cut {cut}"
         );
-        assert_eq!(peer.cut(&gateway.fingerprint), 1, "one open connection");
-        gateway.metric_reaches(REDIALS, cut as f64).await;
+        assert_eq!(
+            peer.disconnect(&gateway.fingerprint),
+            1,
+            "one open connection"
+        );
+        gateway.metric_reaches(RECONNECTS, cut as f64).await;
     }
     let status = publisher
         .wait(Duration::from_secs(90))
@@ -101,14 +104,14 @@ async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
         .map(|line| line.parse().unwrap())
         .collect();
     assert_eq!(acked.len(), MESSAGES);
-    assert!(eventually(|| peer.distinct() == MESSAGES, PATIENCE).await);
+    assert!(eventually(|| peer.distinct() == MESSAGES, TIMEOUT).await);
     let seen = peer.seen();
     let missing: Vec<_> = acked
         .iter()
         .filter(|number| !seen.contains_key(number))
         .collect();
     assert!(missing.is_empty(), "acknowledged and missing: {missing:?}");
-    let extra: u32 = seen.values().map(|times| times - 1).sum();
+    let extra: u32 = seen.values().map(|count| count - 1).sum();
     let counted = gateway
         .metric(r#"weida_gateway_route_duplicates_possible_total{route="readings"}"#)
         .await
@@ -118,5 +121,5 @@ async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
         counted >= f64::from(extra),
         "{extra} arrived twice, {counted} were counted as possible"
     );
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }

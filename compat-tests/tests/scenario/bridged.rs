@@ -1,4 +1,4 @@
-//! A gateway beside a broker that was there before it: what the documents show, and nothing in circles. [mqtt 13]
+//! The gateway as a bridge to an existing MQTT broker.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -7,23 +7,23 @@ use std::time::Duration;
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
 use weida_testkit::{Process, Ready, free_port};
 
-use crate::world::{Gateway, PATIENCE, finish, http_get};
+use crate::world::{Gateway, TIMEOUT, http_get, run_command};
 
-/// The configuration that the chapter on MQTT shows for existing brokers.
+/// Returns the example configuration for existing brokers from `docs/protocols/mqtt.md`.
 fn documented() -> String {
     let chapter = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/mqtt.md");
     let chapter = std::fs::read_to_string(chapter).unwrap();
     let blocks = chapter.split("```toml\n").skip(1);
     let mut texts = blocks.map(|rest| rest.split("```").next().unwrap());
     texts
-        .find(|it| it.contains("[[broker]]"))
+        .find(|block| block.contains("[[broker]]"))
         .unwrap()
         .to_owned()
 }
 
-/// The same text with other places in it, each of which has to be there.
-fn placed(mut text: String, places: &[(&str, &str)]) -> String {
-    for (from, to) in places {
+/// Applies the replacements to `text`. Each pattern must occur.
+fn replace_all(mut text: String, replacements: &[(&str, &str)]) -> String {
+    for (from, to) in replacements {
         assert!(text.contains(from), "{from} is not in {text}");
         text = text.replace(from, to);
     }
@@ -58,7 +58,7 @@ impl Peer {
     }
 }
 
-/// Topic and payload of the next message, if it comes soon.
+/// Returns the topic and payload of the next message, if one arrives soon.
 async fn next(subscriber: &Subscriber) -> Option<(String, String)> {
     let soon = tokio::time::timeout(Duration::from_millis(300), subscriber.recv());
     let transfer = soon.await.ok()?.unwrap();
@@ -67,26 +67,27 @@ async fn next(subscriber: &Subscriber) -> Option<(String, String)> {
     Some((topic, String::from_utf8(payload).unwrap()))
 }
 
-/// Publishes until the subscription stands: a fan-out keeps nothing.
-async fn crossing(subscriber: &Subscriber, publish: &[&str]) -> (String, String) {
-    let crossing = async {
+/// Publishes until a message arrives, because a fan-out drops messages until the subscription is
+/// active.
+async fn publish_until_received(subscriber: &Subscriber, publish: &[&str]) -> (String, String) {
+    let attempts = async {
         loop {
-            let (code, _, stderr) = finish("mosquitto_pub", publish, b"").await;
+            let (code, _, stderr) = run_command("mosquitto_pub", publish, b"").await;
             assert_eq!(code, Some(0), "{stderr}");
             if let Some(message) = next(subscriber).await {
                 return message;
             }
         }
     };
-    let crossed = tokio::time::timeout(PATIENCE, crossing).await;
-    crossed.expect("a message arrives")
+    let received = tokio::time::timeout(TIMEOUT, attempts).await;
+    received.expect("a message arrives")
 }
 
 async fn mosquitto_with_a_login(folder: &Path, password: &str) -> (Process, u16) {
     let port = free_port();
     let logins = folder.join("logins");
     let login = ["-b", "-c", logins.to_str().unwrap(), "gateway", password];
-    let (code, _, stderr) = finish("mosquitto_passwd", &login, b"").await;
+    let (code, _, stderr) = run_command("mosquitto_passwd", &login, b"").await;
     assert_eq!(code, Some(0), "{stderr}");
     let config = format!(
         "user root\nlog_dest stderr\nlistener {port} 127.0.0.1\nallow_anonymous false\npassword_file {}\n",
@@ -98,27 +99,27 @@ async fn mosquitto_with_a_login(folder: &Path, password: &str) -> (Process, u16)
         .arg("-c")
         .arg(&file)
         .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap();
     (process, port)
 }
 
-/// The example of the documents against Mosquitto with passwords: messages both ways, and the broker in `status`.
+/// Runs the documented example against Mosquitto with passwords, in both directions.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_13_the_bridge_of_the_documents_runs() {
+async fn documented_bridge_example_runs() {
     let folder = tempfile::tempdir().unwrap().keep();
     let (_mosquitto, port) = mosquitto_with_a_login(&folder, "s3cret").await;
     let secret = folder.join("mosquitto.password");
     std::fs::write(&secret, "s3cret\n").unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
     let (url, admin) = (format!("mqtt://127.0.0.1:{port}"), free_port());
-    let places = [
+    let replacements = [
         ("mqtts://mosquitto.example", url.as_str()),
         ("0.0.0.0:7443", "127.0.0.1:0"),
     ];
-    let text = placed(documented(), &places);
+    let text = replace_all(documented(), &replacements);
     let text = format!("{text}\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
     let gateway = Gateway::run_in(folder, &text).await;
     let port = port.to_string();
@@ -129,21 +130,21 @@ async fn mqtt_13_the_bridge_of_the_documents_runs() {
         .subscriber(&format!("{}/readings", gateway.weida))
         .await;
     let publish = ["-q", "1", "-t", "plant/7/temp", "-m", "21.5"];
-    let crossed = crossing(&readings, &[&login[..], &publish].concat()).await;
-    assert_eq!(crossed, ("plant.7.temp".to_owned(), "21.5".to_owned()));
+    let received = publish_until_received(&readings, &[&login[..], &publish].concat()).await;
+    assert_eq!(received, ("plant.7.temp".to_owned(), "21.5".to_owned()));
 
     let valves = Process::builder("stdbuf")
         .args(["-oL", "mosquitto_sub", "-v", "-d", "-t", "commands/#"])
         .args(login)
         .ready(Ready::Line("Subscribed".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap();
     let pusher = peer.pusher(&format!("{}/commands", gateway.weida)).await;
     let meta = TransferMeta::default().with_topic("valve.7");
     pusher.send_with(meta, b"open").await.unwrap();
-    let arrived = valves.line("commands/valve/7 open", PATIENCE).await;
+    let arrived = valves.line("commands/valve/7 open", TIMEOUT).await;
     assert!(arrived.is_some(), "{:?}", valves.stdout());
 
     let delivered = r#"weida_gateway_route_delivered_total{route="commands"}"#;
@@ -155,12 +156,12 @@ async fn mqtt_13_the_bridge_of_the_documents_runs() {
     let broker = &status["brokers"][0];
     assert_eq!(broker["state"], "running", "{broker}");
     assert_eq!(broker["version"], "5");
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// One route writes a topic that another reads. That is a pipeline, and each side gets one copy.
+/// One route writes a topic that another reads, and each side gets one copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_7_mqtt_18_42_two_routes_form_a_pipeline_through_a_broker() {
+async fn two_routes_form_a_pipeline_through_a_broker() {
     let (_, port) = crate::rumqttd::start().await;
     let admin = free_port();
     let gateway = Gateway::run(&format!(
@@ -198,31 +199,31 @@ bind = "127.0.0.1:{admin}"
     let port = port.to_string();
     let peer = Peer::new();
     let up = peer.subscriber(&format!("{}/up", gateway.weida)).await;
-    let theirs = [
+    let arguments = [
         "-V", "5", "-p", &port, "-q", "1", "-t", "a/b", "-m", "theirs",
     ];
-    let crossed = crossing(&up, &theirs).await;
-    assert_eq!(crossed, ("a.b".to_owned(), "theirs".to_owned()));
+    let received = publish_until_received(&up, &arguments).await;
+    assert_eq!(received, ("a.b".to_owned(), "theirs".to_owned()));
 
-    let seen = Process::builder("stdbuf")
+    let subscriber = Process::builder("stdbuf")
         .args(["-oL", "mosquitto_sub", "-V", "5", "-v", "-d", "-p", &port])
         .args(["-t", "a/#"])
         .ready(Ready::Line("Subscribed".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap();
     let pusher = peer.pusher(&format!("{}/down", gateway.weida)).await;
     let meta = TransferMeta::default().with_topic("a.b");
     pusher.send_with(meta, b"ours").await.unwrap();
-    assert!(seen.line("a/b ours", PATIENCE).await.is_some());
+    assert!(subscriber.line("a/b ours", TIMEOUT).await.is_some());
     let mut copies = 0;
     while let Some((_, payload)) = next(&up).await {
         copies += usize::from(payload == "ours");
     }
     assert_eq!(copies, 1);
-    let lines = seen.stdout();
-    let ours = lines.iter().filter(|line| line.contains("ours"));
-    assert_eq!(ours.count(), 1, "{lines:?}");
-    gateway.law_holds().await;
+    let lines = subscriber.stdout();
+    let matching = lines.iter().filter(|line| line.contains("ours"));
+    assert_eq!(matching.count(), 1, "{lines:?}");
+    gateway.assert_counters_balance().await;
 }

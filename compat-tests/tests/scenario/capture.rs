@@ -1,5 +1,5 @@
-//! What a weida peer gets on the wire, byte by byte: what a foreign client calls itself stands in no field that says who
-//! somebody is. [gateway 0 rule 1, wire 8.2]
+//! Captures the bytes that a weida peer receives, and checks that a client-chosen name appears in
+//! no identity field.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use weida_protocol::{DataHeader, Decoded, ExtensionItem, ExtensionValue, FrameKi
 use weida_testkit::free_port;
 
 use crate::raw_server::{HELLO, RawServer};
-use crate::world::{Gateway, finish};
+use crate::world::{Gateway, run_command};
 
-/// Text that is shaped like the name of a weida peer.
-const CLAIM: &str = "sha256:5eb63bbbe01eeed093cb22bb8f5acdc3a8e2f1d3a6f0e4a1c7b2d9908172635f";
-/// The extension key of headers, where labels may stand. [gateway 8.3]
-const META: u64 = 66;
+/// A client ID that looks like the fingerprint of a weida peer.
+const FAKE_FINGERPRINT: &str =
+    "sha256:5eb63bbbe01eeed093cb22bb8f5acdc3a8e2f1d3a6f0e4a1c7b2d9908172635f";
+/// The extension key for headers.
+const HEADERS_KEY: u64 = 66;
 
 fn configuration(url: &str, labels: bool) -> String {
     let admin = free_port();
@@ -42,31 +43,52 @@ bind = "127.0.0.1:{admin}"
     )
 }
 
-/// The digest that the claim spells.
+/// Returns the digest in `FAKE_FINGERPRINT`.
 fn digest() -> [u8; 32] {
-    let key: weida::Fingerprint = CLAIM.parse().unwrap();
+    let key: weida::Fingerprint = FAKE_FINGERPRINT.parse().unwrap();
     *key.as_bytes()
 }
 
-/// How often `part` stands in `bytes`.
+/// Counts the occurrences of `part` in `bytes`.
 fn count(bytes: &[u8], part: &[u8]) -> usize {
-    bytes.windows(part.len()).filter(|it| *it == part).count()
+    bytes
+        .windows(part.len())
+        .filter(|window| *window == part)
+        .count()
 }
 
-/// Publishes as a client whose id, user name and property are the claim, and gives everything that the peer heard: the
-/// gateway's HELLO, then the message.
+/// Publishes with the fake fingerprint as client ID, user name and user property. Returns the bytes
+/// that the peer received: the gateway's HELLO, then the message.
 async fn captured(labels: bool) -> [Vec<u8>; 2] {
     let server = RawServer::bind();
     let gateway = Gateway::run(&configuration(&server.url("/readings"), labels)).await;
     let peer = server.accept().await.unwrap();
-    peer.say(HELLO).await;
-    let hello = peer.hears().await;
+    peer.write_stream(HELLO).await;
+    let hello = peer.read_stream().await;
     let port = gateway.mqtt_port.to_string();
-    let who = ["-V", "5", "-p", &port, "-i", CLAIM, "-u", CLAIM];
-    let what = ["-q", "1", "-t", "plant/7", "-m", "21.5"];
-    let property = ["-D", "publish", "user-property", "weida-peer", CLAIM];
-    let arguments = [&who[..], &what, &property].concat();
-    let (published, message) = tokio::join!(finish("mosquitto_pub", &arguments, b""), peer.hears());
+    let identity_arguments = [
+        "-V",
+        "5",
+        "-p",
+        &port,
+        "-i",
+        FAKE_FINGERPRINT,
+        "-u",
+        FAKE_FINGERPRINT,
+    ];
+    let message_arguments = ["-q", "1", "-t", "plant/7", "-m", "21.5"];
+    let property = [
+        "-D",
+        "publish",
+        "user-property",
+        "weida-peer",
+        FAKE_FINGERPRINT,
+    ];
+    let arguments = [&identity_arguments[..], &message_arguments, &property].concat();
+    let (published, message) = tokio::join!(
+        run_command("mosquitto_pub", &arguments, b""),
+        peer.read_stream()
+    );
     assert_eq!(published.0, Some(0), "{}", published.2);
     let delivered = r#"weida_gateway_route_delivered_total{route="readings"}"#;
     gateway.metric_reaches(delivered, 1.0).await;
@@ -75,7 +97,7 @@ async fn captured(labels: bool) -> [Vec<u8>; 2] {
     [hello, message]
 }
 
-/// The header of a message that a publisher with the claim sent, checked as far as it is the same with and without labels.
+/// Decodes the header of a captured message, and checks the fields that do not depend on `labels`.
 fn header(message: &[u8]) -> DataHeader<'_> {
     let Decoded::Value { value, consumed } = decode_head(message, 16_384).unwrap() else {
         panic!("the head is complete")
@@ -92,30 +114,42 @@ fn header(message: &[u8]) -> DataHeader<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_22_gateway_rule_1_done_when_5_no_claim_is_on_the_wire() {
+async fn client_chosen_names_are_not_on_the_wire() {
     let [hello, message] = captured(false).await;
     header(&message);
-    let hex = CLAIM.strip_prefix("sha256:").unwrap();
-    for heard in [&hello, &message] {
-        assert_eq!(count(heard, hex.as_bytes()), 0, "as text: {heard:02x?}");
-        assert_eq!(count(heard, &digest()), 0, "as a digest: {heard:02x?}");
+    let hex = FAKE_FINGERPRINT.strip_prefix("sha256:").unwrap();
+    for received in [&hello, &message] {
+        assert_eq!(
+            count(received, hex.as_bytes()),
+            0,
+            "as text: {received:02x?}"
+        );
+        assert_eq!(
+            count(received, &digest()),
+            0,
+            "as a digest: {received:02x?}"
+        );
     }
 }
 
-/// Who asks for labels gets them where nobody takes them for more: as a header with MQTT's name, once.
+/// With `labels`, the client ID appears exactly once, as the header `mqtt.client-id`.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_8_3_labels_are_headers_and_nothing_else() {
+async fn client_id_is_sent_only_as_a_header() {
     let [hello, message] = captured(true).await;
     let header = header(&message);
-    let Some(ExtensionValue::List(headers)) = header.extensions.get(META) else {
+    let Some(ExtensionValue::List(headers)) = header.extensions.get(HEADERS_KEY) else {
         panic!("headers: {header:?}")
     };
     let label = [
         ExtensionItem::Text("mqtt.client-id"),
-        ExtensionItem::Text(CLAIM),
+        ExtensionItem::Text(FAKE_FINGERPRINT),
     ];
     assert!(headers.chunks(2).any(|entry| entry == label), "{headers:?}");
-    assert_eq!(count(&message, CLAIM.as_bytes()), 1, "{message:02x?}");
+    assert_eq!(
+        count(&message, FAKE_FINGERPRINT.as_bytes()),
+        1,
+        "{message:02x?}"
+    );
     assert_eq!(count(&message, &digest()), 0);
-    assert_eq!(count(&hello, CLAIM.as_bytes()), 0);
+    assert_eq!(count(&hello, FAKE_FINGERPRINT.as_bytes()), 0);
 }

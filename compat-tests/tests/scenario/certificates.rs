@@ -1,12 +1,13 @@
-//! MQTT clients that prove a key: the stock clients with a certificate, against the running gateway. [mqtt 9.1]
+//! Mosquitto clients with TLS client certificates.
 
 use std::path::Path;
 
 use weida_testkit::{Process, TestCa, TestCert, free_port};
 
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, TIMEOUT, run_command};
 
-/// A listener that lets in who has a certificate of `authority`; `press-*` may publish below their own name.
+/// Starts a gateway that requires a certificate from `authority`. `press-7` may publish below its
+/// own name.
 async fn gateway(folder: &Path, authority: &TestCa) -> Gateway {
     let ca = authority.write_to(folder).unwrap();
     let own = authority.server(&["localhost", "127.0.0.1"]).unwrap();
@@ -35,7 +36,8 @@ bind = "127.0.0.1:{admin}"
     .await
 }
 
-/// The arguments of a Mosquitto client that trusts `folder`'s authority and, with one, proves a certificate.
+/// Returns the arguments of a Mosquitto client that trusts the CA in `folder` and optionally
+/// presents a certificate.
 fn tls(folder: &Path, port: u16, name: &str, cert: Option<&TestCert>) -> Vec<String> {
     let mut arguments = vec![
         "-V".to_owned(),
@@ -57,9 +59,9 @@ fn tls(folder: &Path, port: u16, name: &str, cert: Option<&TestCert>) -> Vec<Str
     arguments
 }
 
-/// `mosquitto_pub --cafile --cert --key`: who proved a certificate may what grants say of its name, and nobody else anything.
+/// ACL rules match the certificate's subject, and clients without a valid certificate are rejected.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_9_1_a_certificate_is_who_a_client_is() {
+async fn certificate_identifies_a_client() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let authority = TestCa::new().unwrap();
@@ -72,36 +74,39 @@ async fn mqtt_9_1_a_certificate_is_who_a_client_is() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", PATIENCE).await.is_some());
+    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
 
     let publish = async |name: &str, cert: Option<&TestCert>, topic: &str| {
         let mut arguments = tls(folder, port, name, cert);
         arguments.extend(["-q", "1", "-m", "hot", "-t", topic].map(str::to_owned));
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let (code, _, said) = finish("mosquitto_pub", &arguments, b"").await;
-        (code, said)
+        let (code, _, stderr) = run_command("mosquitto_pub", &arguments, b"").await;
+        (code, stderr)
     };
     let press = authority.client("press-7").unwrap();
-    let (code, said) = publish("press", Some(&press), "press-7/temp").await;
-    assert_eq!(code, Some(0), "{said}");
-    assert!(!said.contains("uthor"), "{said}");
-    let arrived = subscriber.line("press-7/temp hot", PATIENCE).await;
+    let (code, stderr) = publish("press", Some(&press), "press-7/temp").await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(!stderr.contains("uthor"), "{stderr}");
+    let arrived = subscriber.line("press-7/temp hot", TIMEOUT).await;
     assert!(arrived.is_some(), "{:?}", subscriber.stdout());
 
-    let (_, said) = publish("press", Some(&press), "press-8/temp").await;
-    assert!(said.contains("uthor") || said.contains("135"), "{said}");
-    let (code, said) = publish("none", None, "press-7/temp").await;
-    assert_ne!(
-        code,
-        Some(0),
-        "a client without a certificate is rejected: {said}"
+    let (_, stderr) = publish("press", Some(&press), "press-8/temp").await;
+    assert!(
+        stderr.contains("uthor") || stderr.contains("135"),
+        "{stderr}"
     );
-    let stranger = TestCa::new().unwrap().client("press-7").unwrap();
-    let (code, said) = publish("stranger", Some(&stranger), "press-7/temp").await;
+    let (code, stderr) = publish("none", None, "press-7/temp").await;
     assert_ne!(
         code,
         Some(0),
-        "a certificate from another CA is rejected: {said}"
+        "a client without a certificate is rejected: {stderr}"
+    );
+    let untrusted = TestCa::new().unwrap().client("press-7").unwrap();
+    let (code, stderr) = publish("stranger", Some(&untrusted), "press-7/temp").await;
+    assert_ne!(
+        code,
+        Some(0),
+        "a certificate from another CA is rejected: {stderr}"
     );
     let others = |line: &String| line.ends_with(" hot") && !line.starts_with("press-7/temp");
     assert!(!subscriber.stdout().iter().any(others));

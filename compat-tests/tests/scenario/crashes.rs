@@ -2,29 +2,30 @@
 
 use weida_testkit::{Signal, eventually};
 
-use crate::outages::{Broker, distinct, outward};
+use crate::outages::{Broker, distinct, to_broker_config};
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, PATIENCE};
+use crate::world::{Gateway, TIMEOUT};
 
-/// Messages on their way at each kill.
+/// The number of messages in flight at each kill.
 const WINDOW: u16 = 40;
 
 async fn send(client: &mut Client, round: u16) {
     for id in 1..=WINDOW {
         client
-            .say(&publish("plant/x", id, format!("{round}.{id}").as_bytes()))
+            .send(&publish("plant/x", id, format!("{round}.{id}").as_bytes()))
             .await;
     }
 }
 
-/// Mosquitto acknowledges what it has in memory only, and would lose that by itself. So it is frozen first: all that dies with it is ours to send again.
+/// Mosquitto acknowledges messages that it has only in memory, and would lose those. It is
+/// therefore frozen first, so that the kill affects only unacknowledged messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_3_what_a_killed_broker_had_not_answered_is_sent_again() {
+async fn messages_unacknowledged_by_a_killed_broker_are_resent() {
     let mut broker = Broker::start().await;
     let reader = broker.reader("plant/#").await;
-    // The session of the reader is on its disk from here on.
+    // The restart persists the subscriber's session.
     broker.restart().await;
-    let gateway = Gateway::run(&outward(&format!("127.0.0.1:{}", broker.port), "")).await;
+    let gateway = Gateway::run(&to_broker_config(&format!("127.0.0.1:{}", broker.port), "")).await;
     gateway
         .metric_reaches(r#"weida_gateway_broker_up{broker="b"}"#, 1.0)
         .await;
@@ -36,12 +37,12 @@ async fn scenario_3_what_a_killed_broker_had_not_answered_is_sent_again() {
         send(&mut client, round).await;
         gateway.metric_reaches(sent, before + 1.0).await;
         broker.process.kill().unwrap();
-        broker.come_back().await;
+        broker.start_again().await;
         for id in 1..=WINDOW {
-            client.hears(&puback(id)).await;
+            client.expect_bytes(&puback(id)).await;
         }
-        let all = || distinct(&reader) == usize::from(round * WINDOW);
-        assert!(eventually(all, PATIENCE).await, "{}", distinct(&reader));
+        let has_all = || distinct(&reader) == usize::from(round * WINDOW);
+        assert!(eventually(has_all, TIMEOUT).await, "{}", distinct(&reader));
     }
     let (sent, unique) = (gateway.metric(sent).await.unwrap(), 5 * WINDOW);
     println!("{unique} messages through 5 kills, none missing, {sent} sent");
@@ -49,5 +50,5 @@ async fn scenario_3_what_a_killed_broker_had_not_answered_is_sent_again() {
         sent <= f64::from(2 * unique),
         "each message is resent at most once"
     );
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }

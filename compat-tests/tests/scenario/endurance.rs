@@ -1,5 +1,4 @@
-//! What only time shows: destinations that are away for long, and a process that serves all day. The short tier makes the same
-//! assertions over seconds. [gateway 13.1, 17 (5, 34)]
+//! Long outages and soak tests. Without `WEIDA_LONG`, the same assertions run over seconds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -14,21 +13,21 @@ use crate::at_least_once::{MESSAGES, configuration, publisher};
 use crate::counting_peer::Peer;
 use crate::outages::Broker;
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, PATIENCE, is_long, report};
+use crate::world::{Gateway, TIMEOUT, is_long, report};
 
 const MIB: f64 = 1024.0 * 1024.0;
-/// Between two messages of one client of the mixed load: it is about time, not about speed.
-const PACE: Duration = Duration::from_millis(20);
+/// The pause between two messages of one client in the mixed load.
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a destination is away: the duration is what is tested.
+/// Returns the duration of a destination outage.
 pub(crate) fn outage() -> Duration {
     Duration::from_secs(if is_long() { 600 } else { 3 })
 }
 
-/// How long the mixed load lasts: an hour, or as long as `WEIDA_SOAK_SECONDS` says.
+/// Returns the duration of the mixed load: an hour, or `WEIDA_SOAK_SECONDS`.
 fn soak() -> Duration {
-    let said = std::env::var("WEIDA_SOAK_SECONDS").ok();
-    let long = said.map_or(3600, |seconds| seconds.parse().unwrap());
+    let configured = std::env::var("WEIDA_SOAK_SECONDS").ok();
+    let long = configured.map_or(3600, |seconds| seconds.parse().unwrap());
     Duration::from_secs(if is_long() { long } else { 10 })
 }
 
@@ -37,16 +36,16 @@ async fn resident(gateway: &Gateway) -> f64 {
     now.unwrap() / MIB
 }
 
-/// With `block` a destination that is away costs its producers time, the gateway nothing that grows, and nobody a message.
+/// With `block`, an outage delays producers, uses no additional memory, and loses no message.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_5_an_outage_slows_the_producer_and_loses_nothing() {
+async fn an_outage_slows_the_producer_and_loses_nothing() {
     let mut peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let gateway = Gateway::run(&configuration(&url)).await;
-    let mut publisher = publisher(gateway.mqtt_port, outage() + PATIENCE * 2).await;
-    let flows = eventually(|| peer.distinct() > MESSAGES / 5, PATIENCE).await;
+    let mut publisher = publisher(gateway.mqtt_port, outage() + TIMEOUT * 2).await;
+    let flows = eventually(|| peer.distinct() > MESSAGES / 5, TIMEOUT).await;
     assert!(flows, "{} arrived", peer.distinct());
-    peer.leave().await;
+    peer.stop().await;
     gateway
         .metric_reaches(
             r#"weida_gateway_route_state{route="readings",state="retrying"}"#,
@@ -60,25 +59,26 @@ async fn scenario_5_an_outage_slows_the_producer_and_loses_nothing() {
     assert_eq!(peer.distinct(), arrived, "the peer was down");
     assert!(arrived < MESSAGES, "the outage came in mid-flow");
     assert!(publisher.is_running(), "the publisher is blocked");
-    peer.come_back().await;
-    let status = publisher.wait(PATIENCE * 3).await.unwrap();
+    peer.restart().await;
+    let status = publisher.wait(TIMEOUT * 3).await.unwrap();
     let code = status.expect("the publisher exits").code();
     assert_eq!(code, Some(0), "{:?}", publisher.stderr());
     assert_eq!(publisher.stdout().len(), MESSAGES, "all acknowledged");
     assert_eq!(peer.distinct(), MESSAGES);
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
     report(
         &format!("destination away for {} s, `block`", outage().as_secs()),
         &format!("{MESSAGES} messages acknowledged, none missing, {grown:.1} MiB more memory"),
     );
 }
 
-/// With `drop-oldest` the newest are there after the outage, and the counter says exactly how many are not.
+/// With `drop-oldest`, the newest messages arrive after the outage, and the counter equals the
+/// number of missing ones.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_5_drop_oldest_counts_what_is_missing() {
+async fn drop_oldest_counts_what_is_missing() {
     const SENT: usize = 2000;
     let mut peer = Peer::start().await;
-    peer.leave().await;
+    peer.stop().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let text = configuration(&url)
         .replace("at-least-once", "at-most-once")
@@ -99,21 +99,21 @@ async fn scenario_5_drop_oldest_counts_what_is_missing() {
     gateway.metric_reaches(received, SENT as f64).await;
     sleep(outage()).await;
     assert_eq!(peer.distinct(), 0);
-    peer.come_back().await;
-    assert!(eventually(|| peer.seen().contains_key(&(SENT as u32 - 1)), PATIENCE).await);
-    let all = eventually_some(
+    peer.restart().await;
+    assert!(eventually(|| peer.seen().contains_key(&(SENT as u32 - 1)), TIMEOUT).await);
+    let converged = eventually_some(
         || async {
             let dropped = gateway.sum("route_dropped_total").await;
             (peer.distinct() + dropped as usize == SENT).then_some(dropped)
         },
-        PATIENCE,
+        TIMEOUT,
     )
     .await;
     let arrived = peer.distinct();
-    let dropped =
-        all.unwrap_or_else(|| panic!("{arrived} arrived, which does not match the drop counter"));
+    let dropped = converged
+        .unwrap_or_else(|| panic!("{arrived} arrived, which does not match the drop counter"));
     assert!(dropped > 0.0 && arrived >= 100, "{dropped} and {arrived}");
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
     report(
         &format!(
             "destination away for {} s, `drop-oldest`",
@@ -123,13 +123,13 @@ async fn scenario_5_drop_oldest_counts_what_is_missing() {
     );
 }
 
-/// Messages both ways, clients that come and go, a destination that is cut and a broker that is killed again and again: memory and descriptors stay where
-/// they were, and every message is accounted for.
+/// Runs traffic in both directions with client churn, connection cuts and broker kills. Memory and
+/// file descriptors stay flat, and every message is accounted for.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_34_nothing_grows_under_mixed_load() {
+async fn memory_and_descriptors_stay_flat_under_mixed_load() {
     let peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
-    let more = r#"
+    let extra = r#"
 [[listen]]
 name = "weida"
 protocol = "weida"
@@ -143,7 +143,7 @@ who = ["peer:*"]
 listen = "weida"
 publish = ["/in"]
 [admin]"#;
-    let text = configuration(&url).replace("[admin]", more).replace(
+    let text = configuration(&url).replace("[admin]", extra).replace(
         "publish = [\"plant/#\"]",
         "publish = [\"#\"]\nsubscribe = [\"#\"]",
     );
@@ -172,23 +172,23 @@ to = {{ broker = "b", qos = 1 }}
     load.spawn(async move {
         let mut sensor = Client::connect(port, "sensor").await;
         loop {
-            // Numbers repeat, so that the peer's own table of them stays small.
+            // Numbers repeat, so that the peer's table of them stays small.
             let number = counted.load(Relaxed) % 10_000;
             let payload = number.to_string();
             sensor
-                .say(&publish("plant/7/count", 1, payload.as_bytes()))
+                .send(&publish("plant/7/count", 1, payload.as_bytes()))
                 .await;
-            sensor.hears(&puback(1)).await;
+            sensor.expect_bytes(&puback(1)).await;
             counted.fetch_add(1, Relaxed);
-            sleep(PACE).await;
+            sleep(SEND_INTERVAL).await;
         }
     });
     load.spawn(async move {
         let mut meter = Client::connect(port, "meter").await;
         loop {
-            meter.say(&publish("out/7", 1, b"21.5")).await;
-            meter.hears(&puback(1)).await;
-            sleep(PACE).await;
+            meter.send(&publish("out/7", 1, b"21.5")).await;
+            meter.expect_bytes(&puback(1)).await;
+            sleep(SEND_INTERVAL).await;
         }
     });
     let to_gateway = format!("{}/in", gateway.weida);
@@ -202,23 +202,23 @@ to = {{ broker = "b", qos = 1 }}
         loop {
             let meta = TransferMeta::default().with_topic("cmd.7");
             pusher.send_with(meta, b"open").await.unwrap();
-            let taken = display.takes("cmd/7", b"open").await;
-            display.say(&puback(taken)).await;
-            sleep(PACE).await;
+            let packet_id = display.expect_publish("cmd/7", b"open").await;
+            display.send(&puback(packet_id)).await;
+            sleep(SEND_INTERVAL).await;
         }
     });
     load.spawn(async move {
-        for visit in 0_u64.. {
-            let mut visitor = Client::connect(port, &format!("visitor-{visit}")).await;
-            visitor.subscribe("nothing/#").await;
-            drop(visitor);
-            // No more of them a second than the system has ports for.
-            sleep(PACE).await;
+        for round in 0_u64.. {
+            let mut client = Client::connect(port, &format!("visitor-{round}")).await;
+            client.subscribe("nothing/#").await;
+            drop(client);
+            // Stay below the rate at which the system runs out of ephemeral ports.
+            sleep(SEND_INTERVAL).await;
         }
     });
 
     let end = Instant::now() + soak();
-    // What grows once, such as tables and pools, has done so after the first fifth.
+    // Tables and pools have reached their size after the first fifth.
     let mut first = None;
     for fifth in (0..5).rev() {
         sleep_until(end - soak() * fifth / 5).await;
@@ -231,12 +231,12 @@ to = {{ broker = "b", qos = 1 }}
         assert!(now.0 < memory * 1.05 + 8.0, "{memory} MiB, now {}", now.0);
         assert!(now.1 < files + 16.0, "{files} descriptors, now {}", now.1);
         if fifth > 0 {
-            let cut = eventually(|| peer.cut(&gateway.fingerprint) == 1, PATIENCE).await;
+            let cut = eventually(|| peer.disconnect(&gateway.fingerprint) == 1, TIMEOUT).await;
             assert!(cut, "the gateway did not reconnect");
             broker.process.kill().unwrap();
             let delivered = r#"weida_gateway_route_delivered_total{route="out"}"#;
             let before = gateway.metric(delivered).await.unwrap();
-            broker.come_back().await;
+            broker.start_again().await;
             gateway.metric_reaches(delivered, before + 2.0).await;
         }
     }
@@ -244,9 +244,9 @@ to = {{ broker = "b", qos = 1 }}
     let acknowledged = acknowledged.load(Relaxed);
     assert!(acknowledged > 20, "{acknowledged}");
     let arrived = || peer.seen().values().sum::<u32>();
-    let all = eventually(|| arrived() >= acknowledged, PATIENCE).await;
-    assert!(all, "{} of {acknowledged} acknowledged", arrived());
-    gateway.law_holds().await;
+    let converged = eventually(|| arrived() >= acknowledged, TIMEOUT).await;
+    assert!(converged, "{} of {acknowledged} acknowledged", arrived());
+    gateway.assert_counters_balance().await;
     let (before, after) = (first.unwrap().0, resident(&gateway).await);
     report(
         &format!("mixed load for {} s", soak().as_secs()),

@@ -1,21 +1,21 @@
-//! No foreign label reaches an identity field. [gateway 17.22]
+//! Names chosen by external clients never reach an identity field.
 
 use std::time::Duration;
 
 use weida::{Identity, PeerIdentity, Runtime, RuntimeConfig, ServerTls};
 use weida_testkit::free_port;
 
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, TIMEOUT, run_command};
 
-/// A ClientID equal to the text form of a real fingerprint is a label: the weida peer sees the gateway's key.
+/// The weida peer sees the gateway's key, even if the client ID is a real fingerprint.
 #[tokio::test(flavor = "multi_thread")]
-async fn done_when_5_a_client_id_shaped_like_a_fingerprint_is_a_label() {
+async fn fingerprint_as_client_id_is_not_an_identity() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let puller = listener.puller("/readings").unwrap();
     let identity = Identity::generate().unwrap();
     let fingerprint = identity.fingerprint().unwrap().to_string();
-    // Any key, so that the gateway proves its own and the peer can see which.
+    // Accept any key, so that the gateway authenticates and the peer sees its fingerprint.
     let tls = ServerTls::new(identity).require_client(weida::ClientTrust::AnyKey);
     let binding = listener
         .bind_quic("127.0.0.1:0".parse().unwrap(), tls)
@@ -48,13 +48,14 @@ bind = "127.0.0.1:{admin}"
     ))
     .await;
     let port = gateway.mqtt_port.to_string();
-    // Two claims: the weida peer's own fingerprint, and a made-up one with a user property that names a peer.
-    for claim in [
+    // Two client IDs, each repeated in a `weida-peer` user property: the peer's own fingerprint,
+    // and an invented one.
+    for client_id in [
         fingerprint.as_str(),
         "sha256:0000000000000000000000000000000000000000000000000000000000000000",
     ] {
         let publishing = async {
-            let (code, _, stderr) = finish(
+            let (code, _, stderr) = run_command(
                 "mosquitto_pub",
                 &[
                     "-V",
@@ -62,7 +63,7 @@ bind = "127.0.0.1:{admin}"
                     "-p",
                     &port,
                     "-i",
-                    claim,
+                    client_id,
                     "-t",
                     "a/b",
                     "-m",
@@ -73,7 +74,7 @@ bind = "127.0.0.1:{admin}"
                     "publish",
                     "user-property",
                     "weida-peer",
-                    claim,
+                    client_id,
                 ],
                 b"",
             )
@@ -81,7 +82,7 @@ bind = "127.0.0.1:{admin}"
             assert_eq!(code, Some(0), "{stderr}");
         };
         let arriving = async {
-            let transfer = tokio::time::timeout(PATIENCE, puller.recv())
+            let transfer = tokio::time::timeout(TIMEOUT, puller.recv())
                 .await
                 .unwrap()
                 .unwrap();
@@ -96,20 +97,20 @@ bind = "127.0.0.1:{admin}"
             panic!("the gateway authenticates with its key")
         };
         assert_eq!(peer.to_string(), gateway.fingerprint);
-        assert_ne!(peer.to_string(), claim);
+        assert_ne!(peer.to_string(), client_id);
         let text = format!("{meta:?}");
         assert_eq!(
-            text.matches(claim).count(),
+            text.matches(client_id).count(),
             0,
             "the peer sees the client ID: {text}"
         );
     }
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// Two clients with one id and different principals: the second is refused, the first lives on.
+/// A second principal that uses the same client ID is rejected, and the first stays connected.
 #[tokio::test(flavor = "multi_thread")]
-async fn done_when_6_one_id_belongs_to_one_principal() {
+async fn client_id_belongs_to_one_principal() {
     let folder = tempfile::tempdir().unwrap().keep();
     let binary = weida_testkit::bin("weida-gateway").unwrap();
     let passwd = folder.join("passwd");
@@ -139,7 +140,7 @@ bind = "127.0.0.1:{admin}"
     std::fs::write(folder.join("gateway.toml"), &configuration).unwrap();
     let config = folder.join("gateway.toml");
     for (user, password) in [("ann", "first"), ("bob", "second")] {
-        let (code, _, stderr) = finish(
+        let (code, _, stderr) = run_command(
             &binary,
             &[
                 "--config",
@@ -178,8 +179,8 @@ bind = "127.0.0.1:{admin}"
         .spawn()
         .await
         .unwrap();
-    assert!(ann.line("Subscribed", PATIENCE).await.is_some());
-    let (code, _, stderr) = finish(
+    assert!(ann.line("Subscribed", TIMEOUT).await.is_some());
+    let (code, _, stderr) = run_command(
         "mosquitto_pub",
         &[
             "-V", "5", "-p", &port, "-i", "press-1", "-u", "bob", "-P", "second", "-t", "bob/x",
@@ -193,8 +194,9 @@ bind = "127.0.0.1:{admin}"
         stderr.contains("Client Identifier not valid") || stderr.contains("133"),
         "{stderr}"
     );
-    // Whoever runs the gateway can see who it was: what is claimed as a claim, and the code as the standard writes it.
-    let log = |what: &'static str| gateway.process.line(what, PATIENCE);
+    // The log shows the unverified user and client ID, and the reason code in the standard's
+    // notation.
+    let log = |text: &'static str| gateway.process.line(text, TIMEOUT);
     let line = log("connect refused").await.expect("a refusal is logged");
     for part in [
         "label_in_use",
@@ -207,8 +209,8 @@ bind = "127.0.0.1:{admin}"
         assert!(line.contains(part), "{part} is not in {line}");
     }
     assert_eq!(line.matches("\"addr\"").count(), 1, "{line}");
-    // The same id with a wrong password says nothing about who owns it.
-    let (code, _, stderr) = finish(
+    // With a wrong password, the error does not reveal who owns the ID.
+    let (code, _, stderr) = run_command(
         "mosquitto_pub",
         &[
             "-V", "5", "-p", &port, "-i", "press-1", "-u", "ann", "-P", "wrong", "-t", "ann/x",
@@ -224,8 +226,8 @@ bind = "127.0.0.1:{admin}"
             || stderr.to_lowercase().contains("user name"),
         "{stderr}"
     );
-    // Ann is undisturbed.
-    let (code, _, stderr) = finish(
+    // The first client is still connected.
+    let (code, _, stderr) = run_command(
         "mosquitto_pub",
         &[
             "-V",
@@ -256,7 +258,7 @@ bind = "127.0.0.1:{admin}"
     );
 }
 
-/// A gateway whose weida peers prove their keys, with a route each way.
+/// Starts a gateway with authenticated weida peers, and a route in each direction.
 async fn both_ways() -> Gateway {
     let admin = free_port();
     Gateway::run(&format!(
@@ -300,9 +302,9 @@ bind = "127.0.0.1:{admin}"
     .await
 }
 
-/// Outward, the name that a weida peer proved reaches MQTT clients, in a property that only the gateway can write. [weida S8-32]
+/// MQTT clients get the fingerprint in a property that only the gateway can set.
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_32_outward_the_proved_peer_is_named() {
+async fn authenticated_peer_is_reported_to_mqtt_clients() {
     let gateway = both_ways().await;
     let port = gateway.mqtt_port.to_string();
     let subscriber = weida_testkit::Process::builder("stdbuf")
@@ -311,11 +313,11 @@ async fn s8_32_outward_the_proved_peer_is_named() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", PATIENCE).await.is_some());
+    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     for topic in ["cmd.1", "cmd.2"] {
         let identity = Identity::generate().unwrap();
-        let proved = identity.fingerprint().unwrap();
+        let fingerprint = identity.fingerprint().unwrap();
         let tls = weida::ClientTls::new(weida::Trust::by_address()).with_identity(identity);
         let pusher = runtime.pusher(tls);
         pusher
@@ -325,20 +327,23 @@ async fn s8_32_outward_the_proved_peer_is_named() {
         let meta = weida::TransferMeta::default().with_topic(topic);
         pusher.send_with(meta, b"x").await.unwrap();
         let topic = topic.replace('.', "/");
-        let line = subscriber.line(&format!("{topic} has"), PATIENCE).await;
+        let line = subscriber.line(&format!("{topic} has"), TIMEOUT).await;
         let line = line.expect("the message");
-        assert!(line.contains(&format!("weida-peer:{proved}")), "{line}");
+        assert!(
+            line.contains(&format!("weida-peer:{fingerprint}")),
+            "{line}"
+        );
     }
 }
 
-/// Inward, nothing that an MQTT client says of itself becomes a peer, not even the name of one that is there. [weida S8-32]
+/// This holds even for the fingerprint of a connected peer.
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_32_inward_no_label_becomes_a_peer() {
+async fn mqtt_client_cannot_impersonate_a_peer() {
     let gateway = both_ways().await;
     let port = gateway.mqtt_port.to_string();
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let identity = Identity::generate().unwrap();
-    let claim = identity.fingerprint().unwrap().to_string();
+    let client_id = identity.fingerprint().unwrap().to_string();
     let tls = weida::ClientTls::new(weida::Trust::by_address()).with_identity(identity);
     let reader = runtime.subscriber(tls);
     reader.subscribe("#").await.unwrap();
@@ -346,7 +351,7 @@ async fn s8_32_inward_no_label_becomes_a_peer() {
         .connect(&format!("{}/mqtt", gateway.weida))
         .await
         .unwrap();
-    // A fan-out keeps nothing: publish until the subscription stands.
+    // A fan-out drops messages until the subscription is active, so keep publishing.
     let copy = loop {
         let arguments = [
             "-V",
@@ -354,9 +359,9 @@ async fn s8_32_inward_no_label_becomes_a_peer() {
             "-p",
             &port,
             "-i",
-            &claim,
+            &client_id,
             "-u",
-            &claim,
+            &client_id,
             "-t",
             "up/1",
             "-m",
@@ -367,9 +372,9 @@ async fn s8_32_inward_no_label_becomes_a_peer() {
             "publish",
             "user-property",
             "weida-peer",
-            &claim,
+            &client_id,
         ];
-        let (code, _, stderr) = finish("mosquitto_pub", &arguments, b"").await;
+        let (code, _, stderr) = run_command("mosquitto_pub", &arguments, b"").await;
         assert_eq!(code, Some(0), "{stderr}");
         let copy = tokio::time::timeout(Duration::from_millis(500), reader.recv()).await;
         if let Ok(copy) = copy {
@@ -380,6 +385,6 @@ async fn s8_32_inward_no_label_becomes_a_peer() {
         panic!("the gateway authenticates with its key")
     };
     assert_eq!(peer.to_string(), gateway.fingerprint);
-    let shown = format!("{:?}", copy.meta());
-    assert!(!shown.contains(&claim), "{shown}");
+    let debug = format!("{:?}", copy.meta());
+    assert!(!debug.contains(&client_id), "{debug}");
 }

@@ -1,5 +1,5 @@
-//! The gateway is killed between an existing broker and a weida peer: nothing that was acknowledged is missing, and what a hop
-//! promised to deliver once it delivers once. [mqtt 13] [mqtt 4.3]
+//! Kills the gateway between an MQTT broker and a weida peer. No acknowledged message is lost, and
+//! QoS 2 messages are delivered once.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ use weida::{
 use weida_testkit::{Direction, Process, Ready, TcpRelay, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, TIMEOUT, run_command};
 
-/// As many as Mosquitto sends before the first is acknowledged.
+/// The number of unacknowledged messages that Mosquitto sends.
 const WINDOW: u32 = 20;
 
-/// Mosquitto, a relay in front of it, and the folder of the gateway.
-struct World {
+/// Mosquitto, a relay in front of it, a weida peer, and the gateway's directory.
+struct Harness {
     _mosquitto: Process,
     port: String,
     relay: TcpRelay,
@@ -26,7 +26,7 @@ struct World {
     folder: PathBuf,
 }
 
-impl World {
+impl Harness {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap().keep();
         let port = free_port();
@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// The gateway on what the last one left, once it reads the broker.
+    /// Starts a gateway on the previous one's data, and waits until it has subscribed.
     async fn gateway(&self) -> Gateway {
         let text = format!(
             r##"
@@ -92,17 +92,17 @@ bind = "127.0.0.1:{admin}"
     async fn publish(&self, numbers: std::ops::Range<u32>) {
         let lines: String = numbers.map(|number| format!("{number}\n")).collect();
         let publish = ["-p", &self.port, "-q", "2", "-t", "plant/7/count", "-l"];
-        let (code, _, stderr) = finish("mosquitto_pub", &publish, lines.as_bytes()).await;
+        let (code, _, stderr) = run_command("mosquitto_pub", &publish, lines.as_bytes()).await;
         assert_eq!(code, Some(0), "{stderr}");
     }
 
-    /// A subscriber of what weida peers push, at QoS 2.
+    /// Starts a QoS 2 subscriber for the messages that weida peers push.
     async fn subscriber(&self) -> Process {
         Process::builder("stdbuf")
             .args(["-oL", "mosquitto_sub", "-d", "-p", &self.port])
             .args(["-q", "2", "-t", "valves/#", "-F", "got %p"])
             .ready(Ready::Line("Subscribed".to_owned()))
-            .ready_within(PATIENCE)
+            .ready_within(TIMEOUT)
             .spawn()
             .await
             .unwrap()
@@ -120,7 +120,7 @@ pub(crate) async fn mosquitto(folder: &Path, port: u16) -> Process {
         .arg("-c")
         .arg(&file)
         .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap()
@@ -130,7 +130,7 @@ fn packets(kind: &str, dir: &str) -> String {
     format!(r#"weida_gateway_mqtt_packets_total{{broker="b",type="{kind}",dir="{dir}"}}"#)
 }
 
-/// A pusher that is connected, unless the gateway is gone again.
+/// Connects a pusher. Fails if the gateway is down.
 pub(crate) async fn pusher(runtime: &Runtime, gateway: &str) -> Result<Pusher, weida::Error> {
     let identity = Identity::generate().unwrap();
     let tls = ClientTls::new(Trust::by_address()).with_identity(identity);
@@ -139,57 +139,62 @@ pub(crate) async fn pusher(runtime: &Runtime, gateway: &str) -> Result<Pusher, w
     Ok(pusher)
 }
 
-/// How often each number came.
-fn got(subscriber: &Process) -> BTreeMap<u32, u32> {
-    let mut times = BTreeMap::new();
+/// Returns how often each number was received.
+fn received_counts(subscriber: &Process) -> BTreeMap<u32, u32> {
+    let mut counts = BTreeMap::new();
     for line in subscriber.stdout() {
         if let Some(number) = line.strip_prefix("got ") {
-            *times.entry(number.parse().unwrap()).or_default() += 1;
+            *counts.entry(number.parse().unwrap()).or_default() += 1;
         }
     }
-    times
+    counts
 }
 
-/// Killed with every PUBREC written and none heard: Mosquitto sends all of them again, and the peer gets none of them twice.
+/// The gateway is killed after it has sent every PUBREC and none has arrived. Mosquitto resends all
+/// messages, and the peer gets no duplicate.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_13_5_a_killed_gateway_doubles_no_qos_2_message_of_the_broker() {
-    let world = World::start().await;
-    let mut gateway = world.gateway().await;
-    world
+async fn killed_gateway_does_not_duplicate_incoming_qos_2() {
+    let harness = Harness::start().await;
+    let mut gateway = harness.gateway().await;
+    harness
         .relay
-        .faults(|faults| faults.swallowed[Direction::Up as usize] = true);
-    world.publish(0..WINDOW).await;
+        .faults(|faults| faults.blackholed[Direction::Up as usize] = true);
+    harness.publish(0..WINDOW).await;
     let pubrecs = packets("pubrec", "egress");
     gateway.metric_reaches(&pubrecs, f64::from(WINDOW)).await;
     gateway.process.kill().unwrap();
-    world.relay.restore();
-    world.relay.cut();
+    harness.relay.restore();
+    harness.relay.cut();
 
-    let gateway = world.gateway().await;
-    world.publish(WINDOW..WINDOW + 1).await;
+    let gateway = harness.gateway().await;
+    harness.publish(WINDOW..WINDOW + 1).await;
     let pubcomps = packets("pubcomp", "egress");
-    let all = f64::from(WINDOW + 1);
-    gateway.metric_reaches(&pubcomps, all).await;
+    let total = f64::from(WINDOW + 1);
+    gateway.metric_reaches(&pubcomps, total).await;
     let repeated = r#"weida_gateway_mqtt_dup_in_total{broker="b"}"#;
     let repeated = gateway.metric(repeated).await.unwrap();
     assert!(repeated >= f64::from(WINDOW), "{repeated} were resent");
     let once: BTreeMap<u32, u32> = (0..=WINDOW).map(|number| (number, 1)).collect();
-    let there = || world.peer.seen() == once;
-    assert!(eventually(there, PATIENCE).await, "{:?}", world.peer.seen());
+    let has_each_once = || harness.peer.seen() == once;
+    assert!(
+        eventually(has_each_once, TIMEOUT).await,
+        "{:?}",
+        harness.peer.seen()
+    );
 }
 
-/// Killed with every PUBLISH written and no PUBREC heard: what weida peers had given away goes on where it was, and each message
-/// reaches the broker's subscribers once.
+/// The gateway is killed after it has sent every PUBLISH and received no PUBREC. It resumes the
+/// exchanges, and subscribers get each message once.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_13_7_a_killed_gateway_finishes_what_it_sent_to_the_broker() {
-    let world = World::start().await;
-    let subscriber = world.subscriber().await;
-    let mut gateway = world.gateway().await;
+async fn killed_gateway_completes_outgoing_qos_2() {
+    let harness = Harness::start().await;
+    let subscriber = harness.subscriber().await;
+    let mut gateway = harness.gateway().await;
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let before = pusher(&runtime, &gateway.weida).await.unwrap();
-    world
+    harness
         .relay
-        .faults(|faults| faults.swallowed[Direction::Down as usize] = true);
+        .faults(|faults| faults.blackholed[Direction::Down as usize] = true);
     let push = async |pusher: &Pusher, number: u32| {
         let meta = TransferMeta::default().with_topic("valves.7");
         let body = number.to_string();
@@ -201,20 +206,27 @@ async fn mqtt_13_7_a_killed_gateway_finishes_what_it_sent_to_the_broker() {
     let sent = packets("publish", "egress");
     gateway.metric_reaches(&sent, f64::from(WINDOW)).await;
     gateway.process.kill().unwrap();
-    assert!(got(&subscriber).is_empty(), "Mosquitto waits for PUBREL");
-    world.relay.restore();
-    world.relay.cut();
+    assert!(
+        received_counts(&subscriber).is_empty(),
+        "Mosquitto waits for PUBREL"
+    );
+    harness.relay.restore();
+    harness.relay.cut();
 
-    let gateway = world.gateway().await;
+    let gateway = harness.gateway().await;
     let after = pusher(&runtime, &gateway.weida).await.unwrap();
     push(&after, WINDOW).await;
     let once: BTreeMap<u32, u32> = (0..=WINDOW).map(|number| (number, 1)).collect();
-    let there = || got(&subscriber) == once;
-    assert!(eventually(there, PATIENCE).await, "{:?}", got(&subscriber));
+    let has_each_once = || received_counts(&subscriber) == once;
+    assert!(
+        eventually(has_each_once, TIMEOUT).await,
+        "{:?}",
+        received_counts(&subscriber)
+    );
 }
 
-/// Pushes a number and waits to be told that the broker has it.
-pub(crate) async fn told(pusher: &Pusher, number: usize) -> bool {
+/// Pushes a number, and returns whether it was reported as accepted.
+pub(crate) async fn push_accepted(pusher: &Pusher, number: usize) -> bool {
     let meta = TransferMeta::default()
         .with_topic("valves.7")
         .with_report([Acknowledgement::Accepted.into()]);

@@ -6,11 +6,11 @@ use tokio::time::Instant;
 
 use weida_testkit::{Process, Signal};
 
-use crate::world::{Gateway, PATIENCE};
+use crate::world::{Gateway, TIMEOUT};
 
-/// SIGTERM under load: out inside the bound, with the protocol's goodbye and one summary line.
+/// Under load, the gateway exits within the bound and logs one summary line.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_10_sigterm_drains_within_its_bound() {
+async fn sigterm_drains_within_its_bound() {
     let mut gateway = Gateway::quickstart(&[]).await;
     let port = gateway.mqtt_port.to_string();
     let subscriber = Process::builder("stdbuf")
@@ -28,7 +28,7 @@ async fn scenario_10_sigterm_drains_within_its_bound() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", PATIENCE).await.is_some());
+    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
     let mut publisher = Process::builder("mosquitto_pub")
         .args(["-p", &port, "-t", "a/b", "-q", "1", "-l"])
         .spawn()
@@ -39,8 +39,8 @@ async fn scenario_10_sigterm_drains_within_its_bound() {
             .write_stdin(format!("{number}\n").as_bytes())
             .unwrap();
     }
-    assert!(subscriber.line("499", PATIENCE).await.is_some());
-    let begun = Instant::now();
+    assert!(subscriber.line("499", TIMEOUT).await.is_some());
+    let start = Instant::now();
     gateway.process.signal(Signal::Term).unwrap();
     let status = gateway
         .process
@@ -49,8 +49,8 @@ async fn scenario_10_sigterm_drains_within_its_bound() {
         .unwrap()
         .expect("the gateway exits within the bound");
     assert_eq!(status.code(), Some(0));
-    // A deadline promised to users: `docker stop` gives ten seconds.
-    assert!(begun.elapsed() < Duration::from_secs(10));
+    // `docker stop` waits ten seconds.
+    assert!(start.elapsed() < Duration::from_secs(10));
     assert!(
         gateway
             .process

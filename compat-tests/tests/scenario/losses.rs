@@ -1,23 +1,23 @@
-//! Losses that only show with both sides running. [mqtt 15]
+//! MQTT features that do not extend to weida peers.
 
 use std::time::Duration;
 
 use weida_testkit::{Process, bin, free_port};
 
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, TIMEOUT, run_command};
 
-/// N7: whoever subscribes late over weida hears nothing of a retained message; a late MQTT client does.
+/// A late weida subscriber does not get a retained message, but a late MQTT client does.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_n7_retained_messages_are_no_state_of_weida() {
+async fn retained_messages_do_not_reach_late_weida_subscribers() {
     let gateway = Gateway::quickstart(&[]).await;
     let port = gateway.mqtt_port.to_string();
     let publish = |arguments: &[&str]| {
-        let mut all = vec!["-p", port.as_str(), "-q", "1", "-t", "state"];
-        all.extend_from_slice(arguments);
-        let all: Vec<String> = all.into_iter().map(str::to_owned).collect();
+        let mut full = vec!["-p", port.as_str(), "-q", "1", "-t", "state"];
+        full.extend_from_slice(arguments);
+        let full: Vec<String> = full.into_iter().map(str::to_owned).collect();
         async move {
-            let all: Vec<&str> = all.iter().map(String::as_str).collect();
-            let (code, _, stderr) = finish("mosquitto_pub", &all, b"").await;
+            let full: Vec<&str> = full.iter().map(String::as_str).collect();
+            let (code, _, stderr) = run_command("mosquitto_pub", &full, b"").await;
             assert_eq!(code, Some(0), "{stderr}");
         }
     };
@@ -27,7 +27,7 @@ async fn mqtt_n7_retained_messages_are_no_state_of_weida() {
         .spawn()
         .await
         .unwrap();
-    let crossing = async {
+    let attempts = async {
         while late
             .line("passing", Duration::from_millis(300))
             .await
@@ -36,12 +36,12 @@ async fn mqtt_n7_retained_messages_are_no_state_of_weida() {
             publish(&["-m", "passing"]).await;
         }
     };
-    tokio::time::timeout(PATIENCE, crossing)
+    tokio::time::timeout(TIMEOUT, attempts)
         .await
         .expect("a live message arrives");
     assert_eq!(late.stdout(), ["passing"]);
     let arguments = ["-p", port.as_str(), "-C", "1", "-t", "state"];
-    let (code, stdout, _) = finish("mosquitto_sub", &arguments, b"").await;
+    let (code, stdout, _) = run_command("mosquitto_sub", &arguments, b"").await;
     assert_eq!((code, stdout.trim()), (Some(0), "kept"));
 }
 
@@ -77,15 +77,15 @@ listen = "weida"
 subscribe = ["/mqtt"]
 "##;
 
-/// N1: weida has no sessions. What was published while an MQTT client and a weida peer were away reaches the client alone.
+/// weida has no sessions, so messages published during a disconnect reach only the MQTT client.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_n1_only_mqtt_sessions_queue() {
+async fn only_mqtt_sessions_queue() {
     let gateway = Gateway::run(&SESSIONS.replace("ADMIN", &free_port().to_string())).await;
     let port = gateway.mqtt_port.to_string();
     let mosquitto = async |program: &str, arguments: &[&str]| {
-        let mut all = vec!["-p", port.as_str(), "-q", "1"];
-        all.extend_from_slice(arguments);
-        let (code, stdout, stderr) = finish(program, &all, b"").await;
+        let mut full = vec!["-p", port.as_str(), "-q", "1"];
+        full.extend_from_slice(arguments);
+        let (code, stdout, stderr) = run_command(program, &full, b"").await;
         assert_eq!(code, Some(0), "{stderr}");
         stdout.trim().to_owned()
     };
@@ -96,24 +96,24 @@ async fn mqtt_n1_only_mqtt_sessions_queue() {
             .await
             .unwrap()
     };
-    let hears = async |peer: &Process, text: &str| {
-        let crossing = async {
+    let receives = async |peer: &Process, text: &str| {
+        let attempts = async {
             while peer.line(text, Duration::from_millis(300)).await.is_none() {
                 mosquitto("mosquitto_pub", &["-t", "live", "-m", text]).await;
             }
         };
-        let crossed = tokio::time::timeout(PATIENCE, crossing).await;
-        crossed.expect("a live message arrives");
+        let received = tokio::time::timeout(TIMEOUT, attempts).await;
+        received.expect("a live message arrives");
     };
     let session = ["-c", "-i", "sleeper", "-t", "state"];
     mosquitto("mosquitto_sub", &[&session[..], &["-E"]].concat()).await;
     let first = peer().await;
-    hears(&first, "before").await;
+    receives(&first, "before").await;
     drop(first);
     mosquitto("mosquitto_pub", &["-t", "state", "-m", "missed"]).await;
-    let again = peer().await;
-    hears(&again, "after").await;
-    assert!(again.stdout().iter().all(|line| line == "after"));
-    let kept = mosquitto("mosquitto_sub", &[&session[..], &["-C", "1"]].concat()).await;
-    assert_eq!(kept, "missed");
+    let second = peer().await;
+    receives(&second, "after").await;
+    assert!(second.stdout().iter().all(|line| line == "after"));
+    let queued = mosquitto("mosquitto_sub", &[&session[..], &["-C", "1"]].concat()).await;
+    assert_eq!(queued, "missed");
 }

@@ -1,29 +1,33 @@
-//! The gateway as its users run it: the real binaries, real MQTT clients, weida peers in this process.
+//! End-to-end scenarios with the real binaries, real clients and brokers, and in-process weida
+//! peers.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-mod across;
+mod amqp10_broker;
 mod at_least_once;
-mod beside;
 mod bridged;
+mod broker_scenarios;
 mod capture;
 mod certificates;
+mod clients;
 #[path = "../shared/counting_peer.rs"]
 mod counting_peer;
 mod crashes;
-mod crossings;
-mod crowds;
-mod endings;
+mod cross_protocol;
+mod durable_links;
 mod endurance;
+mod examples;
+mod fidelity;
 mod identity;
 mod killed;
 mod lifecycle;
-mod links;
+mod listener_reloads;
+mod logging;
+mod loops;
 mod losses;
+mod memory_pressure;
 mod nats;
-mod nodes;
 mod outages;
-mod questions;
 mod quickstart;
 mod rabbit;
 #[expect(dead_code, reason = "shared with the other test tier")]
@@ -32,18 +36,15 @@ mod raw_mqtt;
 #[path = "../shared/raw_server.rs"]
 mod raw_server;
 mod reloads;
-mod renewals;
-mod rings;
+mod requests;
 #[path = "../shared/rumqttd.rs"]
 mod rumqttd;
+mod shutdown;
 mod sockets;
-mod spilled;
-mod storms;
-mod streamed;
-mod told;
+mod spool;
+mod streaming;
 mod traces;
 mod upgrade;
-mod uses;
 #[expect(dead_code, reason = "shared with the other test tier")]
 #[path = "../shared/world.rs"]
 mod world;

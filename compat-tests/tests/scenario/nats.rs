@@ -1,16 +1,16 @@
-//! NATS servers beside the running gateway: core subjects, streams, and routes to other protocols. [nats 19] [gateway 17]
+//! The gateway with NATS servers: core subjects, streams, and routes to other protocols.
 
 mod bridges;
 mod chain;
 mod defaults;
-mod joined;
 mod kills;
+mod loops;
+mod operations;
+mod permissions;
 mod poison;
 mod python;
-mod refusals;
 mod reloads;
 mod reserved;
-mod rings;
 
 use std::time::Duration;
 
@@ -21,27 +21,28 @@ use tokio::time::{Instant, sleep};
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Trust};
 use weida_testkit::NatsServer;
 
-pub(crate) use self::chain::scenario_2_the_whole_chain_keeps_order_and_headers;
-use crate::world::PATIENCE;
+pub(crate) use self::chain::whole_chain_keeps_order_and_headers;
+use crate::world::TIMEOUT;
 
-/// Somebody else at the server.
-struct Other(Client);
+/// An independent client of the server.
+struct NatsClient(Client);
 
-impl Other {
-    async fn at(server: &NatsServer) -> Self {
+impl NatsClient {
+    async fn connect(server: &NatsServer) -> Self {
         Self(async_nats::connect(server.url()).await.unwrap())
     }
 
-    /// Asks JetStream until it answers: after the death of a server nobody does for a while.
-    async fn ask(&self, what: &str, body: Value) -> Value {
-        let until = Instant::now() + PATIENCE;
+    /// Sends a JetStream API request, and retries it, because JetStream is briefly unavailable
+    /// after a server dies.
+    async fn api_request(&self, operation: &str, body: Value) -> Value {
+        let until = Instant::now() + TIMEOUT;
         loop {
-            let asked = self
+            let request = self
                 .0
-                .request(format!("$JS.API.{what}"), body.to_string().into());
-            match asked.await {
-                Ok(answer) => return serde_json::from_slice(&answer.payload).unwrap(),
-                Err(error) => assert!(Instant::now() < until, "{what}: {error}"),
+                .request(format!("$JS.API.{operation}"), body.to_string().into());
+            match request.await {
+                Ok(response) => return serde_json::from_slice(&response.payload).unwrap(),
+                Err(error) => assert!(Instant::now() < until, "{operation}: {error}"),
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -49,31 +50,36 @@ impl Other {
 
     async fn stream(&self, name: &str, subjects: &[&str]) {
         let config = json!({ "name": name, "subjects": subjects, "storage": "file" });
-        let made = self.ask(&format!("STREAM.CREATE.{name}"), config).await;
-        assert!(made.get("error").is_none(), "{made}");
+        let created = self
+            .api_request(&format!("STREAM.CREATE.{name}"), config)
+            .await;
+        assert!(created.get("error").is_none(), "{created}");
     }
 
-    /// Messages that the stream has.
-    async fn kept(&self, stream: &str) -> u64 {
-        let info = self.ask(&format!("STREAM.INFO.{stream}"), json!({})).await;
+    /// Returns the number of messages in a stream.
+    async fn message_count(&self, stream: &str) -> u64 {
+        let info = self
+            .api_request(&format!("STREAM.INFO.{stream}"), json!({}))
+            .await;
         info["state"]["messages"].as_u64().unwrap()
     }
 
-    async fn keeps(&self, stream: &str, messages: u64) {
-        let until = Instant::now() + PATIENCE;
+    async fn wait_for_count(&self, stream: &str, messages: u64) {
+        let until = Instant::now() + TIMEOUT;
         loop {
-            let kept = self.kept(stream).await;
-            if kept == messages {
+            let count = self.message_count(stream).await;
+            if count == messages {
                 return;
             }
-            assert!(Instant::now() < until, "{kept} of {messages} in {stream}");
+            assert!(Instant::now() < until, "{count} of {messages} in {stream}");
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Publishes into a stream, as often as it takes; the stream sees that it is one message.
-    async fn keep_once(&self, subject: &str, payload: &str) {
-        let until = Instant::now() + PATIENCE * 2;
+    /// Publishes to a stream, and retries until it is acknowledged. The stream deduplicates the
+    /// retries.
+    async fn publish_once(&self, subject: &str, payload: &str) {
+        let until = Instant::now() + TIMEOUT * 2;
         let mut headers = HeaderMap::new();
         headers.insert("Nats-Msg-Id", payload);
         loop {
@@ -81,10 +87,11 @@ impl Other {
                 .headers(headers.clone())
                 .payload(payload.to_owned().into())
                 .timeout(Some(Duration::from_secs(1)));
-            let answer = self.0.send_request(subject.to_owned(), request).await;
-            let answer = answer.ok();
-            let answer = answer.and_then(|it| serde_json::from_slice::<Value>(&it.payload).ok());
-            if answer.is_some_and(|it| it.get("seq").is_some()) {
+            let response = self.0.send_request(subject.to_owned(), request).await;
+            let response = response.ok();
+            let response =
+                response.and_then(|reply| serde_json::from_slice::<Value>(&reply.payload).ok());
+            if response.is_some_and(|reply| reply.get("seq").is_some()) {
                 return;
             }
             assert!(Instant::now() < until, "the stream accepts no messages");
@@ -92,27 +99,27 @@ impl Other {
         }
     }
 
-    /// Every message of a stream in its order.
-    async fn all(&self, stream: &str, messages: u64) -> Vec<async_nats::Message> {
+    /// Returns the messages of a stream, in order.
+    async fn read_stream(&self, stream: &str, messages: u64) -> Vec<async_nats::Message> {
         let inbox = self.0.new_inbox();
         let mut reader = self.0.subscribe(inbox.clone()).await.unwrap();
         let config =
             json!({ "deliver_subject": inbox, "ack_policy": "none", "deliver_policy": "all" });
         let request = json!({ "stream_name": stream, "config": config });
-        let made = self
-            .ask(&format!("CONSUMER.CREATE.{stream}"), request)
+        let created = self
+            .api_request(&format!("CONSUMER.CREATE.{stream}"), request)
             .await;
-        assert!(made.get("error").is_none(), "{made}");
-        let mut all = Vec::new();
-        while (all.len() as u64) < messages {
-            let next = tokio::time::timeout(PATIENCE, reader.next()).await;
-            all.push(next.unwrap().unwrap());
+        assert!(created.get("error").is_none(), "{created}");
+        let mut received = Vec::new();
+        while (received.len() as u64) < messages {
+            let next = tokio::time::timeout(TIMEOUT, reader.next()).await;
+            received.push(next.unwrap().unwrap());
         }
-        all
+        received
     }
 }
 
-/// A weida peer that pushes to this address.
+/// Connects a weida pusher to `url`.
 async fn pusher(runtime: &Runtime, url: &str) -> Result<Pusher, weida::Error> {
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
     let pusher = runtime.pusher(tls);

@@ -1,4 +1,5 @@
-//! Brokers and peers that are late, gone, frozen or flapping: nobody has to touch the gateway. [gateway 17]
+//! Brokers and peers that start late, restart, freeze or flap. The gateway recovers without an
+//! operator.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,9 +11,9 @@ use weida_testkit::{Process, Ready, Signal, TcpRelay, eventually, eventually_som
 use crate::at_least_once::publisher_of;
 use crate::counting_peer::Peer;
 use crate::raw_mqtt::{Client, publish};
-use crate::world::{Gateway, PATIENCE, common, finish, is_long, report};
+use crate::world::{Gateway, TIMEOUT, base_config, is_long, report, run_command};
 
-/// Mosquitto in a folder and on a port that another one may have had.
+/// A persistent Mosquitto that can restart on the same directory and port.
 pub(crate) struct Broker {
     pub(crate) process: Process,
     folder: PathBuf,
@@ -34,18 +35,18 @@ impl Broker {
         }
     }
 
-    /// Ends as its operator would end it, and is there again.
+    /// Stops the broker gracefully, and starts it again.
     pub(crate) async fn restart(&mut self) {
-        self.process.stop(PATIENCE).await.unwrap();
-        self.come_back().await;
+        self.process.stop(TIMEOUT).await.unwrap();
+        self.start_again().await;
     }
 
-    /// Is there again, with what it wrote down when it last ended in peace.
-    pub(crate) async fn come_back(&mut self) {
+    /// Starts the broker with the data from its last graceful stop.
+    pub(crate) async fn start_again(&mut self) {
         self.process = run(&self.folder, self.port).await;
     }
 
-    /// A client with a session of its own there, which finds the broker again by itself.
+    /// Starts a subscriber with a persistent session, which reconnects automatically.
     pub(crate) async fn reader(&self, filter: &str) -> Process {
         let port = self.port.to_string();
         Process::builder("stdbuf")
@@ -61,7 +62,7 @@ impl Broker {
             ])
             .args(["-p", &port, "-t", filter, "-F", "got %p"])
             .ready(Ready::Line("Subscribed".to_owned()))
-            .ready_within(PATIENCE)
+            .ready_within(TIMEOUT)
             .spawn()
             .await
             .unwrap()
@@ -80,15 +81,16 @@ async fn run(folder: &Path, port: u16) -> Process {
         .arg("-c")
         .arg(&file)
         .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap()
 }
 
-/// What the gateway's clients publish below `plant` goes to the broker at `address`.
-pub(crate) fn outward(address: &str, more: &str) -> String {
-    common(&format!(
+/// Returns a configuration that forwards `plant/#` from the gateway's clients to the broker at
+/// `address`.
+pub(crate) fn to_broker_config(address: &str, extra: &str) -> String {
+    base_config(&format!(
         r##"
 [[broker]]
 name = "b"
@@ -101,7 +103,7 @@ mqtt = {{ version = "5", keep_alive = "5s" }}
 name = "out"
 from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ broker = "b", qos = 1 }}
-{more}
+{extra}
 "##
     ))
 }
@@ -110,26 +112,27 @@ fn state(route: &str, state: &str) -> String {
     format!(r#"weida_gateway_route_state{{route="{route}",state="{state}"}}"#)
 }
 
-/// How long it takes until a gauge is down.
-async fn falls(gateway: &Gateway, series: &str) -> Duration {
-    let begun = Instant::now();
-    let look = || async { gateway.metric(series).await.filter(|now| *now < 0.5) };
-    let fell = eventually_some(look, PATIENCE).await;
-    assert!(fell.is_some(), "{series} stays up");
-    begun.elapsed()
+/// Waits until a gauge drops to zero, and returns the elapsed time.
+async fn wait_for_zero(gateway: &Gateway, series: &str) -> Duration {
+    let start = Instant::now();
+    let check = || async { gateway.metric(series).await.filter(|now| *now < 0.5) };
+    let dropped = eventually_some(check, TIMEOUT).await;
+    assert!(dropped.is_some(), "{series} stays up");
+    start.elapsed()
 }
 
 pub(crate) fn distinct(reader: &Process) -> usize {
     let lines = reader.stdout();
-    let numbers = lines.iter().filter_map(|it| it.strip_prefix("got "));
+    let numbers = lines.iter().filter_map(|line| line.strip_prefix("got "));
     numbers.collect::<std::collections::BTreeSet<_>>().len()
 }
 
-/// Started before everybody that it speaks to: ready at once, and every route moves messages soon after the last of them is there.
+/// The gateway is ready immediately, and every route flows soon after its broker and peer have
+/// started.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_1_the_gateway_may_be_started_first() {
+async fn gateway_can_start_before_its_brokers() {
     let mut peer = Peer::start().await;
-    peer.leave().await;
+    peer.stop().await;
     let port = free_port();
     let route = format!(
         r##"
@@ -140,24 +143,24 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push" }}
 "##,
         peer.fingerprint, peer.address
     );
-    let text = outward(&format!("127.0.0.1:{port}"), &route).replace("plant/#", "out/#");
+    let text = to_broker_config(&format!("127.0.0.1:{port}"), &route).replace("plant/#", "out/#");
     let gateway = Gateway::run(&text).await;
     for route in ["up", "out"] {
         assert_eq!(gateway.metric(&state(route, "retrying")).await, Some(1.0));
     }
     let folder = tempfile::tempdir().unwrap().keep();
     let broker = Broker::start_in(folder, port).await;
-    peer.come_back().await;
-    let begun = Instant::now();
+    peer.restart().await;
+    let start = Instant::now();
     let reader = broker.reader("out/#").await;
-    let (theirs, ours) = (port.to_string(), gateway.mqtt_port.to_string());
-    let all = async {
+    let (broker_port, gateway_port) = (port.to_string(), gateway.mqtt_port.to_string());
+    let done = async {
         for number in 0_u32.. {
             let number = number.to_string();
-            for (port, topic) in [(&theirs, "plant/7/count"), (&ours, "out/x")] {
+            for (port, topic) in [(&broker_port, "plant/7/count"), (&gateway_port, "out/x")] {
                 let publish = ["-p", port, "-q", "1", "-t", topic, "-m", &number];
-                let (code, _, said) = finish("mosquitto_pub", &publish, b"").await;
-                assert_eq!(code, Some(0), "{said}");
+                let (code, _, stderr) = run_command("mosquitto_pub", &publish, b"").await;
+                assert_eq!(code, Some(0), "{stderr}");
             }
             if peer.distinct() > 0 && distinct(&reader) > 0 {
                 break;
@@ -167,81 +170,87 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push" }}
             gateway.metric_reaches(&state(route, "flowing"), 1.0).await;
         }
     };
-    let flows = tokio::time::timeout(Duration::from_secs(35), all).await;
+    let flows = tokio::time::timeout(Duration::from_secs(35), done).await;
     assert!(flows.is_ok(), "not all routes flow within 35 s");
     println!(
         "2 routes flow {:?} after the last broker started",
-        begun.elapsed()
+        start.elapsed()
     );
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// The broker ends and comes back five times under load: every message that was acknowledged is with its client, and what had to be sent
-/// again is what was on its way.
+/// The broker restarts five times under load. Every acknowledged message arrives, and few are
+/// resent.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_3_a_broker_that_restarts_under_load_costs_nothing() {
+async fn broker_restarts_under_load_lose_nothing() {
     const MESSAGES: usize = 3000;
     let mut broker = Broker::start().await;
     let reader = broker.reader("plant/#").await;
-    let gateway = Gateway::run(&outward(&format!("127.0.0.1:{}", broker.port), "")).await;
-    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, PATIENCE * 2).await;
+    let gateway = Gateway::run(&to_broker_config(&format!("127.0.0.1:{}", broker.port), "")).await;
+    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
     for restart in 1..=5 {
-        let moves = || distinct(&reader) >= restart * MESSAGES / 8;
-        assert!(eventually(moves, PATIENCE).await, "{}", distinct(&reader));
+        let has_progress = || distinct(&reader) >= restart * MESSAGES / 8;
+        assert!(
+            eventually(has_progress, TIMEOUT).await,
+            "{}",
+            distinct(&reader)
+        );
         broker.restart().await;
     }
-    let status = publisher.wait(PATIENCE * 3).await.unwrap();
+    let status = publisher.wait(TIMEOUT * 3).await.unwrap();
     let code = status.expect("all are acknowledged").code();
     assert_eq!(code, Some(0), "{:?}", publisher.stderr());
-    let all = eventually(|| distinct(&reader) == MESSAGES, PATIENCE).await;
-    assert!(all, "{} of {MESSAGES} arrived", distinct(&reader));
+    let done = eventually(|| distinct(&reader) == MESSAGES, TIMEOUT).await;
+    assert!(done, "{} of {MESSAGES} arrived", distinct(&reader));
     let sent = r#"weida_gateway_mqtt_packets_total{broker="b",type="publish",dir="egress"}"#;
     let sent = gateway.metric(sent).await.unwrap();
     println!("{MESSAGES} messages through 5 restarts, none missing, {sent} sent");
     assert!(sent <= 1.2 * MESSAGES as f64, "{sent} sent");
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// Clients that publish all the time and do not wait.
-fn steady(port: u16) -> JoinSet<()> {
+/// Starts a client that publishes continuously without waiting for acknowledgements.
+fn steady_load(port: u16) -> JoinSet<()> {
     let mut load = JoinSet::new();
     load.spawn(async move {
         let mut client = Client::connect(port, "steady").await;
         for number in 1.. {
-            client.say(&publish("plant/x", number, b"x")).await;
+            client.send(&publish("plant/x", number, b"x")).await;
             sleep(Duration::from_millis(100)).await;
         }
     });
     load
 }
 
-/// A broker that is frozen looks connected; the route says that nothing moves, and moves again by itself.
+/// A frozen broker keeps its socket open. The route reports the stall, and recovers when the broker
+/// continues.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_4_a_frozen_broker_shows_and_is_found_again() {
+async fn frozen_broker_is_detected_and_recovers() {
     let mut broker = Broker::start().await;
-    let gateway = Gateway::run(&outward(&format!("127.0.0.1:{}", broker.port), "")).await;
-    let _load = steady(gateway.mqtt_port);
+    let gateway = Gateway::run(&to_broker_config(&format!("127.0.0.1:{}", broker.port), "")).await;
+    let _load = steady_load(gateway.mqtt_port);
     let flowing = state("out", "flowing");
     gateway.metric_reaches(&flowing, 1.0).await;
     broker.process.signal(Signal::Stop).unwrap();
-    let noticed = falls(&gateway, &flowing).await;
+    let noticed = wait_for_zero(&gateway, &flowing).await;
     assert!(noticed < Duration::from_secs(5), "{noticed:?}");
-    sleep(Duration::from_secs(if is_long() { 60 } else { 3 })).await; // the duration is what is tested
+    // the outage duration is under test
+    sleep(Duration::from_secs(if is_long() { 60 } else { 3 })).await;
     assert_eq!(gateway.metric(&flowing).await, Some(0.0));
     broker.process.signal(Signal::Cont).unwrap();
-    let begun = Instant::now();
+    let start = Instant::now();
     gateway.metric_reaches(&flowing, 1.0).await;
     println!(
         "detected after {noticed:?}, flows {:?} after the broker continued",
-        begun.elapsed()
+        start.elapsed()
     );
     report("a frozen broker", &format!("noticed after {noticed:?}"));
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// A link that is cut again and again is no loop and no attack: each time it is there again soon, and in the end it stays.
+/// Repeated cuts trigger no loop detection, and the gateway reconnects once per cut.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_9_a_flapping_link_is_never_taken_for_a_loop() {
+async fn flapping_connection_is_not_mistaken_for_a_loop() {
     const MESSAGES: usize = 1000;
     let broker = Broker::start().await;
     let relay = TcpRelay::start(([127, 0, 0, 1], broker.port).into(), 1).await;
@@ -253,21 +262,21 @@ name = "back"
 from = { broker = "b", filter = "plant/#", qos = 1 }
 to = { listen = "mqtt", topic = "back/{topic}" }
 "#;
-    let text = outward(&relay.addr().to_string(), back);
+    let text = to_broker_config(&relay.addr().to_string(), back);
     let gateway = Gateway::run(&text).await;
-    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, PATIENCE * 2).await;
+    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
     let (flaps, every) = match is_long() {
         true => (150, Duration::from_secs(2)),
         false => (10, Duration::from_millis(300)),
     };
     for _ in 0..flaps {
-        sleep(every).await; // the flapping is what is tested
+        sleep(every).await; // the cut interval is under test
         relay.cut();
     }
-    let status = publisher.wait(PATIENCE * 3).await.unwrap();
+    let status = publisher.wait(TIMEOUT * 3).await.unwrap();
     assert_eq!(status.expect("all are acknowledged").code(), Some(0));
-    let all = eventually(|| distinct(&reader) == MESSAGES, PATIENCE).await;
-    assert!(all, "{} of {MESSAGES}", distinct(&reader));
+    let done = eventually(|| distinct(&reader) == MESSAGES, TIMEOUT).await;
+    assert!(done, "{} of {MESSAGES}", distinct(&reader));
     let looped = r#"weida_gateway_route_dropped_total{route="out",cause="loop"}"#;
     assert_eq!(gateway.metric(looped).await, Some(0.0));
     let connects = r#"weida_gateway_broker_connects_total{broker="b"}"#;
@@ -276,5 +285,5 @@ to = { listen = "mqtt", topic = "back/{topic}" }
     assert!(connects <= f64::from(flaps + 1), "{connects} connections");
     let up = r#"weida_gateway_broker_up{broker="b"}"#;
     gateway.metric_reaches(up, 1.0).await;
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }

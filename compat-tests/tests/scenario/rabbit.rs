@@ -1,10 +1,10 @@
-//! The gateway between an existing RabbitMQ, weida peers and AMQP 1.0 clients. [gateway 17] [amqp 16]
+//! The gateway between RabbitMQ, weida peers and AMQP 1.0 clients.
 
 #[expect(dead_code, reason = "the adapter's tests use more of this module")]
 #[path = "../amqp/rabbit.rs"]
 mod broker;
-mod joined;
 mod kills;
+mod operations;
 mod slow;
 
 use std::collections::BTreeSet;
@@ -19,9 +19,9 @@ pub(crate) use self::broker::Rabbit;
 
 use self::broker::Client;
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, TIMEOUT, run_command};
 
-/// A script of the clients, with Debian's own Python, which has the library.
+/// Builds the command for the Proton client script, which needs Debian's system Python.
 pub(crate) fn proton(
     job: &str,
     port: u16,
@@ -35,20 +35,20 @@ pub(crate) fn proton(
         .arg(count.to_string())
 }
 
-/// Everything that a killed gateway finds again: its folder, its ports, the broker and the peer.
-struct World {
+/// The state that successive gateways share: the directory, the port, the broker and the peer.
+struct Harness {
     rabbit: Rabbit,
     peer: Peer,
     folder: PathBuf,
-    /// Where 1.0 clients find every gateway after the other.
+    /// The port of the AMQP 1.0 listener.
     port: u16,
 }
 
-impl World {
+impl Harness {
     async fn start() -> Self {
         let rabbit = Rabbit::start().await;
         let client = rabbit.client().await;
-        // Classic ones are read through a crash in the tests of the adapter. [amqp 21 A-3]
+        // The adapter's tests cover classic queues across a crash.
         let mut quorum = FieldTable::default();
         quorum.insert(
             "x-queue-type".into(),
@@ -66,8 +66,8 @@ impl World {
         }
     }
 
-    /// `each` is more that every route is told.
-    async fn gateway(&self, each: &str) -> Gateway {
+    /// Starts a gateway, with `route_keys` added to every route.
+    async fn gateway(&self, route_keys: &str) -> Gateway {
         let text = format!(
             r##"
 [gateway]
@@ -95,19 +95,19 @@ amqp = {{ heartbeat = "5s" }}
 name = "in"
 from = {{ broker = "rabbit", queue = "in" }}
 to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push", topic = "plant.7.count" }}
-{each}
+{route_keys}
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
 to = {{ broker = "rabbit", exchange = "", routing_key = "down" }}
 ack_on = "accepted"
-{each}
+{route_keys}
 [[route]]
 name = "up"
 from = {{ listen = "amqp", address = "/up" }}
 to = {{ broker = "rabbit", exchange = "", routing_key = "up" }}
 ack_on = "accepted"
-{each}
+{route_keys}
 [[grant]]
 who = ["peer:*"]
 listen = "weida"
@@ -132,37 +132,38 @@ bind = "127.0.0.1:{admin}"
     }
 }
 
-/// What a gateway beside one broker has to do besides moving messages.
+/// Runs the scenarios for names, poison messages, permissions, reconnects and a frozen broker on
+/// one RabbitMQ.
 #[tokio::test(flavor = "multi_thread")]
-async fn amqp_joined_4_amqp_joined_18_amqp_joined_20_amqp_joined_23_amqp_joined_24() {
-    let mut world = World::start().await;
-    let client = world.rabbit.client().await;
-    scenario_18_scenario_23_names_and_traces_cross_unchanged(&world, &client).await;
-    scenario_24_poison_goes_where_the_queue_says(&world, &client).await;
-    let queues = joined::Queues(world.rabbit.port, &client);
-    crate::beside::scenario_24_poison_is_kept_and_replayed(&queues).await;
-    joined::scenario_20_what_the_broker_denies_concerns_one_route(&world, &client).await;
-    slow::amqp_a07_a_slow_path_costs_no_memory(&world, &client).await;
-    let gateway = world.gateway("").await;
-    scenario_20_a_refusal_is_the_protocols_own_and_written_down(&world).await;
-    joined::s8_32_the_proved_peer_is_named_to_the_broker(&gateway, &client).await;
-    joined::gateway_4_an_operator_has_the_broker_dialled_anew(&world, &gateway, &client).await;
-    scenario_4_a_broker_that_hangs_is_no_running_one(&mut world, &gateway, &client).await;
+async fn routing_poison_permissions_and_reconnects() {
+    let mut harness = Harness::start().await;
+    let client = harness.rabbit.client().await;
+    routing_keys_and_traces_are_preserved(&harness, &client).await;
+    poison_message_goes_to_the_dead_letter_exchange(&harness, &client).await;
+    let queues = operations::Queues(harness.rabbit.port, &client);
+    crate::broker_scenarios::poison_message_is_stored_and_replayed(&queues).await;
+    operations::denied_queue_affects_only_its_route(&harness, &client).await;
+    slow::slow_destination_uses_no_extra_memory(&harness, &client).await;
+    let gateway = harness.gateway("").await;
+    denied_address_is_not_found_and_audited(&harness).await;
+    operations::authenticated_peer_is_reported_to_the_broker(&gateway, &client).await;
+    operations::operator_can_force_a_reconnect(&harness, &gateway, &client).await;
+    frozen_broker_is_detected(&mut harness, &gateway, &client).await;
 }
 
-/// The same broker with full routes, with a narrow one, and as a leg of a long way.
+/// Runs the scenarios for full routes, a prefetch of one, and a multi-hop chain on one RabbitMQ.
 #[tokio::test(flavor = "multi_thread")]
-async fn amqp_scenario_2_amqp_joined_5_amqp_joined_6_amqp_joined_16() {
-    let world = World::start().await;
-    let client = world.rabbit.client().await;
-    let queues = joined::Queues(world.rabbit.port, &client);
-    crate::beside::scenario_5_scenario_6_full_routes_outlast_an_outage(&queues).await;
-    joined::scenario_16_a_prefetch_of_one_is_never_exceeded(&world, &client).await;
-    crate::nats::scenario_2_the_whole_chain_keeps_order_and_headers(&world.rabbit).await;
+async fn outages_prefetch_and_multi_hop_chain() {
+    let harness = Harness::start().await;
+    let client = harness.rabbit.client().await;
+    let queues = operations::Queues(harness.rabbit.port, &client);
+    crate::broker_scenarios::full_routes_survive_an_outage(&queues).await;
+    operations::prefetch_of_one_is_never_exceeded(&harness, &client).await;
+    crate::nats::whole_chain_keeps_order_and_headers(&harness.rabbit).await;
 }
 
-/// Routes of one broker on top of a configuration without listeners.
-async fn beside(world: &World, routes: &str) -> Gateway {
+/// Starts a gateway without listeners, with these routes at the broker.
+async fn broker_gateway(harness: &Harness, routes: &str) -> Gateway {
     let text = format!(
         r##"
 [gateway]
@@ -177,19 +178,19 @@ url = "{}"
 [admin]
 bind = "127.0.0.1:{}"
 "##,
-        world.rabbit.url(),
+        harness.rabbit.url(),
         free_port()
     );
     Gateway::run(&text).await
 }
 
-/// Through the gateway and back into the broker: every routing key is as it was, and so is the trace.
-async fn scenario_18_scenario_23_names_and_traces_cross_unchanged(world: &World, client: &Client) {
+/// Routing keys and trace context are unchanged after a route back into the broker.
+async fn routing_keys_and_traces_are_preserved(harness: &Harness, client: &Client) {
     const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     client.exchange("odd", "#").await;
     client.exchange("even", "#").await;
-    let gateway = beside(
-        world,
+    let gateway = broker_gateway(
+        harness,
         r##"
 [[route]]
 name = "copy"
@@ -214,25 +215,25 @@ ack_on = "accepted"
                 .basic_publish("odd".into(), name.into(), options, b"x", properties);
         assert!(sent.await.unwrap().await.unwrap().is_ack());
     }
-    let mut came = BTreeSet::new();
+    let mut received = BTreeSet::new();
     for _ in names {
-        let taken = client.take("even").await;
-        let headers = taken.properties.headers().clone().unwrap();
+        let message = client.take("even").await;
+        let headers = message.properties.headers().clone().unwrap();
         let trace = match headers.inner().get("traceparent") {
             Some(AMQPValue::LongString(text)) => text.to_string(),
             other => panic!("{other:?}"),
         };
         assert_eq!(trace[..35], TRACE[..35], "the same trace");
-        let kind = taken.properties.content_type().clone().unwrap();
+        let kind = message.properties.content_type().clone().unwrap();
         assert_eq!(kind.as_str(), "text/plain");
-        came.insert(taken.routing_key.to_string());
+        received.insert(message.routing_key.to_string());
     }
-    assert_eq!(came, BTreeSet::from(names.map(str::to_owned)));
-    gateway.law_holds().await;
+    assert_eq!(received, BTreeSet::from(names.map(str::to_owned)));
+    gateway.assert_counters_balance().await;
 }
 
-/// What the route can never take leaves it at once, and nobody waits behind it.
-async fn scenario_24_poison_goes_where_the_queue_says(world: &World, client: &Client) {
+/// An undeliverable message leaves the route immediately, and blocks no later one.
+async fn poison_message_goes_to_the_dead_letter_exchange(harness: &Harness, client: &Client) {
     client.exchange("dead", "#").await;
     client.queue("good").await;
     let mut arguments = FieldTable::default();
@@ -248,8 +249,8 @@ async fn scenario_24_poison_goes_where_the_queue_says(world: &World, client: &Cl
         FieldTable::default(),
     );
     bound.await.unwrap();
-    let gateway = beside(
-        world,
+    let gateway = broker_gateway(
+        harness,
         r##"
 [[route]]
 name = "jobs"
@@ -266,13 +267,13 @@ dead_letter = { to = "discard" }
     assert_eq!(client.take("dead").await.data.len(), 101);
     let dropped = r#"weida_gateway_route_dropped_total{route="jobs",cause="too_large"}"#;
     gateway.metric_reaches(dropped, 1.0).await;
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
     drop(gateway);
 
-    // Nothing of the queue's own would keep it: the route does.
+    // The queue has no dead-letter exchange, so the gateway stores the dead letter.
     client.queue("plain").await;
-    let gateway = beside(
-        world,
+    let gateway = broker_gateway(
+        harness,
         r##"
 [[route]]
 name = "plain"
@@ -285,36 +286,33 @@ max_message_bytes = "100B"
     client.put("plain", &"x".repeat(101)).await;
     client.put("plain", "good").await;
     assert_eq!(client.take("good").await.data, b"good");
-    let kept = r#"weida_gateway_route_dead_letters{route="plain"}"#;
-    gateway.metric_reaches(kept, 1.0).await;
-    gateway.law_holds().await;
+    let stored = r#"weida_gateway_route_dead_letters{route="plain"}"#;
+    gateway.metric_reaches(stored, 1.0).await;
+    gateway.assert_counters_balance().await;
 }
 
-/// An address without a grant looks like one that is not there, and operators are told.
-async fn scenario_20_a_refusal_is_the_protocols_own_and_written_down(world: &World) {
+/// A denied address looks like a missing one, and the rejection is audited.
+async fn denied_address_is_not_found_and_audited(harness: &Harness) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/amqp_proton.py");
-    let at = format!("amqp://127.0.0.1:{}", world.port);
-    let asked = [script.to_str().unwrap(), "refused", &at, "secret", "1"];
-    let (code, out, said) = finish("/usr/bin/python3", &asked, b"").await;
-    assert_eq!(code, Some(0), "{said}");
+    let url = format!("amqp://127.0.0.1:{}", harness.port);
+    let arguments = [script.to_str().unwrap(), "refused", &url, "secret", "1"];
+    let (code, out, stderr) = run_command("/usr/bin/python3", &arguments, b"").await;
+    assert_eq!(code, Some(0), "{stderr}");
     assert_eq!(out.lines().collect::<Vec<_>>(), ["amqp:not-found"; 2]);
-    let audit = world.folder.join("data/audit.jsonl");
+    let audit = harness.folder.join("data/audit.jsonl");
     let written = || {
         let text = std::fs::read_to_string(&audit).unwrap_or_default();
-        let about = text.lines().filter(|it| it.contains("\"refused\""));
-        about.filter(|it| it.contains("secret")).count() >= 1
+        let rejections = text.lines().filter(|line| line.contains("\"refused\""));
+        rejections.filter(|line| line.contains("secret")).count() >= 1
     };
-    assert!(eventually(written, PATIENCE).await);
+    assert!(eventually(written, TIMEOUT).await);
 }
 
-/// Stopped, not gone: nothing is heard, so it counts as away; when it goes on, so does everything else.
-async fn scenario_4_a_broker_that_hangs_is_no_running_one(
-    world: &mut World,
-    gateway: &Gateway,
-    client: &Client,
-) {
+/// The broker is stopped with SIGSTOP. It counts as disconnected, and the routes resume when it
+/// continues.
+async fn frozen_broker_is_detected(harness: &mut Harness, gateway: &Gateway, client: &Client) {
     let up = r#"weida_gateway_broker_up{broker="rabbit"}"#;
-    world.rabbit.process.signal(Signal::Stop).unwrap();
+    harness.rabbit.process.signal(Signal::Stop).unwrap();
     let mut now = Some(1.0);
     for _ in 0..300 {
         now = gateway.metric(up).await;
@@ -324,9 +322,9 @@ async fn scenario_4_a_broker_that_hangs_is_no_running_one(
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert_eq!(now, Some(0.0), "two missed heartbeats");
-    world.rabbit.process.signal(Signal::Cont).unwrap();
+    harness.rabbit.process.signal(Signal::Cont).unwrap();
     gateway.metric_reaches(up, 1.0).await;
     client.put("in", "7").await;
-    let arrived = || world.peer.seen().contains_key(&7);
-    assert!(eventually(arrived, PATIENCE).await);
+    let arrived = || harness.peer.seen().contains_key(&7);
+    assert!(eventually(arrived, TIMEOUT).await);
 }

@@ -1,4 +1,5 @@
-//! Another configuration for a running gateway: what may not be changes nothing, what may be costs nobody else anything.
+//! Configuration reloads: an invalid file changes nothing, and a valid one does not disturb
+//! unrelated routes.
 
 use std::time::Duration;
 
@@ -10,25 +11,25 @@ use weida_zmq::{Context, PushSocket};
 use crate::at_least_once::{MESSAGES, publisher};
 use crate::counting_peer::Peer;
 use crate::killed::mosquitto;
-use crate::world::{GENERATION, Gateway, PATIENCE, finish, reload, reloads};
+use crate::world::{GENERATION, Gateway, TIMEOUT, reload, reloads, run_command};
 
-async fn subscriber(port: u16, more: &[String]) -> Process {
+async fn subscriber(port: u16, extra: &[String]) -> Process {
     let port = port.to_string();
     let subscriber = Process::builder("stdbuf")
         .args(["-oL", "mosquitto_sub", "-V", "5", "-d", "-v", "-t", "#"])
         .args(["-p", &port])
-        .args(more)
+        .args(extra)
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", PATIENCE).await.is_some());
+    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
     subscriber
 }
 
-/// A syntax error, a broker that is not there, an occupied port, a certificate that is none: nothing changes, each is named with its
-/// file and line, and counted.
+/// A syntax error, an unknown broker, an occupied port and an invalid certificate are each
+/// rejected, logged with file and line, and counted.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_12_a_bad_file_changes_nothing() {
+async fn invalid_file_changes_nothing() {
     let admin = free_port();
     let good = format!(
         r##"
@@ -50,15 +51,15 @@ bind = "127.0.0.1:{admin}"
     let folder = tempfile::tempdir().unwrap();
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &good).await;
     let subscriber = subscriber(gateway.mqtt_port, &[]).await;
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = taken.local_addr().unwrap();
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let occupied = occupied.local_addr().unwrap();
     std::fs::write(folder.path().join("none.pem"), "no certificate").unwrap();
     let second = |rest: &str| {
         format!(
             "{good}[[listen]]\nname = \"second\"\nprotocol = \"mqtt\"\nauth = [\"anonymous\"]\n{rest}\n"
         )
     };
-    // Lines of the good file, and then as many as stand in front of the mistake.
+    // Each expected line number is relative to the end of the valid file.
     let lines = good.lines().count();
     let bad = [
         ("a syntax error", format!("{good}[[listen\n"), lines + 1),
@@ -71,7 +72,7 @@ bind = "127.0.0.1:{admin}"
         ),
         (
             "an occupied port",
-            second(&format!("bind = \"{taken}\"")),
+            second(&format!("bind = \"{occupied}\"")),
             lines + 5,
         ),
         (
@@ -82,50 +83,48 @@ bind = "127.0.0.1:{admin}"
             lines + 6,
         ),
     ];
-    for (number, (what, configuration, line)) in bad.iter().enumerate() {
+    for (number, (case, configuration, line)) in bad.iter().enumerate() {
         reload(&mut gateway, folder.path(), configuration);
         let rejected = reloads("rejected");
         gateway.metric_reaches(&rejected, (number + 1) as f64).await;
-        let place = format!("gateway.toml:{line}");
-        let said = || {
+        let location = format!("gateway.toml:{line}");
+        let is_logged = || {
             let lines = gateway.process.stderr();
-            let named = |it: &&String| it.contains("LIF022") && it.contains(&place);
-            lines.iter().filter(named).count() > 0
+            let has_location = |line: &&String| line.contains("LIF022") && line.contains(&location);
+            lines.iter().filter(has_location).count() > 0
         };
         assert!(
-            eventually(said, PATIENCE).await,
-            "{what}: {place} is not in {:#?}",
+            eventually(is_logged, TIMEOUT).await,
+            "{case}: {location} is not in {:#?}",
             gateway.process.stderr()
         );
-        println!("{what}: rejected with {place}");
+        println!("{case}: rejected with {location}");
     }
     let audit = folder.path().join("data/audit.jsonl");
     let written = || {
         let text = std::fs::read_to_string(&audit).unwrap_or_default();
-        let lines = text.lines().filter(|it| it.contains("\"rejected\""));
+        let lines = text.lines().filter(|line| line.contains("\"rejected\""));
         lines.count() == bad.len()
     };
-    assert!(
-        eventually(written, PATIENCE).await,
-        "an audit line for each"
-    );
+    assert!(eventually(written, TIMEOUT).await, "an audit line for each");
     assert_eq!(gateway.metric(GENERATION).await, Some(1.0));
     let succeeded = "weida_gateway_config_last_reload_success";
     assert_eq!(gateway.metric(succeeded).await, Some(0.0));
     let port = gateway.mqtt_port.to_string();
-    let (code, _, said) = finish("mosquitto_pub", &["-p", &port, "-t", "a", "-m", "b"], b"").await;
-    assert_eq!(code, Some(0), "{said}");
-    assert!(subscriber.line("a b", PATIENCE).await.is_some());
+    let (code, _, stderr) =
+        run_command("mosquitto_pub", &["-p", &port, "-t", "a", "-m", "b"], b"").await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(subscriber.line("a b", TIMEOUT).await.is_some());
     reload(&mut gateway, folder.path(), &good);
     gateway.metric_reaches(&reloads("unchanged"), 1.0).await;
     assert_eq!(gateway.metric(succeeded).await, Some(1.0));
 }
 
-/// One route changes while another one moves messages as fast as it can and a third cannot deliver: the second loses nothing and nobody
-/// is disconnected, and what the third had goes where the new configuration sends it.
+/// One route changes while a second is under load and a third cannot deliver. The second loses
+/// nothing, and the third's backlog goes to its new destination.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_13_a_reload_under_load_costs_the_other_routes_nothing() {
-    let (steady, mended) = (Peer::start().await, Peer::start().await);
+async fn reload_under_load_does_not_affect_other_routes() {
+    let (steady, fixed) = (Peer::start().await, Peer::start().await);
     let url =
         |peer: &Peer, port: u16| format!("weida://{}@127.0.0.1:{port}/readings", peer.fingerprint);
     let admin = free_port();
@@ -167,36 +166,38 @@ bind = "127.0.0.1:{admin}"
 "##
         )
     };
-    let nobody = url(&mended, 1);
+    let unreachable = url(&fixed, 1);
     let folder = tempfile::tempdir().unwrap();
-    let first = configuration("1MiB", &nobody, "a/#");
+    let first = configuration("1MiB", &unreachable, "a/#");
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &first).await;
     let port = gateway.mqtt_port.to_string();
     const LOST: usize = 40;
-    let mut held = Process::builder("mosquitto_pub")
+    let mut blocked = Process::builder("mosquitto_pub")
         .args(["-p", &port, "-t", "lost/x", "-q", "1", "-l"])
         .spawn()
         .await
         .unwrap();
     for number in 0..LOST {
-        held.write_stdin(format!("{number}\n").as_bytes()).unwrap();
+        blocked
+            .write_stdin(format!("{number}\n").as_bytes())
+            .unwrap();
     }
     let received = r#"weida_gateway_route_received_total{route="failing"}"#;
     gateway.metric_reaches(received, 10.0).await;
     let mut publisher = publisher(gateway.mqtt_port, Duration::from_secs(60)).await;
-    assert!(eventually(|| steady.distinct() > MESSAGES / 5, PATIENCE).await);
+    assert!(eventually(|| steady.distinct() > MESSAGES / 5, TIMEOUT).await);
 
-    let begun = Instant::now();
-    let found = url(&mended, mended.address.port());
+    let start = Instant::now();
+    let reachable = url(&fixed, fixed.address.port());
     reload(
         &mut gateway,
         folder.path(),
-        &configuration("2MiB", &found, "b/#"),
+        &configuration("2MiB", &reachable, "b/#"),
     );
     gateway.metric_reaches(GENERATION, 2.0).await;
-    let took = begun.elapsed();
+    let elapsed = start.elapsed();
     let during = steady.distinct();
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
 
     let ended = publisher.wait(Duration::from_secs(60)).await.unwrap();
     assert_eq!(
@@ -205,25 +206,25 @@ bind = "127.0.0.1:{admin}"
         "{:?}",
         publisher.stderr()
     );
-    assert!(eventually(|| steady.distinct() == MESSAGES, PATIENCE).await);
-    let repeated = steady.seen().values().filter(|times| **times > 1).count();
+    assert!(eventually(|| steady.distinct() == MESSAGES, TIMEOUT).await);
+    let repeated = steady.seen().values().filter(|count| **count > 1).count();
     assert_eq!(repeated, 0, "the steady route has no duplicates");
     assert!(
-        eventually(|| mended.distinct() == LOST, PATIENCE).await,
+        eventually(|| fixed.distinct() == LOST, TIMEOUT).await,
         "{} of {LOST} queued messages arrived at the corrected address",
-        mended.distinct()
+        fixed.distinct()
     );
     assert_eq!(gateway.address("mqtt").await, format!("127.0.0.1:{port}"));
     let closed = gateway.sum("listener_closed_total").await;
     println!(
-        "reloaded in {took:?} after {during} of {MESSAGES} messages; {LOST} queued ones arrived; {closed} connections closed"
+        "reloaded in {elapsed:?} after {during} of {MESSAGES} messages; {LOST} queued ones arrived; {closed} connections closed"
     );
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// A certificate that is another one on disk is shown to whoever comes from the reload on; who is connected stays.
+/// New connections get the new certificate, and existing ones stay open.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_14_a_renewed_certificate_is_used_without_a_restart() {
+async fn a_renewed_certificate_is_used_without_a_restart() {
     let (before, after) = (TestCa::new().unwrap(), TestCa::new().unwrap());
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
@@ -263,30 +264,31 @@ bind = "127.0.0.1:{admin}"
     );
     let mut gateway = Gateway::run_in(folder.to_owned(), &configuration).await;
     let (old, new) = (trusts(&before, "old.pem"), trusts(&after, "new.pem"));
-    let stays = subscriber(gateway.mqtt_port, &old).await;
+    let existing = subscriber(gateway.mqtt_port, &old).await;
     let port = gateway.mqtt_port.to_string();
     let publish = async |trusted: &[String], text: &str| {
         let mut arguments = vec!["-p", &port, "-q", "1", "-t", "t", "-m", text];
         arguments.extend(trusted.iter().map(String::as_str));
-        finish("mosquitto_pub", &arguments, b"").await.0
+        run_command("mosquitto_pub", &arguments, b"").await.0
     };
     assert_ne!(publish(&new, "early").await, Some(0));
     serve(&after);
     gateway.process.signal(Signal::Hup).unwrap();
-    assert!(gateway.process.line("LIF020", PATIENCE).await.is_some());
+    assert!(gateway.process.line("LIF020", TIMEOUT).await.is_some());
     assert_ne!(publish(&old, "late").await, Some(0), "the old one is gone");
     assert_eq!(publish(&new, "renewed").await, Some(0));
-    assert!(stays.line("t renewed", PATIENCE).await.is_some());
+    assert!(existing.line("t renewed", TIMEOUT).await.is_some());
 }
 
-/// Routes and settings of an existing broker change while messages come from it: its session stays, and none is lost.
+/// A broker's routes and settings change while messages arrive from it. Its session persists, and
+/// no message is lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_4_a_broker_goes_on_under_another_configuration() {
+async fn broker_session_survives_reloads() {
     let folder = tempfile::tempdir().unwrap();
     let free = free_address();
     let _mosquitto = mosquitto(folder.path(), free.port()).await;
     let (peer, admin) = (Peer::start().await, free_port());
-    let configuration = |keep_alive: u32, more: &str| {
+    let configuration = |keep_alive: u32, extra: &str| {
         format!(
             r##"
 [gateway]
@@ -306,7 +308,7 @@ mqtt = {{ keep_alive = "{keep_alive}s" }}
 name = "up"
 from = {{ broker = "b", filter = "plant/#", qos = 1 }}
 to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push" }}
-{more}
+{extra}
 [admin]
 bind = "127.0.0.1:{admin}"
 "##,
@@ -320,37 +322,38 @@ bind = "127.0.0.1:{admin}"
     gateway.metric_reaches(granted, 1.0).await;
     let mut publisher = publisher(free.port(), Duration::from_secs(60)).await;
     let another = "[[route]]\nname = \"more\"\nfrom = { broker = \"b\", filter = \"office/#\", qos = 1 }\nto = { weida = \"/office\", pattern = \"publish\" }\ndelivery = \"at-most-once\"";
-    for (round, (keep_alive, more)) in [(30, another), (20, another), (20, "")]
+    for (round, (keep_alive, extra)) in [(30, another), (20, another), (20, "")]
         .into_iter()
         .enumerate()
     {
         let share = MESSAGES * (round + 1) / 5;
-        assert!(eventually(|| peer.distinct() > share, PATIENCE).await);
+        assert!(eventually(|| peer.distinct() > share, TIMEOUT).await);
         reload(
             &mut gateway,
             folder.path(),
-            &configuration(keep_alive, more),
+            &configuration(keep_alive, extra),
         );
         gateway.metric_reaches(GENERATION, (round + 2) as f64).await;
     }
     let ended = publisher.wait(Duration::from_secs(60)).await.unwrap();
     assert_eq!(ended.unwrap().code(), Some(0), "{:?}", publisher.stderr());
-    let all = eventually(|| peer.distinct() == MESSAGES, PATIENCE).await;
-    assert!(all, "{} of {MESSAGES}", peer.distinct());
+    let has_all = eventually(|| peer.distinct() == MESSAGES, TIMEOUT).await;
+    assert!(has_all, "{} of {MESSAGES}", peer.distinct());
     let connects = gateway.metric(connects).await;
     println!("all of {MESSAGES} arrived over {connects:?} connections to the broker");
     assert!(connects >= Some(4.0), "{connects:?}");
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// A weida listener, a ZeroMQ socket and a broker come with one reload and go with the next one; whoever is connected elsewhere notices nothing.
+/// One reload adds a weida listener, a ZeroMQ socket and a broker, and the next removes them. Other
+/// connections are not affected.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_4_listeners_and_brokers_come_and_go() {
+async fn listeners_and_brokers_can_be_added_and_removed() {
     let folder = tempfile::tempdir().unwrap();
     let free = free_address();
     let _mosquitto = mosquitto(folder.path(), free.port()).await;
     let admin = free_port();
-    let configuration = |more: &str| {
+    let configuration = |extra: &str| {
         format!(
             r##"
 [gateway]
@@ -369,7 +372,7 @@ name = "up"
 from = {{ listen = "mqtt", filter = "plant/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
-{more}
+{extra}
 [[grant]]
 who = ["anonymous"]
 listen = "mqtt"
@@ -382,7 +385,7 @@ bind = "127.0.0.1:{admin}"
 "##
         )
     };
-    let more = format!(
+    let extra = format!(
         r##"
 [[listen]]
 name = "two"
@@ -416,23 +419,23 @@ delivery = "at-most-once"
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &configuration("")).await;
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
-    let subscribe = async |at: &str| {
+    let subscribe = async |url: &str| {
         let subscriber = runtime.subscriber(tls.clone());
         subscriber.subscribe("#").await.unwrap();
-        subscriber.connect(at).await.unwrap();
+        subscriber.connect(url).await.unwrap();
         subscriber
     };
-    let at = gateway_url(&gateway.fingerprint, &gateway.address("one").await);
-    let stays = subscribe(&at).await;
+    let url = gateway_url(&gateway.fingerprint, &gateway.address("one").await);
+    let existing = subscribe(&url).await;
     let port = gateway.mqtt_port.to_string();
     let publish = async |topic: &str, payload: &str| {
         let publish = ["-p", &port, "-q", "1", "-t", topic, "-m", payload];
-        let (code, _, said) = finish("mosquitto_pub", &publish, b"").await;
-        assert_eq!(code, Some(0), "{said}");
+        let (code, _, stderr) = run_command("mosquitto_pub", &publish, b"").await;
+        assert_eq!(code, Some(0), "{stderr}");
     };
-    // A fan-out keeps nothing for a subscription that does not stand yet.
-    let hears = async |subscriber: &Subscriber, payload: &str| {
-        let heard = async {
+    // A fan-out drops messages until the subscription is active.
+    let receives = async |subscriber: &Subscriber, payload: &str| {
+        let received = async {
             loop {
                 publish("plant/x", payload).await;
                 let soon = tokio::time::timeout(Duration::from_millis(300), subscriber.recv());
@@ -443,47 +446,47 @@ delivery = "at-most-once"
                 }
             }
         };
-        let heard = tokio::time::timeout(PATIENCE, heard).await;
-        assert!(heard.is_ok(), "{payload} was not received");
+        let received = tokio::time::timeout(TIMEOUT, received).await;
+        assert!(received.is_ok(), "{payload} was not received");
     };
-    hears(&stays, "before").await;
+    receives(&existing, "before").await;
 
-    reload(&mut gateway, folder.path(), &configuration(&more));
+    reload(&mut gateway, folder.path(), &configuration(&extra));
     gateway.metric_reaches(GENERATION, 2.0).await;
-    let at = gateway_url(&gateway.fingerprint, &gateway.address("two").await);
-    let new = subscribe(&at).await;
-    hears(&new, "new").await;
-    hears(&stays, "still").await;
+    let url = gateway_url(&gateway.fingerprint, &gateway.address("two").await);
+    let new = subscribe(&url).await;
+    receives(&new, "new").await;
+    receives(&existing, "still").await;
     let reader = subscriber(free.port(), &[]).await;
     publish("out/x", "there").await;
-    assert!(reader.line("out/x there", PATIENCE).await.is_some());
+    assert!(reader.line("out/x there", TIMEOUT).await.is_some());
     let push = PushSocket::new(&Context::new()).unwrap();
     let jobs = gateway.address("jobs").await;
     push.connect(format!("tcp://{jobs}")).unwrap();
     push.send("dig").await.unwrap();
-    assert!(reader.line("out/jobs dig", PATIENCE).await.is_some());
+    assert!(reader.line("out/jobs dig", TIMEOUT).await.is_some());
 
     reload(&mut gateway, folder.path(), &configuration(""));
     gateway.metric_reaches(GENERATION, 3.0).await;
-    let gone = eventually(|| new.connection_stats().is_empty(), PATIENCE).await;
-    assert!(gone, "the listener has closed its connections");
+    let is_closed = eventually(|| new.connection_stats().is_empty(), TIMEOUT).await;
+    assert!(is_closed, "the listener has closed its connections");
     let is_open = || std::net::TcpStream::connect(&jobs).is_ok();
-    assert!(eventually(|| !is_open(), PATIENCE).await, "{jobs} is open");
-    hears(&stays, "after").await;
+    assert!(eventually(|| !is_open(), TIMEOUT).await, "{jobs} is open");
+    receives(&existing, "after").await;
     let broker = r#"weida_gateway_broker_up{broker="b"}"#;
     assert_eq!(gateway.metric(broker).await, None);
-    let one = &stays.connection_stats()[0];
+    let one = &existing.connection_stats()[0];
     println!(
         "2 reloads, {} reconnects of the existing subscriber",
         one.redials
     );
     assert_eq!(one.redials, 0);
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
-/// A route whose broker never came is sent to clients instead: what waited for the broker is theirs, and nobody waits for it any more.
+/// A route's unreachable broker is replaced by a listener, whose clients get the backlog.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_4_a_route_leaves_a_broker_that_never_came() {
+async fn backlog_follows_a_route_to_its_new_destination() {
     let folder = tempfile::tempdir().unwrap();
     let absent = free_address();
     let admin = free_port();
@@ -530,8 +533,8 @@ bind = "127.0.0.1:{admin}"
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
     let pusher = runtime.pusher(tls);
-    let at = format!("{}/in", gateway.weida);
-    pusher.connect(&at).await.unwrap();
+    let url = format!("{}/in", gateway.weida);
+    pusher.connect(&url).await.unwrap();
     let push = async |payload: &'static str| {
         let meta = weida::TransferMeta::default().with_topic("w");
         pusher.send_with(meta, payload.as_bytes()).await.unwrap();
@@ -547,10 +550,10 @@ bind = "127.0.0.1:{admin}"
     gateway.metric_reaches(GENERATION, 2.0).await;
     push("late").await;
     for payload in ["early", "late"] {
-        let line = reader.line(&format!("w {payload}"), PATIENCE).await;
+        let line = reader.line(&format!("w {payload}"), TIMEOUT).await;
         assert!(line.is_some(), "{payload}: {:?}", reader.stdout());
     }
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }
 
 fn gateway_url(fingerprint: &str, address: &str) -> String {

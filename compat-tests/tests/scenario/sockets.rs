@@ -1,8 +1,8 @@
-//! ZeroMQ sockets of the running gateway between libzmq, through pyzmq, and weida peers. [zmq 17.6]
+//! The gateway's ZeroMQ sockets between libzmq (through pyzmq) and weida peers.
 
 mod flows;
 mod identity;
-mod refusals;
+mod rejections;
 mod restarts;
 
 use std::path::{Path, PathBuf};
@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use weida_testkit::{Process, Ready, free_port};
 
-use crate::world::{Gateway, PATIENCE, python, script};
+use crate::world::{Gateway, TIMEOUT, python, script};
 
-/// One libzmq socket in a process of its own.
-pub(crate) struct Socket {
+/// A libzmq socket in a child process.
+pub(crate) struct LibzmqSocket {
     process: Process,
-    /// Where it is bound or connected.
-    at: String,
-    answers: usize,
+    /// The endpoint that it is bound or connected to.
+    endpoint: String,
+    lines_read: usize,
 }
 
-impl Socket {
+impl LibzmqSocket {
     pub(crate) async fn open(description: &Value) -> Self {
         let mut process = Process::builder(python())
             .arg(script("zmq_flow.py"))
@@ -29,18 +29,18 @@ impl Socket {
             .unwrap();
         let line = format!("{description}\n");
         process.write_stdin(line.as_bytes()).unwrap();
-        let Some(line) = process.line("{", PATIENCE).await else {
+        let Some(line) = process.line("{", TIMEOUT).await else {
             panic!("{description}: {:?}", process.stderr());
         };
-        let answer: Value = serde_json::from_str(&line).unwrap();
+        let response: Value = serde_json::from_str(&line).unwrap();
         Self {
-            at: answer["bound"].as_str().unwrap().to_owned(),
+            endpoint: response["bound"].as_str().unwrap().to_owned(),
             process,
-            answers: 1,
+            lines_read: 1,
         }
     }
 
-    /// One step to its end, which may be an error.
+    /// Runs one step of the script, and returns its result.
     async fn try_step(&mut self, step: &Value) -> Result<Value, String> {
         self.begin(step);
         self.end().await
@@ -59,36 +59,36 @@ impl Socket {
     }
 
     pub(crate) async fn end(&mut self) -> Result<Value, String> {
-        let mut some = Vec::new();
+        let mut items = Vec::new();
         loop {
-            let look = || async { self.process.stdout().get(self.answers).cloned() };
-            // Longer than its own patience, so that it is heard what was missing.
-            let line = weida_testkit::eventually_some(look, PATIENCE * 2).await;
+            let next_line = || async { self.process.stdout().get(self.lines_read).cloned() };
+            // Wait longer than the script's own timeout, so that its error is reported.
+            let line = weida_testkit::eventually_some(next_line, TIMEOUT * 2).await;
             let line = line.unwrap_or_else(|| panic!("no response: {:?}", self.process.stderr()));
-            self.answers += 1;
-            let mut answer: Value = serde_json::from_str(&line).unwrap();
-            if let Some(more) = answer["some"].as_array_mut() {
-                some.append(more);
+            self.lines_read += 1;
+            let mut response: Value = serde_json::from_str(&line).unwrap();
+            if let Some(partial) = response["some"].as_array_mut() {
+                items.append(partial);
                 continue;
             }
-            if let Some(error) = answer["error"].as_str() {
+            if let Some(error) = response["error"].as_str() {
                 return Err(error.to_owned());
             }
-            if let Some(last) = answer["done"].as_array_mut() {
-                some.append(last);
-                return Ok(some.into());
+            if let Some(last) = response["done"].as_array_mut() {
+                items.append(last);
+                return Ok(items.into());
             }
-            return Ok(answer["done"].take());
+            return Ok(response["done"].take());
         }
     }
 }
 
 /// One CURVE key pair for each side, in Z85.
-struct Keys {
+struct CurveKeys {
     json: Value,
 }
 
-impl Keys {
+impl CurveKeys {
     fn new() -> Self {
         let pair = || {
             let (secret, public) = weida_zmq::curve_keypair();
@@ -108,7 +108,7 @@ impl Keys {
         self.json[name].as_str().unwrap()
     }
 
-    /// Writes one of the secrets where only its owner reads it.
+    /// Writes a secret key to a file that only its owner can read.
     fn write(&self, folder: &Path, name: &str) {
         use std::os::unix::fs::PermissionsExt as _;
         let file = folder.join(name);
@@ -117,8 +117,8 @@ impl Keys {
     }
 }
 
-/// What every configuration here begins with.
-fn head(admin: u16) -> String {
+/// Returns the common start of every configuration.
+fn base_config(admin: u16) -> String {
     format!(
         r#"
 [gateway]
@@ -138,31 +138,31 @@ bind = "127.0.0.1:0"
     )
 }
 
-/// A gateway with these tables beside its weida listener.
+/// Starts a gateway with a weida listener and these tables.
 async fn gateway(tables: &str) -> Gateway {
-    Gateway::run(&(head(free_port()) + tables)).await
+    Gateway::run(&(base_config(free_port()) + tables)).await
 }
 
 fn folder() -> PathBuf {
     tempfile::tempdir().unwrap().keep()
 }
 
-/// Where the listener of that name is bound.
-async fn bound(gateway: &Gateway, name: &str) -> String {
+/// Returns the endpoint of the named listener.
+async fn endpoint_of(gateway: &Gateway, name: &str) -> String {
     format!("tcp://{}", gateway.address(name).await)
 }
 
-/// `weida serve` in a process of its own, and the URL it prints.
-async fn serve(folder: &Path, role: &str, at: &str) -> (Process, String) {
+/// Starts `weida serve`, and returns the URL that it prints.
+async fn serve(folder: &Path, role: &str, endpoint: &str) -> (Process, String) {
     let process = Process::builder(weida_testkit::bin("weida").unwrap())
         .args(["serve", role, "--identity"])
         .arg(folder.join("peer.pem"))
-        .arg(at)
+        .arg(endpoint)
         .ready(Ready::Line("weida://sha256:".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap();
-    let url = process.line("weida://sha256:", PATIENCE).await.unwrap();
+    let url = process.line("weida://sha256:", TIMEOUT).await.unwrap();
     (process, url)
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use tokio::task::JoinSet;
 use weida::{ClientTrust, Fingerprint, Identity, Runtime, RuntimeConfig, ServerTls};
 
-/// Reports a payload of `bytes` as accepted, if its sender ordered a report.
+/// Reports a payload of `bytes` as accepted, if its sender requested a report.
 pub(crate) async fn report_accepted(reporter: Option<weida::Reporter>, bytes: usize) {
     if let Some(mut reporter) = reporter {
         let accepted = weida::Acknowledgement::Accepted.into();
@@ -15,7 +15,7 @@ pub(crate) async fn report_accepted(reporter: Option<weida::Reporter>, bytes: us
     }
 }
 
-/// A weida peer that counts what it gets.
+/// A weida puller that counts the messages it receives.
 pub(crate) struct Peer {
     seen: Arc<Mutex<BTreeMap<u32, u32>>>,
     order: Arc<Mutex<Vec<u32>>>,
@@ -40,7 +40,7 @@ impl Peer {
         let puller = listener.puller("/readings").unwrap();
         let identity = Identity::generate().unwrap();
         let fingerprint = identity.fingerprint().unwrap().to_string();
-        // The gateway proves its key, so that its connection can be found and cut.
+        // Require a client key, so that the gateway's connection can be found and closed.
         let tls = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
         let binding = listener
             .bind_quic("127.0.0.1:0".parse().unwrap(), tls.clone())
@@ -56,7 +56,7 @@ impl Peer {
             while let Ok(transfer) = puller.recv().await {
                 assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.count"));
                 let reporter = transfer.reporter();
-                // A transfer that was cut is not a message.
+                // Skip transfers that were aborted.
                 if let Ok(body) = transfer.collect(64).await {
                     let number = std::str::from_utf8(&body).unwrap().parse().unwrap();
                     ordered.lock().unwrap().push(number);
@@ -81,29 +81,29 @@ impl Peer {
         }
     }
 
-    /// Closes the connection of the peer that proved this key; how many there were.
-    pub(crate) fn cut(&self, peer: &str) -> usize {
+    /// Closes the connections of the peer with this key, and returns their number.
+    pub(crate) fn disconnect(&self, peer: &str) -> usize {
         self.binding
             .disconnect(peer.parse::<Fingerprint>().unwrap())
     }
 
-    /// Is gone from its address, and says so to whoever is connected.
-    pub(crate) async fn leave(&self) {
+    /// Closes the binding and its connections.
+    pub(crate) async fn stop(&self) {
         self.binding.close().await;
     }
 
-    /// Is at the same address again, with the same key.
-    pub(crate) async fn come_back(&mut self) {
-        let again = self.listener.bind_quic(self.address, self.tls.clone());
-        self.binding = again.await.unwrap();
+    /// Binds the same address again, with the same key.
+    pub(crate) async fn restart(&mut self) {
+        let binding = self.listener.bind_quic(self.address, self.tls.clone());
+        self.binding = binding.await.unwrap();
     }
 
-    /// Every number in the order it came.
+    /// Returns the received numbers in order.
     pub(crate) fn order(&self) -> Vec<u32> {
         self.order.lock().unwrap().clone()
     }
 
-    /// How often each number came.
+    /// Returns how often each number was received.
     pub(crate) fn seen(&self) -> BTreeMap<u32, u32> {
         self.seen.lock().unwrap().clone()
     }

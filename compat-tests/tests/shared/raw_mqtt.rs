@@ -1,13 +1,13 @@
-//! MQTT 3.1.1 written by hand, for tests that control every packet.
+//! A minimal MQTT 3.1.1 client, for tests that control every packet.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::world::PATIENCE;
+use crate::world::TIMEOUT;
 
-/// An MQTT 3.1.1 client that acknowledges when it is told to.
+/// An MQTT 3.1.1 client that acknowledges nothing automatically.
 pub(crate) struct Client(TcpStream);
 
 impl Client {
@@ -17,39 +17,39 @@ impl Client {
         connect.extend_from_slice(b"MQTT\x04\x02\x00\x00\x00");
         connect.push(id.len() as u8);
         connect.extend_from_slice(id.as_bytes());
-        client.say(&connect).await;
-        client.hears(&[0x20, 0x02, 0x00, 0x00]).await;
+        client.send(&connect).await;
+        client.expect_bytes(&[0x20, 0x02, 0x00, 0x00]).await;
         client
     }
 
-    pub(crate) async fn say(&mut self, bytes: &[u8]) {
+    pub(crate) async fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
     }
 
-    /// Exactly these bytes come next.
-    pub(crate) async fn hears(&mut self, expected: &[u8]) {
+    /// Asserts that exactly these bytes arrive next.
+    pub(crate) async fn expect_bytes(&mut self, expected: &[u8]) {
         let mut found = vec![0; expected.len()];
-        let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
+        let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut found));
         read.await.expect("a response in time").unwrap();
         assert_eq!(found, expected);
     }
 
-    /// A message comes next; its packet identifier.
-    pub(crate) async fn takes(&mut self, topic: &str, payload: &[u8]) -> u16 {
+    /// Asserts that this QoS 1 message arrives next, and returns its packet ID.
+    pub(crate) async fn expect_publish(&mut self, topic: &str, payload: &[u8]) -> u16 {
         let expected = publish(topic, 0, payload);
         let mut found = vec![0; expected.len()];
-        let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
+        let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut found));
         read.await.expect("a message in time").unwrap();
-        let at = topic.len() + 5;
-        let id = [at - 1, at].map(|at| std::mem::take(&mut found[at]));
+        let id_end = topic.len() + 5;
+        let id = [id_end - 1, id_end].map(|index| std::mem::take(&mut found[index]));
         assert_eq!(found, expected);
         u16::from_be_bytes(id)
     }
 
-    /// Nothing comes within `moment`.
-    pub(crate) async fn hears_nothing(&mut self, moment: Duration) {
+    /// Asserts that nothing arrives within `duration`.
+    pub(crate) async fn expect_silence(&mut self, duration: Duration) {
         let mut found = [0; 64];
-        let read = tokio::time::timeout(moment, self.0.read(&mut found)).await;
+        let read = tokio::time::timeout(duration, self.0.read(&mut found)).await;
         assert!(read.is_err(), "{found:?}");
     }
 
@@ -57,12 +57,12 @@ impl Client {
         let mut subscribe = vec![0x82, 5 + filter.len() as u8, 0, 1, 0, filter.len() as u8];
         subscribe.extend_from_slice(filter.as_bytes());
         subscribe.push(1);
-        self.say(&subscribe).await;
-        self.hears(&[0x90, 3, 0, 1, 1]).await;
+        self.send(&subscribe).await;
+        self.expect_bytes(&[0x90, 3, 0, 1, 1]).await;
     }
 }
 
-/// PUBLISH with QoS 1.
+/// Encodes a QoS 1 PUBLISH.
 pub(crate) fn publish(topic: &str, id: u16, payload: &[u8]) -> Vec<u8> {
     let len = (topic.len() + payload.len()) as u8 + 4;
     let mut packet = vec![0x32, len, 0, topic.len() as u8];
@@ -77,7 +77,7 @@ pub(crate) fn puback(id: u16) -> [u8; 4] {
     [0x40, 2, high, low]
 }
 
-/// CONNECT of MQTT 3.1.1 with a clean session; a login makes it longer.
+/// Encodes a CONNECT with a clean session and an optional login.
 pub(crate) fn connect(client: &str, login: Option<(&str, &str)>) -> Vec<u8> {
     let flags = if login.is_some() { 0xC2 } else { 0x02 };
     let mut body = text("MQTT");
@@ -110,12 +110,12 @@ pub(crate) fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// A connected client, and the return code that it got.
+/// Sends `connect`, and returns the stream and the CONNACK return code.
 pub(crate) async fn session(port: u16, connect: &[u8]) -> (TcpStream, u8) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     stream.write_all(connect).await.unwrap();
     let mut connack = [0; 4];
-    let answered = tokio::time::timeout(PATIENCE, stream.read_exact(&mut connack));
-    answered.await.unwrap().unwrap();
+    let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut connack));
+    read.await.unwrap().unwrap();
     (stream, connack[3])
 }

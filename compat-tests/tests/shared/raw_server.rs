@@ -1,7 +1,7 @@
-//! A weida server that is quinn and rustls with nothing of weida in it: what it
-//! hears are the bytes of the wire, and what it says is written by hand.
+//! A QUIC server built on quinn and rustls alone, for tests that read and write weida's wire format
+//! byte by byte.
 //!
-//! Test binaries that need one include this file.
+//! Test binaries include this file with `#[path]`.
 
 use std::future::{Future, IntoFuture as _};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,19 +13,19 @@ use quinn::crypto::rustls::QuicServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// Anything that takes longer is a failure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(8);
+/// The time limit for one step.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// HELLO of a default peer. [wire 26.1]
+/// The HELLO frame of a peer with default settings. See `docs/wire-protocol.md#test-vectors`.
 pub(crate) const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,
 ];
 
-/// Fails the test instead of hanging it.
-pub(crate) async fn soon<F: Future>(what: F) -> F::Output {
-    let what = tokio::time::timeout(PATIENCE, what).await;
-    what.expect("took too long")
+/// Awaits `future`, and panics if it exceeds the time limit.
+pub(crate) async fn soon<F: Future>(future: F) -> F::Output {
+    let result = tokio::time::timeout(TIMEOUT, future).await;
+    result.expect("took too long")
 }
 
 pub(crate) fn loopback() -> SocketAddr {
@@ -42,27 +42,27 @@ pub(crate) struct Key {
 
 impl Key {
     pub(crate) fn generate() -> Self {
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         Self {
-            pem: (made.cert.pem(), made.signing_key.serialize_pem()),
-            chain: vec![made.cert.der().clone()],
-            key: made.signing_key.serialize_der(),
+            pem: (generated.cert.pem(), generated.signing_key.serialize_pem()),
+            chain: vec![generated.cert.der().clone()],
+            key: generated.signing_key.serialize_der(),
         }
     }
 
-    /// The fingerprint as an address writes it.
+    /// Returns the key's fingerprint.
     pub(crate) fn fingerprint(&self) -> weida::Fingerprint {
         let identity = weida::Identity::from_pem(self.pem.0.clone(), self.pem.1.clone());
         identity.fingerprint().unwrap()
     }
 
-    /// The private key as rustls takes it.
+    /// Returns the private key in the form that rustls accepts.
     pub(crate) fn der(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.key.clone()).into()
     }
 }
 
-/// A raw server that dialling endpoints of weida are pointed at.
+/// A raw QUIC server for weida endpoints to dial.
 pub(crate) struct RawServer {
     endpoint: quinn::Endpoint,
     key: Key,
@@ -97,7 +97,7 @@ impl RawServer {
         self.endpoint.local_addr().unwrap()
     }
 
-    /// The next connection; nothing is said on it.
+    /// Accepts the next connection without sending anything.
     pub(crate) async fn accept(&self) -> Result<Raw, ConnectionError> {
         let incoming = soon(self.endpoint.accept()).await.unwrap();
         Ok(Raw {
@@ -107,22 +107,22 @@ impl RawServer {
     }
 }
 
-/// One live connection of a raw peer.
+/// A connection of a raw peer.
 pub(crate) struct Raw {
     pub(crate) connection: quinn::Connection,
     pub(crate) _endpoint: quinn::Endpoint,
 }
 
 impl Raw {
-    /// Everything on the next one-way stream.
-    pub(crate) async fn hears(&self) -> Vec<u8> {
+    /// Reads the next unidirectional stream to its end.
+    pub(crate) async fn read_stream(&self) -> Vec<u8> {
         let mut stream = soon(self.connection.accept_uni()).await.unwrap();
         soon(stream.read_to_end(64 << 20)).await.unwrap()
     }
 
-    /// Writes `bytes` on a one-way stream and finishes it.
-    pub(crate) async fn say(&self, bytes: &[u8]) {
-        // Closed under our hands: whoever looks at the close decides.
+    /// Writes `bytes` on a unidirectional stream and finishes it.
+    pub(crate) async fn write_stream(&self, bytes: &[u8]) {
+        // The connection may already be closed. The test checks that separately.
         if let Ok(mut stream) = soon(self.connection.open_uni()).await {
             drop(soon(stream.write_all(bytes)).await);
             drop(stream.finish());

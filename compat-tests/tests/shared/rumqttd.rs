@@ -1,4 +1,4 @@
-//! rumqttd, a broker that runs inside this process: 3.1.1 on one port, 5.0 on the other. [D17a]
+//! An in-process rumqttd broker, with MQTT 3.1.1 on one port and 5.0 on another.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,10 +7,11 @@ use std::time::Duration;
 use rumqttd::{Config, ConnectionSettings, RouterConfig, ServerSettings};
 use weida_testkit::{eventually_some, free_port};
 
-/// Starts a broker; gives its ports for 3.1.1 and for 5.0 when both answer. It has no end of its own: its threads end with the
-/// process.
+/// Starts a broker, and returns its 3.1.1 and 5.0 ports once both accept connections. Its threads
+/// run until the process exits.
 ///
-/// A message with properties that reaches a 3.1.1 subscriber panics its 3.1.1 port, so clients use the port of whoever writes.
+/// rumqttd panics when a message with properties reaches a 3.1.1 subscriber, so subscribers must
+/// use the same port as the publisher.
 pub(crate) async fn start() -> (u16, u16) {
     let (v311, v5) = (free_port(), free_port());
     let config = Config {
@@ -25,15 +26,15 @@ pub(crate) async fn start() -> (u16, u16) {
         v5: Some(server("v5", v5)),
         ..Config::default()
     };
-    // It comes back only when it cannot listen, and then the ports say so.
+    // `start` returns only if it cannot listen, which the check below detects.
     std::thread::spawn(move || drop(rumqttd::Broker::new(config).start()));
     for port in [v311, v5] {
         let dial = || async {
             let stream = tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
             stream.ok()
         };
-        let answers = eventually_some(dial, Duration::from_secs(20)).await;
-        assert!(answers.is_some(), "rumqttd does not listen on {port}");
+        let connected = eventually_some(dial, Duration::from_secs(20)).await;
+        assert!(connected.is_some(), "rumqttd does not listen on {port}");
     }
     (v311, v5)
 }

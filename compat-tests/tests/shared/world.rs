@@ -1,23 +1,24 @@
-//! What the scenarios share: a running gateway, the commands beside it, and what its metrics say.
+//! Shared fixtures for end-to-end tests: a gateway process, its commands and its metrics.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use weida_testkit::{Process, Ready, Signal, bin, eventually_some, free_port};
 
-/// Longest that a step of a scenario may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The time limit for one step.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether this is the long tier: the same assertions over the unabridged figures.
+/// Returns whether `WEIDA_LONG` is set, which runs the same assertions with larger workloads.
 pub(crate) fn is_long() -> bool {
     std::env::var_os("WEIDA_LONG").is_some()
 }
 
-/// Prints what was counted, and makes it a row of the long tier's report where the command that writes that asks for one.
+/// Prints a measurement, and appends it as a table row to the file in `WEIDA_REPORT`, if that is
+/// set.
 #[expect(clippy::print_stdout, reason = "the output of a test")]
-pub(crate) fn report(what: &str, result: &str) {
+pub(crate) fn report(label: &str, result: &str) {
     use std::io::Write as _;
-    println!("{what}: {result}");
+    println!("{label}: {result}");
     let Some(rows) = std::env::var_os("WEIDA_REPORT") else {
         return;
     };
@@ -25,13 +26,13 @@ pub(crate) fn report(what: &str, result: &str) {
         .append(true)
         .create(true)
         .open(rows);
-    writeln!(rows.unwrap(), "| {what} | {result} |").unwrap();
+    writeln!(rows.unwrap(), "| {label} | {result} |").unwrap();
 }
 
-/// A gateway process and where it can be reached.
+/// A gateway process and its addresses.
 pub(crate) struct Gateway {
     pub(crate) process: Process,
-    /// 0 without an MQTT listener.
+    /// The MQTT port, or 0 without an MQTT listener.
     pub(crate) mqtt_port: u16,
     /// `weida://sha256:...@127.0.0.1:PORT`, without a path.
     pub(crate) weida: String,
@@ -42,7 +43,7 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// `quickstart` in a fresh folder, every port chosen by the system.
+    /// Runs `quickstart` in a new folder, with ports chosen by the system.
     pub(crate) async fn quickstart(extra: &[&str]) -> Self {
         let process = Process::builder(bin("weida-gateway").unwrap())
             .args(["quickstart", "--data-dir", "data", "--json"])
@@ -56,7 +57,7 @@ impl Gateway {
             ])
             .args(extra)
             .ready(Ready::Line("\"schema\"".to_owned()))
-            .ready_within(PATIENCE)
+            .ready_within(TIMEOUT)
             .grace(Duration::from_secs(12))
             .spawn()
             .await
@@ -84,7 +85,8 @@ impl Gateway {
         }
     }
 
-    /// `run` with this configuration; listeners in it bind port 0 and are found through the admin API.
+    /// Runs the gateway with this configuration. Its listeners can bind port 0, because their
+    /// addresses are read from the admin API.
     pub(crate) async fn run(configuration: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let gateway = Self::run_in(folder.path().to_owned(), configuration).await;
@@ -94,7 +96,7 @@ impl Gateway {
         }
     }
 
-    /// The same in a folder that outlives the process.
+    /// Like [`run`](Self::run), but in a folder that outlives the process.
     pub(crate) async fn run_in(folder: PathBuf, configuration: &str) -> Self {
         std::fs::write(folder.join("gateway.toml"), configuration).unwrap();
         let process = Process::builder(bin("weida-gateway").unwrap())
@@ -109,7 +111,7 @@ impl Gateway {
             ])
             .current_dir(&folder)
             .ready(Ready::Line("ready".to_owned()))
-            .ready_within(PATIENCE)
+            .ready_within(TIMEOUT)
             .grace(Duration::from_secs(12))
             .spawn()
             .await
@@ -126,9 +128,12 @@ impl Gateway {
                 .map(|listener| listener["address"].as_str().unwrap().to_owned())
         };
         let fingerprint = status["fingerprint"].as_str().unwrap().to_owned();
-        let mqtt = bound("mqtt").map_or(0, |at| at.rsplit(':').next().unwrap().parse().unwrap());
-        let weida =
-            bound("weida").map_or_else(String::new, |at| format!("weida://{fingerprint}@{at}"));
+        let mqtt = bound("mqtt").map_or(0, |address| {
+            address.rsplit(':').next().unwrap().parse().unwrap()
+        });
+        let weida = bound("weida").map_or_else(String::new, |address| {
+            format!("weida://{fingerprint}@{address}")
+        });
         Self {
             mqtt_port: mqtt,
             weida,
@@ -139,17 +144,18 @@ impl Gateway {
         }
     }
 
-    /// Where the listener of that name is bound.
+    /// Returns the address of the named listener.
     pub(crate) async fn address(&self, name: &str) -> String {
         let status = http_get(&self.admin, "/api/v1/status").await;
         let status: serde_json::Value = serde_json::from_str(&status).unwrap();
         let listeners = status["listeners"].as_array().unwrap();
-        let found = listeners.iter().find(|it| it["name"] == name);
+        let found = listeners.iter().find(|listener| listener["name"] == name);
         let found = found.unwrap_or_else(|| panic!("no {name} in {status}"));
         found["address"].as_str().unwrap().to_owned()
     }
 
-    /// One series of `/metrics`: name and labels as they stand there.
+    /// Returns the value of one series, given its name and labels exactly as `/metrics` prints
+    /// them.
     pub(crate) async fn metric(&self, series: &str) -> Option<f64> {
         let text = http_get(&self.admin, "/metrics").await;
         text.lines().find_map(|line| {
@@ -166,7 +172,7 @@ impl Gateway {
     pub(crate) async fn metric_reaches(&self, series: &str, value: f64) {
         let reached = eventually_some(
             || async { self.metric(series).await.filter(|now| *now >= value) },
-            PATIENCE,
+            TIMEOUT,
         )
         .await;
         if reached.is_none() {
@@ -174,7 +180,7 @@ impl Gateway {
         }
     }
 
-    /// Names and labels of every series.
+    /// Returns the name and labels of every series.
     pub(crate) async fn series(&self) -> std::collections::BTreeSet<String> {
         let page = http_get(&self.admin, "/metrics").await;
         let lines = page.lines().filter(|line| !line.starts_with('#'));
@@ -182,26 +188,26 @@ impl Gateway {
         names.map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// All series of one name together; the name stands without its prefix.
+    /// Returns the sum of all series of a metric, named without its prefix.
     pub(crate) async fn sum(&self, name: &str) -> f64 {
         sum(&http_get(&self.admin, "/metrics").await, name)
     }
 
-    /// The conservation row of every route: what came in has ended in exactly one place.
-    pub(crate) async fn law_holds(&self) {
+    /// Asserts that every received message is counted as finished, in flight or queued.
+    pub(crate) async fn assert_counters_balance(&self) {
         let text = http_get(&self.admin, "/metrics").await;
         let sum = |name: &str| sum(&text, name);
         let received = sum("route_received_total");
-        let ended = sum("route_delivered_total")
+        let finished = sum("route_delivered_total")
             + sum("route_filtered_total")
             + sum("route_dropped_total")
             + sum("route_dead_lettered_total")
             + sum("route_requeued_total")
             + sum("route_expired_total");
-        let here = sum("route_in_flight") + sum("route_queued");
+        let pending = sum("route_in_flight") + sum("route_queued");
         assert!(
-            (received - ended - here).abs() < 0.5,
-            "received {received}, finished {ended}, pending {here}\n{text}"
+            (received - finished - pending).abs() < 0.5,
+            "received {received}, finished {finished}, pending {pending}\n{text}"
         );
     }
 }
@@ -219,7 +225,7 @@ fn sum(metrics: &str, name: &str) -> f64 {
 }
 
 fn admin_address(configuration: &str) -> String {
-    // The listeners' ports come from the system; the admin's is named by the scenario.
+    // The admin address must be fixed, because it is needed to find the other ports.
     let named = configuration
         .lines()
         .skip_while(|line| line.trim() != "[admin]")
@@ -236,17 +242,17 @@ fn admin_address(configuration: &str) -> String {
     format!("http://{address}")
 }
 
-/// GET over a fresh connection; the body.
+/// Sends a GET request on a new connection, and returns the body.
 pub(crate) async fn http_get(base: &str, path: &str) -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let address = base.strip_prefix("http://").unwrap();
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    let answer = String::from_utf8(answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    let response = String::from_utf8(response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
     if head
         .to_ascii_lowercase()
@@ -271,8 +277,8 @@ fn unchunk(mut body: &str) -> String {
     whole
 }
 
-/// A command that runs to its end: exit code, stdout, stderr.
-pub(crate) async fn finish(
+/// Runs a command to completion, and returns its exit code, stdout and stderr.
+pub(crate) async fn run_command(
     program: impl AsRef<std::ffi::OsStr>,
     arguments: &[&str],
     stdin: &[u8],
@@ -282,16 +288,16 @@ pub(crate) async fn finish(
         .spawn()
         .await
         .unwrap();
-    // A command that was refused ends without reading the rest.
+    // A command that fails may exit without reading its input.
     let _: std::io::Result<()> = process.write_stdin(stdin);
     process.close_stdin();
     let status = process
-        .wait(PATIENCE)
+        .wait(TIMEOUT)
         .await
         .unwrap()
         .expect("the command ends");
-    // The readers have seen the end of both pipes once the process is reaped; give the last lines their moment.
-    let quiet = weida_testkit::eventually(|| !process.is_running(), PATIENCE).await;
+    // Wait until the readers have drained both pipes.
+    let quiet = weida_testkit::eventually(|| !process.is_running(), TIMEOUT).await;
     assert!(quiet);
     (
         status.code(),
@@ -300,7 +306,7 @@ pub(crate) async fn finish(
     )
 }
 
-/// The Python of the test environment.
+/// Returns the Python interpreter of the test environment.
 pub(crate) fn python() -> PathBuf {
     let venv = std::env::var_os("WEIDA_VENV").map_or_else(
         || {
@@ -321,7 +327,7 @@ pub(crate) fn python() -> PathBuf {
     python
 }
 
-/// A client script of this package.
+/// Returns the path of a script in `clients/`.
 pub(crate) fn script(name: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("clients")
@@ -331,7 +337,7 @@ pub(crate) fn script(name: &str) -> String {
         .to_owned()
 }
 
-pub(crate) fn common(rest: &str) -> String {
+pub(crate) fn base_config(rest: &str) -> String {
     format!(
         r##"
 [gateway]
@@ -356,7 +362,7 @@ bind = "127.0.0.1:{admin}"
     )
 }
 
-pub(crate) async fn ended(gateway: &mut Gateway, within: Duration) -> Option<i32> {
+pub(crate) async fn wait_for_exit(gateway: &mut Gateway, within: Duration) -> Option<i32> {
     let status = gateway.process.wait(within).await.unwrap();
     status.expect("the gateway exits in time").code()
 }
@@ -367,7 +373,7 @@ pub(crate) fn reloads(result: &str) -> String {
     format!("weida_gateway_reloads_total{{result=\"{result}\"}}")
 }
 
-/// Writes another configuration and asks the gateway to read it.
+/// Replaces the configuration file and sends SIGHUP.
 pub(crate) fn reload(gateway: &mut Gateway, folder: &Path, configuration: &str) {
     std::fs::write(folder.join("gateway.toml"), configuration).unwrap();
     gateway.process.signal(Signal::Hup).unwrap();

@@ -217,7 +217,7 @@ fn there_is_one_of_each_stack() {
 }
 
 #[test]
-fn s8_30_the_runtime_has_no_session_type() {
+fn the_runtime_has_no_session_type() {
     let runtime = concat!(env!("CARGO_MANIFEST_DIR"), "/../weida");
     let mut files = Vec::new();
     collect(runtime.as_ref(), &mut files);

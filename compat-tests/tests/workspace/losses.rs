@@ -1,5 +1,5 @@
-//! A loss is named, never absorbed: each protocol's page lists what is lost, and by which test everybody can see it.
-//! [weida BR-5]
+//! A loss is named, never absorbed: each protocol's page lists what is lost, and by which test
+//! everybody can see it.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,7 @@ fn losses(page: &str) -> Vec<[String; 3]> {
 }
 
 #[test]
-fn br_5_every_numbered_loss_has_a_test_that_shows_it() {
+fn every_numbered_loss_has_a_test_that_shows_it() {
     let pages = ["mqtt", "nats", "amqp"].map(|protocol| {
         let page = root().join(format!("docs/protocols/{protocol}.md"));
         let losses = losses(&std::fs::read_to_string(page).unwrap());

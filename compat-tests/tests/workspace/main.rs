@@ -1,4 +1,5 @@
-//! Rules for the whole workspace: allowed dependencies, one version of each stack, no ignored tests.
+//! Rules for the whole workspace: allowed dependencies, one version of each stack, no ignored
+//! tests.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 

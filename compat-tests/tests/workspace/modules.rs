@@ -1,4 +1,5 @@
-//! The structure of the gateway: no cycles between its modules, and no protocol outside the registry.
+//! The structure of the gateway: no cycles between its modules, and no protocol outside the
+//! registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -14,8 +14,8 @@ use weida_zmq::{
 };
 use zeromq::{Socket, SocketRecv, SocketSend, ZmqError, ZmqMessage};
 
-const LIMIT: Duration = Duration::from_secs(30);
-const ANYWHERE: &str = "tcp://127.0.0.1:0";
+const TIMEOUT: Duration = Duration::from_secs(30);
+const ANY_PORT: &str = "tcp://127.0.0.1:0";
 
 /// Messages of one and of several frames, small and large.
 fn messages() -> Vec<Vec<Bytes>> {
@@ -28,13 +28,14 @@ fn messages() -> Vec<Vec<Bytes>> {
     ]
 }
 
-fn theirs(frames: &[Bytes]) -> ZmqMessage {
+fn to_zeromq(frames: &[Bytes]) -> ZmqMessage {
     ZmqMessage::try_from(frames.to_vec()).unwrap()
 }
 
-/// Sends as their type does. Bound, it learns of us a moment after we know of it, and gives messages back until then.
+/// Sends on a `zeromq` socket. A bound socket returns messages until it has registered the peer, so
+/// this retries.
 async fn send(socket: &mut impl SocketSend, frames: &[Bytes]) {
-    while let Err(error) = socket.send(theirs(frames)).await {
+    while let Err(error) = socket.send(to_zeromq(frames)).await {
         assert!(
             matches!(error, ZmqError::ReturnToSender { .. }),
             "{error:?}"
@@ -43,7 +44,7 @@ async fn send(socket: &mut impl SocketSend, frames: &[Bytes]) {
     }
 }
 
-/// Connects a pair of sockets, once with us bound and once with them, and runs the scene.
+/// Connects two sockets and runs the scenario twice, once with each side bound.
 macro_rules! both_ways {
     ($ours:ident, $theirs:ident, |$us:pat_param, $them:ident| $scene:expr) => {
         for we_bind in [true, false] {
@@ -54,10 +55,10 @@ macro_rules! both_ways {
                 let endpoint = socket.bind("tcp://127.0.0.1:*").unwrap();
                 $them.connect(endpoint.as_str()).await.unwrap();
             } else {
-                let endpoint = $them.bind(ANYWHERE).await.unwrap();
+                let endpoint = $them.bind(ANY_PORT).await.unwrap();
                 socket.connect(endpoint.to_string()).unwrap();
             }
-            let connected = timeout(LIMIT, socket.wait_for_peers(1)).await;
+            let connected = timeout(TIMEOUT, socket.wait_for_peers(1)).await;
             connected.unwrap().unwrap();
             println!(
                 "{} {} we_bind={we_bind}",
@@ -65,13 +66,13 @@ macro_rules! both_ways {
                 stringify!($theirs)
             );
             let $us = socket;
-            timeout(LIMIT, async { $scene }).await.unwrap();
+            timeout(TIMEOUT, async { $scene }).await.unwrap();
         }
     };
 }
 
 #[tokio::test]
-async fn zmq_21_2_zeromq_crate_push_and_pull() {
+async fn zeromq_crate_push_and_pull() {
     both_ways!(PushSocket, PullSocket, |us, them| {
         for frames in messages() {
             us.send(Message::multipart(frames.clone())).await.unwrap();
@@ -87,7 +88,7 @@ async fn zmq_21_2_zeromq_crate_push_and_pull() {
 }
 
 #[tokio::test]
-async fn zmq_21_2_zeromq_crate_req_and_rep() {
+async fn zeromq_crate_req_and_rep() {
     both_ways!(ReqSocket, RepSocket, |mut us, them| {
         for frames in messages() {
             us.send(Message::multipart(frames.clone())).await.unwrap();
@@ -107,7 +108,7 @@ async fn zmq_21_2_zeromq_crate_req_and_rep() {
 }
 
 #[tokio::test]
-async fn zmq_21_2_zeromq_crate_dealer_and_router() {
+async fn zeromq_crate_dealer_and_router() {
     both_ways!(DealerSocket, RouterSocket, |us, them| {
         for frames in messages() {
             us.send(Message::multipart(frames.clone())).await.unwrap();
@@ -135,7 +136,7 @@ async fn zmq_21_2_zeromq_crate_dealer_and_router() {
 }
 
 #[tokio::test]
-async fn zmq_21_2_zeromq_crate_subscribes_to_us() {
+async fn zeromq_crate_subscribes_to_us() {
     both_ways!(PubSocket, SubSocket, |us, them| {
         them.subscribe("topic").await.unwrap();
         us.wait_for_subscribers(b"topic", 1).await.unwrap();
@@ -158,7 +159,7 @@ async fn zmq_21_2_zeromq_crate_subscribes_to_us() {
 }
 
 #[tokio::test]
-async fn zmq_21_2_zeromq_crate_publishes_to_us() {
+async fn zeromq_crate_publishes_to_us() {
     both_ways!(SubSocket, XPubSocket, |us, them| {
         us.subscribe("topic").unwrap();
         assert_eq!(them.recv().await.unwrap().into_vec(), [&b"\x01topic"[..]]);
@@ -170,11 +171,11 @@ async fn zmq_21_2_zeromq_crate_publishes_to_us() {
     });
     both_ways!(XSubSocket, PubSocket, |us, them| {
         us.subscribe("topic").await.unwrap();
-        // PUB does not say when it has heard: the first message that passes shows it.
+        // PUB does not report subscriptions, so send until a message arrives.
         loop {
             them.send("topic 1".into()).await.unwrap();
-            let passed = timeout(Duration::from_millis(20), us.recv()).await;
-            if let Ok(message) = passed {
+            let received = timeout(Duration::from_millis(20), us.recv()).await;
+            if let Ok(message) = received {
                 assert_eq!(message.unwrap().first(), "topic 1");
                 break;
             }

@@ -1,13 +1,13 @@
-//! What a subscriber of the `zeromq` crate sees when our XPUB refuses it.
+//! The behavior of a `zeromq` crate subscriber that an XPUB socket refuses.
 
 use tokio::time::timeout;
 use weida_zmq::{Context, RefuseOutcome, SocketOptions, XPubEvent, XPubSocket};
 
-use crate::LIMIT;
+use crate::TIMEOUT;
 
-/// The `zeromq` crate announces ZMTP 3.0: it hears no reason, only the end, comes back by itself and is slowed down.
+/// The `zeromq` crate announces ZMTP 3.0, so it receives no ERROR. It reconnects automatically.
 #[tokio::test]
-async fn zmq_14_the_zeromq_crate_is_closed_without_a_reason_and_comes_back() {
+async fn zeromq_crate_is_closed_without_a_reason_and_reconnects() {
     use zeromq::{Socket, SocketRecv};
 
     let context = Context::new();
@@ -29,7 +29,7 @@ async fn zmq_14_the_zeromq_crate_is_closed_without_a_reason_and_comes_back() {
         }
     };
     tokio::select! {
-        () = async { timeout(LIMIT, refuse).await.unwrap() } => {}
+        () = async { timeout(TIMEOUT, refuse).await.unwrap() } => {}
         leaked = refused.recv() => panic!("{leaked:?}"),
     }
     assert_eq!(xpub.counters().refused, 3);

@@ -1,4 +1,4 @@
-//! What happens around a connection with each libzmq: late binds, restarts on either side, high-water marks. [zmq 21]
+//! Late binds, restarts and high-water marks with each libzmq build.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use weida_zmq::{
     Context, LiveOption, Message, PubSocket, PullSocket, PushSocket, SocketOptions, SubSocket,
 };
 
-use crate::peer::{LIMIT, Library, Peer};
+use crate::peer::{Library, LibzmqPeer, TIMEOUT};
 
 const SIZE: usize = 1000;
 
@@ -21,7 +21,7 @@ fn numbered(number: usize) -> Message {
     ])
 }
 
-fn fast() -> SocketOptions {
+fn fast_reconnect() -> SocketOptions {
     let mut options = SocketOptions::default();
     options.reconnect_ivl = Some(Duration::from_millis(10));
     options
@@ -31,12 +31,12 @@ fn free_endpoint() -> String {
     format!("tcp://{}", free_address())
 }
 
-/// We send before anybody is bound, and again after the peer was replaced by another one at the same place.
+/// Sends before the peer has bound, and again after each restart of the peer.
 async fn late_bind_and_restart(library: Library) {
-    let mut peer = Peer::start(library).await;
+    let mut peer = LibzmqPeer::start(library).await;
     let endpoint = free_endpoint();
     let context = Context::new();
-    let push = PushSocket::with_options(&context, fast()).unwrap();
+    let push = PushSocket::with_options(&context, fast_reconnect()).unwrap();
     push.connect(&endpoint).unwrap();
     for _ in 0..3 {
         for number in 0..10 {
@@ -44,28 +44,28 @@ async fn late_bind_and_restart(library: Library) {
         }
         let job =
             json!({"type": "PULL", "do": "receive", "bind": endpoint, "count": 10, "size": SIZE});
-        peer.job(&job).await;
-        assert_eq!(peer.done().await, json!(10));
-        // The peer closes its socket now; what is sent next must not meet the old one.
+        peer.start_job(&job).await;
+        assert_eq!(peer.finish_job().await, json!(10));
+        // Wait for the disconnect, so that the next messages do not go to the old socket.
         while !push.peers().is_empty() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 }
 
-/// A libzmq subscriber keeps its subscriptions over our restarts, and ours over those of libzmq.
+/// Checks that subscriptions survive publisher restarts, with libzmq in either role.
 async fn subscriptions_over_restarts(library: Library) {
-    let mut peer = Peer::start(library).await;
+    let mut peer = LibzmqPeer::start(library).await;
     let endpoint = free_endpoint();
     let job = json!({
         "type": "SUB", "do": "receive", "connect": endpoint, "subscribe": ["topic"], "count": 30, "size": SIZE,
     });
-    peer.job(&job).await;
+    peer.start_job(&job).await;
     for round in 0..3 {
         let context = Context::new();
         let publisher = PubSocket::new(&context).unwrap();
         publisher.bind(&endpoint).unwrap();
-        timeout(LIMIT, publisher.wait_for_subscribers(b"topic", 1))
+        timeout(TIMEOUT, publisher.wait_for_subscribers(b"topic", 1))
             .await
             .unwrap()
             .unwrap();
@@ -73,35 +73,35 @@ async fn subscriptions_over_restarts(library: Library) {
         for number in 0..10 {
             publisher.send(numbered(round * 10 + number)).await.unwrap();
         }
-        publisher.close(Some(LIMIT)).await;
+        publisher.close(Some(TIMEOUT)).await;
     }
-    assert_eq!(peer.done().await, json!(30));
+    assert_eq!(peer.finish_job().await, json!(30));
 
     let context = Context::new();
-    let sub = SubSocket::with_options(&context, fast()).unwrap();
+    let sub = SubSocket::with_options(&context, fast_reconnect()).unwrap();
     sub.subscribe("topic").unwrap();
     let endpoint = free_endpoint();
     sub.connect(&endpoint).unwrap();
     for _ in 0..3 {
         let job =
             json!({"type": "XPUB", "do": "publish", "bind": endpoint, "count": 10, "size": SIZE});
-        peer.job(&job).await;
+        peer.start_job(&job).await;
         for number in 0..10 {
-            let message = timeout(LIMIT, sub.recv()).await.unwrap().unwrap();
+            let message = timeout(TIMEOUT, sub.recv()).await.unwrap().unwrap();
             assert_eq!(message, numbered(number));
         }
-        assert_eq!(peer.done().await, json!(10));
+        assert_eq!(peer.finish_job().await, json!(10));
         while !sub.peers().is_empty() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 }
 
-/// Marks on either side stop the sender, and everything that was taken arrives.
-async fn marks(library: Library) {
-    let mut peer = Peer::start(library).await;
+/// Checks that the high-water marks block the sender and that no queued message is lost.
+async fn high_water_marks(library: Library) {
+    let mut peer = LibzmqPeer::start(library).await;
     let context = Context::new();
-    let mut options = fast();
+    let mut options = fast_reconnect();
     options.send_hwm = 10;
     options.send_timeout = Some(Duration::from_millis(300));
     let push = PushSocket::with_options(&context, options).unwrap();
@@ -110,7 +110,7 @@ async fn marks(library: Library) {
         "type": "PULL", "do": "receive", "connect": endpoint.as_str(), "count": 1000, "size": SIZE * 100, "hold": true,
         "options": {"RCVHWM": 10},
     });
-    peer.job(&job).await;
+    peer.start_job(&job).await;
     let large = |number: usize| {
         Message::multipart([
             b"topic".to_vec(),
@@ -125,50 +125,50 @@ async fn marks(library: Library) {
     }
     assert!(sent >= 20, "{sent}");
     push.set_option(LiveOption::SendTimeout(None)).unwrap();
-    peer.go().await;
+    peer.resume().await;
     for number in sent..1000 {
-        timeout(LIMIT, push.send(large(number)))
+        timeout(TIMEOUT, push.send(large(number)))
             .await
             .unwrap()
             .unwrap();
     }
-    assert_eq!(peer.done().await, json!(1000));
+    assert_eq!(peer.finish_job().await, json!(1000));
     drop(push);
 
-    let mut options = fast();
+    let mut options = fast_reconnect();
     options.recv_hwm = 10;
     let pull = PullSocket::with_options(&context, options).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let job = json!({
         "type": "PUSH", "do": "flood", "connect": endpoint.as_str(), "size": SIZE * 100, "options": {"SNDHWM": 10},
     });
-    peer.job(&job).await;
-    // Nobody receives meanwhile: the peer is stopped by us.
-    let taken = peer.done().await.as_u64().unwrap();
-    assert!((20..5000).contains(&taken), "{taken}");
-    for number in 0..usize::try_from(taken).unwrap() {
-        let message = timeout(LIMIT, pull.recv()).await.unwrap().unwrap();
+    peer.start_job(&job).await;
+    // The test does not receive yet, so backpressure stops the peer.
+    let queued = peer.finish_job().await.as_u64().unwrap();
+    assert!((20..5000).contains(&queued), "{queued}");
+    for number in 0..usize::try_from(queued).unwrap() {
+        let message = timeout(TIMEOUT, pull.recv()).await.unwrap().unwrap();
         assert_eq!(message, large(number));
     }
 }
 
 #[tokio::test]
-async fn zmq_21_2_late_bind_and_restarts_of_libzmq() {
+async fn late_bind_and_restarts_of_libzmq() {
     for library in Library::BOTH {
         late_bind_and_restart(library).await;
     }
 }
 
 #[tokio::test]
-async fn zmq_21_2_subscriptions_outlive_restarts_on_both_sides() {
+async fn subscriptions_outlive_restarts_on_both_sides() {
     for library in Library::BOTH {
         subscriptions_over_restarts(library).await;
     }
 }
 
 #[tokio::test]
-async fn zmq_21_2_marks_of_both_sides_stop_the_sender() {
+async fn high_water_marks_block_the_sender() {
     for library in Library::BOTH {
-        marks(library).await;
+        high_water_marks(library).await;
     }
 }

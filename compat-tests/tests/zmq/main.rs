@@ -1,4 +1,5 @@
-//! weida-zmq against two builds of libzmq: the one in pyzmq, and the system's through C.
+//! Interoperability of `weida-zmq` with two builds of libzmq: the one in pyzmq, and the system's
+//! through a C program.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 #![expect(

@@ -1,4 +1,5 @@
-//! Every pairing, both ways round, over tcp and ipc, with every mechanism. [zmq 18, 21]
+//! Every compatible pair of socket types, with either side binding, over TCP and IPC, with every
+//! mechanism.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,12 @@ use weida_zmq::{
     XSubSocket,
 };
 
-use crate::peer::{Keys, LIMIT, Library, Peer};
+use crate::peer::{CurveKeys, Library, LibzmqPeer, TIMEOUT};
 
 const COUNT: u64 = 10;
 const SIZE: u64 = 300;
 
-/// Any socket of ours by one name.
+/// Defines an enum over all socket types.
 macro_rules! any {
     ($($name:ident($socket:ident)),* $(,)?) => {
         enum Any { $($name($socket),)* }
@@ -42,7 +43,7 @@ any! {
 }
 
 impl Any {
-    fn make(kind: &str, options: SocketOptions) -> Self {
+    fn new(kind: &str, options: SocketOptions) -> Self {
         let context = Context::new();
         match kind {
             "PUSH" => Self::Push(PushSocket::with_options(&context, options).unwrap()),
@@ -100,8 +101,8 @@ impl Any {
             .collect()
     }
 
-    /// Does our half of a job.
-    async fn act(&mut self, act: &str, head: &[&str], size: u64) {
+    /// Runs this side of a job.
+    async fn run(&mut self, action: &str, head: &[&str], size: u64) {
         let numbered = |number: u64| {
             let mut frames: Vec<Vec<u8>> =
                 head.iter().map(|part| part.as_bytes().to_vec()).collect();
@@ -117,11 +118,11 @@ impl Any {
             Self::Pub(socket) => socket.wait_for_subscribers(b"topic", 1).await.unwrap(),
             Self::XPub(socket) => socket.wait_for_subscribers(b"topic", 1).await.unwrap(),
             Self::XSub(socket) => socket.subscribe("topic").await.unwrap(),
-            Self::Router(_) if act == "ask" => self.connected().await,
+            Self::Router(_) if action == "ask" => self.connected().await,
             _ => {}
         }
         for number in 0..COUNT {
-            match act {
+            match action {
                 "send" => self.send(numbered(number)).await,
                 "receive" => assert_eq!(self.recv().await, numbered(number)),
                 "echo" => {
@@ -138,7 +139,8 @@ impl Any {
     }
 }
 
-/// Our type and act, their type and act, and what stands before the frames of whoever asks.
+/// Test cases: local socket type and action, libzmq's socket type and action, and the frames that
+/// precede each request.
 const PAIRINGS: &[(&str, &str, &str, &str, &[&str])] = &[
     ("PUSH", "send", "PULL", "receive", &[]),
     ("PULL", "receive", "PUSH", "send", &[]),
@@ -161,7 +163,7 @@ const PAIRINGS: &[(&str, &str, &str, &str, &[&str])] = &[
     ("PAIR", "echo", "PAIR", "ask", &[]),
 ];
 
-fn security(mechanism: &str, server: bool, keys: &Keys) -> Security {
+fn security(mechanism: &str, server: bool, keys: &CurveKeys) -> Security {
     match (mechanism, server) {
         ("PLAIN", true) => {
             let users = BTreeMap::from([(b"ann".to_vec(), b"secret".to_vec().into())]);
@@ -184,27 +186,28 @@ fn security(mechanism: &str, server: bool, keys: &Keys) -> Security {
 }
 
 async fn all_pairings(library: Library, mechanism: &str) {
-    let mut peer = Peer::start(library).await;
-    let keys = Keys::new();
-    for (kind, act, their_kind, their_act, head) in PAIRINGS {
+    let mut peer = LibzmqPeer::start(library).await;
+    let keys = CurveKeys::new();
+    for (kind, action, their_kind, their_action, head) in PAIRINGS {
         for transport in ["tcp", "ipc"] {
             for we_bind in [true, false] {
                 let case = format!(
-                    "{kind}-{their_kind} {their_act} {transport} {mechanism} we_bind={we_bind}"
+                    "{kind}-{their_kind} {their_action} {transport} {mechanism} we_bind={we_bind}"
                 );
                 if *their_kind == "REQ" && !we_bind && mechanism != "NULL" {
-                    // A libzmq REQ that is the security server never receives a reply, not even from libzmq.
+                    // A libzmq REQ that is the security server never receives a reply, not even
+                    // from libzmq.
                     continue;
                 }
                 println!("{case}");
                 let mut options = SocketOptions::default();
                 options.security = security(mechanism, we_bind, &keys);
-                let mut socket = Any::make(kind, options);
+                let mut socket = Any::new(kind, options);
                 let mut job = json!({
-                    "type": their_kind, "do": their_act, "mechanism": mechanism, "server": !we_bind,
+                    "type": their_kind, "do": their_action, "mechanism": mechanism, "server": !we_bind,
                     "keys": keys.to_json(), "count": COUNT, "size": SIZE,
                 });
-                if *their_act == "ask" {
+                if *their_action == "ask" {
                     job["head"] = json!(head);
                 }
                 if *their_kind == "SUB" {
@@ -220,7 +223,7 @@ async fn all_pairings(library: Library, mechanism: &str) {
                         "ipc://*"
                     };
                     job["connect"] = json!(socket.bind(endpoint));
-                    peer.job(&job).await;
+                    peer.start_job(&job).await;
                 } else {
                     let endpoint = if transport == "tcp" {
                         "tcp://127.0.0.1:*"
@@ -228,15 +231,15 @@ async fn all_pairings(library: Library, mechanism: &str) {
                         "ipc://*"
                     };
                     job["bind"] = json!(endpoint);
-                    socket.connect(&peer.job(&job).await);
+                    socket.connect(&peer.start_job(&job).await);
                 }
                 timeout(
-                    LIMIT,
-                    socket.act(act, if *act == "ask" { head } else { &[] }, SIZE),
+                    TIMEOUT,
+                    socket.run(action, if *action == "ask" { head } else { &[] }, SIZE),
                 )
                 .await
                 .unwrap_or_else(|_| panic!("{case}"));
-                assert_eq!(peer.done().await, json!(COUNT), "{case}");
+                assert_eq!(peer.finish_job().await, json!(COUNT), "{case}");
             }
         }
     }
@@ -252,40 +255,42 @@ macro_rules! pairings {
 }
 
 pairings! {
-    zmq_21_2_every_pairing_with_libzmq_in_clear: Wheel "NULL",
+    zmq_21_2_every_pairing_with_libzmq_with_null: Wheel "NULL",
     zmq_21_2_every_pairing_with_libzmq_with_plain: Wheel "PLAIN",
     zmq_21_2_every_pairing_with_libzmq_with_curve: Wheel "CURVE",
-    zmq_21_2_every_pairing_with_libzmq_of_debian_in_clear: Debian "NULL",
-    zmq_21_2_every_pairing_with_libzmq_of_debian_with_plain: Debian "PLAIN",
-    zmq_21_2_every_pairing_with_libzmq_of_debian_with_curve: Debian "CURVE",
+    zmq_21_2_every_pairing_with_debian_libzmq_with_null: Debian "NULL",
+    zmq_21_2_every_pairing_with_debian_libzmq_with_plain: Debian "PLAIN",
+    zmq_21_2_every_pairing_with_debian_libzmq_with_curve: Debian "CURVE",
 }
 
-/// Frames of 64 MiB less what else is in the message, both ways.
+/// Sends messages of almost 64 MiB in both directions.
 #[tokio::test]
-async fn zmq_21_2_large_frames_pass_both_ways() {
-    let mut peer = Peer::start(Library::Wheel).await;
+async fn large_frames_pass_both_ways() {
+    let mut peer = LibzmqPeer::start(Library::Wheel).await;
     let size = 64 * 1024 * 1024 - 100;
-    for (kind, act, their_kind, their_act) in [
+    for (kind, action, their_kind, their_action) in [
         ("PUSH", "send", "PULL", "receive"),
         ("PULL", "receive", "PUSH", "send"),
     ] {
         let mut options = SocketOptions::default();
-        // Ten of them are above what is queued by default.
+        // Ten such messages exceed the default `queue_bytes`.
         options.queue_bytes = 1 << 30;
-        let mut socket = Any::make(kind, options);
+        let mut socket = Any::new(kind, options);
         let job: Value = json!({
-            "type": their_kind, "do": their_act, "connect": socket.bind("tcp://127.0.0.1:*"), "count": COUNT, "size": size,
+            "type": their_kind, "do": their_action, "connect": socket.bind("tcp://127.0.0.1:*"), "count": COUNT, "size": size,
         });
-        peer.job(&job).await;
-        timeout(LIMIT, socket.act(act, &[], size)).await.unwrap();
-        assert_eq!(peer.done().await, json!(COUNT));
+        peer.start_job(&job).await;
+        timeout(TIMEOUT, socket.run(action, &[], size))
+            .await
+            .unwrap();
+        assert_eq!(peer.finish_job().await, json!(COUNT));
     }
 }
 
-/// libzmq answers our PINGs and we answer its own, for many intervals.
+/// Both sides reply to PINGs while a REQ/REP exchange is idle.
 #[tokio::test]
-async fn zmq_19_7_heartbeats_and_lock_step_live_together() {
-    let mut peer = Peer::start(Library::Wheel).await;
+async fn heartbeats_keep_an_idle_req_connected() {
+    let mut peer = LibzmqPeer::start(Library::Wheel).await;
     let mut options = SocketOptions::default();
     options.heartbeat_ivl = std::time::Duration::from_millis(20);
     options.heartbeat_ttl = std::time::Duration::from_secs(1);
@@ -293,7 +298,7 @@ async fn zmq_19_7_heartbeats_and_lock_step_live_together() {
     let mut req = ReqSocket::with_options(&context, options).unwrap();
     let mut monitor = req.monitor(weida_zmq::EventKind::Disconnected as u32);
     let endpoint = peer
-        .job(&json!({
+        .start_job(&json!({
             "type": "REP", "do": "echo", "bind": "tcp://127.0.0.1:*", "count": 10,
             "options": {"HEARTBEAT_IVL": 20, "HEARTBEAT_TTL": 1000},
         }))
@@ -302,10 +307,10 @@ async fn zmq_19_7_heartbeats_and_lock_step_live_together() {
     for number in 0..10 {
         req.send(number.to_string()).await.unwrap();
         assert_eq!(
-            timeout(LIMIT, req.recv()).await.unwrap().unwrap().first(),
+            timeout(TIMEOUT, req.recv()).await.unwrap().unwrap().first(),
             number.to_string().as_bytes()
         );
-        // Five intervals of silence between the requests are what is tested.
+        // Stay idle for five heartbeat intervals.
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         let event = timeout(std::time::Duration::ZERO, monitor.next()).await;
         assert!(event.is_err(), "{event:?}");
@@ -315,6 +320,6 @@ async fn zmq_19_7_heartbeats_and_lock_step_live_together() {
         }
     }
     req.send("9").await.unwrap();
-    timeout(LIMIT, req.recv()).await.unwrap().unwrap();
-    peer.done().await;
+    timeout(TIMEOUT, req.recv()).await.unwrap().unwrap();
+    peer.finish_job().await;
 }

@@ -1,4 +1,4 @@
-//! A process with libzmq that does one job after the other.
+//! A libzmq peer in a child process, which runs jobs that are described in JSON.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,10 +9,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-/// Longest wait for anything.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+/// Timeout for every wait in these tests.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which libzmq, and what drives it.
+/// The libzmq build to test against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Library {
     /// The build inside pyzmq.
@@ -25,18 +25,18 @@ impl Library {
     pub(crate) const BOTH: [Self; 2] = [Self::Wheel, Self::Debian];
 }
 
-pub(crate) struct Peer {
+pub(crate) struct LibzmqPeer {
     library: Library,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
     _process: Child,
 }
 
-impl Peer {
+impl LibzmqPeer {
     pub(crate) async fn start(library: Library) -> Self {
         let clients = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
-        // The program may go once it runs.
-        let folder = tempfile::tempdir().unwrap();
+        // The binary can be deleted once it has started.
+        let dir = tempfile::tempdir().unwrap();
         let mut command = match library {
             Library::Wheel => {
                 let mut command = Command::new(python());
@@ -45,7 +45,7 @@ impl Peer {
             }
             Library::Debian => {
                 let source = clients.join("zmq_peer.c");
-                compiled(&source, folder.path()).await
+                compile(&source, dir.path()).await
             }
         };
         let mut process = command
@@ -60,43 +60,43 @@ impl Peer {
             output: BufReader::new(process.stdout.take().unwrap()).lines(),
             _process: process,
         };
-        println!("libzmq {}", peer.answer().await["version"]);
+        println!("libzmq {}", peer.read_reply().await["version"]);
         peer
     }
 
-    /// Starts a job; comes back with the endpoint of its socket.
-    pub(crate) async fn job(&mut self, job: &Value) -> String {
+    /// Starts a job and returns the endpoint of its socket.
+    pub(crate) async fn start_job(&mut self, job: &Value) -> String {
         let line = match self.library {
             Library::Wheel => job.to_string(),
-            Library::Debian => words(job),
+            Library::Debian => to_key_values(job),
         };
-        self.say(&line).await;
-        let answer = self.answer().await;
-        answer["bound"]
+        self.write_line(&line).await;
+        let reply = self.read_reply().await;
+        reply["bound"]
             .as_str()
-            .unwrap_or_else(|| panic!("{job}: {answer}"))
+            .unwrap_or_else(|| panic!("{job}: {reply}"))
             .to_owned()
     }
 
-    /// Lets a job go on that was to `hold`.
-    pub(crate) async fn go(&mut self) {
-        self.say("").await;
+    /// Resumes a job that was started with `hold`.
+    pub(crate) async fn resume(&mut self) {
+        self.write_line("").await;
     }
 
-    async fn say(&mut self, line: &str) {
+    async fn write_line(&mut self, line: &str) {
         let line = format!("{line}\n");
         self.input.write_all(line.as_bytes()).await.unwrap();
     }
 
-    /// Waits for the end of the job.
-    pub(crate) async fn done(&mut self) -> Value {
-        let answer = self.answer().await;
-        assert!(answer["error"].is_null(), "{answer}");
-        answer["done"].clone()
+    /// Waits for the job to finish and returns its result.
+    pub(crate) async fn finish_job(&mut self) -> Value {
+        let reply = self.read_reply().await;
+        assert!(reply["error"].is_null(), "{reply}");
+        reply["done"].clone()
     }
 
-    async fn answer(&mut self) -> Value {
-        let line = timeout(LIMIT, self.output.next_line())
+    async fn read_reply(&mut self) -> Value {
+        let line = timeout(TIMEOUT, self.output.next_line())
             .await
             .expect("timed out")
             .unwrap();
@@ -104,14 +104,14 @@ impl Peer {
     }
 }
 
-/// A job as `key=value` words.
-fn words(job: &Value) -> String {
+/// Encodes a job as `key=value` pairs for the C peer.
+fn to_key_values(job: &Value) -> String {
     let mut line = String::new();
-    let mut word = |key: &str, value: &Value| {
+    let mut push_pair = |key: &str, value: &Value| {
         let value = match value {
             Value::String(text) => text.clone(),
-            Value::Bool(on) => u8::from(*on).to_string(),
-            // None has a list of more than one here.
+            Value::Bool(flag) => u8::from(*flag).to_string(),
+            // Jobs for the C peer never have more than one list item.
             Value::Array(list) => match list.first() {
                 Some(first) => first.as_str().unwrap().to_owned(),
                 None => return,
@@ -123,25 +123,26 @@ fn words(job: &Value) -> String {
     for (key, value) in job.as_object().unwrap() {
         match (key.as_str(), value) {
             ("keys", keys) => {
-                word("server_key", &keys["server"]);
-                word("client_key", &keys["client"]);
-                word("server_secret", &keys["server_secret"]);
-                word("client_secret", &keys["client_secret"]);
+                push_pair("server_key", &keys["server"]);
+                push_pair("client_key", &keys["client"]);
+                push_pair("server_secret", &keys["server_secret"]);
+                push_pair("client_secret", &keys["client_secret"]);
             }
             ("options", Value::Object(options)) => {
                 for (name, value) in options {
-                    word(&name.to_lowercase(), value);
+                    push_pair(&name.to_lowercase(), value);
                 }
             }
-            (key, value) => word(key, value),
+            (key, value) => push_pair(key, value),
         }
     }
     line
 }
 
-/// Builds a C program with the library of the system. Each test has its own: they may run at once.
-async fn compiled(source: &Path, folder: &Path) -> Command {
-    let program = folder.join("peer");
+/// Compiles the C peer against the system's libzmq. Each test builds its own copy, because tests
+/// run concurrently.
+async fn compile(source: &Path, dir: &Path) -> Command {
+    let program = dir.join("peer");
     let built = Command::new("cc")
         .args(["-O1", "-Wall", "-Werror", "-o"])
         .arg(&program)
@@ -155,7 +156,7 @@ async fn compiled(source: &Path, folder: &Path) -> Command {
     Command::new(program)
 }
 
-/// The Python of the test environment.
+/// Returns the Python interpreter of the test environment.
 fn python() -> PathBuf {
     let venv = std::env::var_os("WEIDA_VENV").map_or_else(
         || {
@@ -176,13 +177,13 @@ fn python() -> PathBuf {
     python
 }
 
-/// One CURVE key pair for each side, in Z85.
-pub(crate) struct Keys {
+/// CURVE secret keys for both sides.
+pub(crate) struct CurveKeys {
     pub(crate) server: weida_zmq::CurveSecret,
     pub(crate) client: weida_zmq::CurveSecret,
 }
 
-impl Keys {
+impl CurveKeys {
     pub(crate) fn new() -> Self {
         Self {
             server: weida_zmq::curve_keypair().0,
@@ -191,7 +192,7 @@ impl Keys {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        let text = |octets: &[u8]| weida_zmq::z85::encode(octets).unwrap();
+        let text = |bytes: &[u8]| weida_zmq::z85::encode(bytes).unwrap();
         json!({
             "server": text(&self.server.public().0),
             "server_secret": text(self.server.as_bytes()),

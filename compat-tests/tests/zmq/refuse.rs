@@ -1,4 +1,4 @@
-//! What libzmq subscribers go through when our XPUB refuses them. [zmq 14]
+//! The behavior of libzmq subscribers that an XPUB socket refuses.
 
 use std::time::Duration;
 
@@ -6,21 +6,22 @@ use serde_json::json;
 use tokio::time::timeout;
 use weida_zmq::{Context, SocketOptions, XPubEvent, XPubSocket};
 
-use crate::peer::{LIMIT, Library, Peer};
+use crate::peer::{Library, LibzmqPeer, TIMEOUT};
 
-/// Refuses everybody until the job is done; says how often.
+/// Refuses every subscription until the job ends. Returns the peer's report and the number of
+/// refusals.
 async fn refuse_all(options: SocketOptions) -> (serde_json::Value, u64) {
-    let mut peer = Peer::start(Library::Wheel).await;
+    let mut peer = LibzmqPeer::start(Library::Wheel).await;
     let context = Context::new();
     let mut xpub = XPubSocket::with_admission(&context, options).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
-    peer.job(&json!({
+    peer.start_job(&json!({
         "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"], "seconds": 3,
     }))
     .await;
     let mut refused = 0;
     let result = {
-        let done = peer.done();
+        let done = peer.finish_job();
         tokio::pin!(done);
         loop {
             tokio::select! {
@@ -38,34 +39,35 @@ async fn refuse_all(options: SocketOptions) -> (serde_json::Value, u64) {
     (result, refused)
 }
 
-/// libzmq ignores ERROR in traffic, comes back after our close, and is slowed down from the third time on.
+/// libzmq ignores ERROR after the handshake and reconnects. From the third attempt on, it is
+/// delayed.
 #[tokio::test]
-async fn zmq_14_libzmq_comes_back_and_is_slowed_down() {
-    let (seen, refused) = refuse_all(SocketOptions::default()).await;
-    assert_eq!(seen["messages"], json!([]), "nothing leaks");
+async fn reconnecting_libzmq_is_slowed_down() {
+    let (report, refused) = refuse_all(SocketOptions::default()).await;
+    assert_eq!(report["messages"], json!([]), "nothing leaks");
     assert!(
         (3..=5).contains(&refused),
-        "{refused} refusals in 3 s: {seen}"
+        "{refused} refusals in 3 s: {report}"
     );
     assert!(
-        seen["events"]["DISCONNECTED"].as_u64().unwrap() >= 2,
-        "{seen}"
+        report["events"]["DISCONNECTED"].as_u64().unwrap() >= 2,
+        "{report}"
     );
 }
 
 /// A second libzmq subscriber receives nothing on an admitted prefix, however often it reconnects.
 #[tokio::test]
 async fn libzmq_receives_only_after_its_own_admission() {
-    let mut admitted = Peer::start(Library::Wheel).await;
-    let mut intruder = Peer::start(Library::Wheel).await;
+    let mut admitted = LibzmqPeer::start(Library::Wheel).await;
+    let mut intruder = LibzmqPeer::start(Library::Wheel).await;
     let context = Context::new();
     let mut xpub = XPubSocket::with_admission(&context, SocketOptions::default()).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let watch = json!({
         "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"], "seconds": 3,
     });
-    admitted.job(&watch).await;
-    let first = timeout(LIMIT, xpub.recv()).await.unwrap().unwrap();
+    admitted.start_job(&watch).await;
+    let first = timeout(TIMEOUT, xpub.recv()).await.unwrap().unwrap();
     let XPubEvent::Subscribe { prefix, token, .. } = first else {
         panic!("{first:?}");
     };
@@ -73,10 +75,10 @@ async fn libzmq_receives_only_after_its_own_admission() {
     assert!(xpub.admit(token, prefix));
     xpub.send("secret").await.unwrap();
 
-    intruder.job(&watch).await;
-    let done = intruder.done();
+    intruder.start_job(&watch).await;
+    let done = intruder.finish_job();
     tokio::pin!(done);
-    let intruder_saw = loop {
+    let intruder_report = loop {
         tokio::select! {
             result = &mut done => break result,
             event = xpub.recv() => {
@@ -89,21 +91,24 @@ async fn libzmq_receives_only_after_its_own_admission() {
             }
         }
     };
-    assert_eq!(intruder_saw["messages"], json!([]));
-    assert!(xpub.counters().refused >= 2, "{intruder_saw}");
-    assert_eq!(admitted.done().await["messages"][0], "secret");
+    assert_eq!(intruder_report["messages"], json!([]));
+    assert!(xpub.counters().refused >= 2, "{intruder_report}");
+    assert_eq!(admitted.finish_job().await["messages"][0], "secret");
 }
 
-/// With hold-down the second try meets ERROR in the handshake, and libzmq never tries again.
+/// With `refuse_hold_down`, the second attempt gets ERROR during the handshake, and libzmq stops.
 #[tokio::test]
-async fn zmq_14_hold_down_ends_the_tries_of_libzmq() {
+async fn hold_down_stops_libzmq_from_reconnecting() {
     let mut options = SocketOptions::default();
     options.refuse_hold_down = Some(Duration::from_secs(60));
     options.refuse_hold_down_by_ip = true;
-    let (seen, refused) = timeout(Duration::from_secs(20), refuse_all(options))
+    let (report, refused) = timeout(Duration::from_secs(20), refuse_all(options))
         .await
         .unwrap();
-    assert_eq!(seen["messages"], json!([]));
-    assert_eq!(refused, 1, "{seen}");
-    assert!(seen["events"]["CONNECTED"].as_u64().unwrap() <= 2, "{seen}");
+    assert_eq!(report["messages"], json!([]));
+    assert_eq!(refused, 1, "{report}");
+    assert!(
+        report["events"]["CONNECTED"].as_u64().unwrap() <= 2,
+        "{report}"
+    );
 }

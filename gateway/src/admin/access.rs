@@ -1,6 +1,7 @@
-//! Who may do what: tokens with roles, client certificates, the kernel's word on the Unix socket, and nobody else anything that changes
-//! something.
-//! [gateway 4]
+//! Authentication and authorization for the admin API.
+//!
+//! A caller gets a role from a bearer token, a client certificate or its user ID on the Unix
+//! socket. Anonymous callers can at most read.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -18,104 +19,107 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_net::ServerTls;
 
-use super::deeds::Deeds;
-use super::door::{Origin, Visitor};
-use super::guesses::{Guesser, Guesses};
+use super::auth_throttle::{AuthThrottle, ThrottleKey};
+use super::listener::{ClientInfo, Origin};
+use super::pending_actions::PendingActions;
 use super::problem::Problem;
-use crate::config::{self, Role, TokenLine, tokens};
-use crate::topology::state::State;
+use crate::config::{self, Role, TokenLine, parse_tokens};
+use crate::topology::state::GatewayState;
 
-/// Who asks, as far as it is proved; the audit log has it.
+/// The authenticated caller of a request, as recorded in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) role: Role,
-    /// `token 2`, `certificate` and the beginning of its SHA-256, `uid 1000`, `anonymous`.
-    pub(crate) who: String,
-    pub(crate) from: Origin,
+    /// `token 2`, `certificate` followed by a prefix of its SHA-256, `uid 1000` or `anonymous`.
+    pub(crate) principal: String,
+    pub(crate) origin: Origin,
 }
 
 impl Caller {
-    fn anybody(request: &Request) -> Self {
+    fn anonymous(request: &Request) -> Self {
         Self {
             role: Role::View,
-            who: "anonymous".to_owned(),
-            from: from(request),
+            principal: "anonymous".to_owned(),
+            origin: request_origin(request),
         }
     }
 
-    fn at_least(self, wanted: Role) -> Result<Self, Refusal> {
-        let has = self.role;
-        match has >= wanted {
+    fn require_role(self, required: Role) -> Result<Self, AccessDenied> {
+        let actual = self.role;
+        match actual >= required {
             true => Ok(self),
-            false => Err(Refusal::Role { has, wanted }),
+            false => Err(AccessDenied::Role { actual, required }),
         }
     }
 
-    /// Writes down what it did.
-    pub(crate) fn note(&self, state: &State, event: &str, mut more: serde_json::Value) {
-        if let Some(more) = more.as_object_mut() {
-            more.insert("from".to_owned(), self.from.to_string().into());
+    /// Records an action of this caller in the audit log.
+    pub(crate) fn audit(&self, state: &GatewayState, event: &str, mut details: serde_json::Value) {
+        if let Some(more) = details.as_object_mut() {
+            more.insert("from".to_owned(), self.origin.to_string().into());
         }
-        state.audit().note(event, &self.to_string(), more);
+        state.audit().record(event, &self.to_string(), details);
     }
 }
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.who, self.role.as_str())
+        write!(f, "{} ({})", self.principal, self.role.as_str())
     }
 }
 
-/// Who is let in.
+/// Access control for the admin API.
 #[derive(Debug)]
-pub struct Access {
-    terms: ArcSwap<Terms>,
-    guesses: Guesses,
-    deeds: Deeds,
-    /// What the address shows over TLS.
+pub struct AccessControl {
+    settings: ArcSwap<AuthSettings>,
+    throttle: AuthThrottle,
+    pending_actions: PendingActions,
+    /// The server's TLS certificates.
     certificates: Option<ServerTls>,
-    /// Who runs the process.
+    /// User ID of the gateway process.
     uid: u32,
     /// Set by [`Self::allow_local_dashboard`].
     local_dashboard: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Terms {
+struct AuthSettings {
     tokens: Vec<TokenLine>,
-    /// Probes and metrics ask too.
-    probes: bool,
-    /// What somebody may with a client certificate; `None` where nobody is asked for one.
-    certified: Option<Role>,
+    /// Whether probes and metrics also require authentication.
+    authenticate_probes: bool,
+    /// Role of a caller with a client certificate. `None` if client certificates are not requested.
+    certificate_role: Option<Role>,
 }
 
-impl Terms {
-    fn of(config: &config::Admin) -> Self {
-        let tokens = config.token.as_ref().map(tokens);
+impl AuthSettings {
+    fn from_config(config: &config::AdminConfig) -> Self {
+        let tokens = config.token.as_ref().map(parse_tokens);
         Self {
-            // The check has refused a file that is none.
+            // Configuration validation has already rejected a malformed token file.
             tokens: tokens.and_then(Result::ok).unwrap_or_default(),
-            probes: config.metrics_auth,
-            certified: config.knows_certificates().then_some(config.client_role),
+            authenticate_probes: config.metrics_auth,
+            certificate_role: config
+                .accepts_client_certificates()
+                .then_some(config.client_role),
         }
     }
 }
 
-impl Access {
-    /// As the configuration says, at an address that shows these certificates.
+impl AccessControl {
+    /// Creates the access control for a server that presents `certificates`.
     #[must_use]
-    pub fn serving(config: &config::Admin, certificates: Option<ServerTls>) -> Arc<Self> {
+    pub fn new(config: &config::AdminConfig, certificates: Option<ServerTls>) -> Arc<Self> {
         Arc::new(Self {
             certificates,
-            terms: ArcSwap::from_pointee(Terms::of(config)),
-            guesses: Guesses::default(),
-            deeds: Deeds::default(),
+            settings: ArcSwap::from_pointee(AuthSettings::from_config(config)),
+            throttle: AuthThrottle::default(),
+            pending_actions: PendingActions::default(),
             uid: rustix::process::geteuid().as_raw(),
             local_dashboard: AtomicBool::new(false),
         })
     }
 
-    /// Lets a dashboard on this machine use its buttons without a token. Only `quickstart --demo` calls this.
+    /// Lets a dashboard on this machine use its buttons without a token. Only `quickstart --demo`
+    /// calls this.
     ///
     /// Has no effect while a token or client certificates are configured.
     #[cfg(any(test, feature = "demo"))]
@@ -123,187 +127,232 @@ impl Access {
         self.local_dashboard.store(true, Ordering::Relaxed);
     }
 
-    /// Other tokens, from the next request on.
-    pub fn renew(&self, config: &config::Admin) {
-        self.terms.store(Arc::new(Terms::of(config)));
+    /// Replaces the tokens and roles, effective from the next request.
+    pub fn reload(&self, config: &config::AdminConfig) {
+        self.settings
+            .store(Arc::new(AuthSettings::from_config(config)));
     }
 
-    /// What the address shows over TLS.
+    /// Returns the server's TLS certificates.
     pub(crate) const fn certificates(&self) -> Option<&ServerTls> {
         self.certificates.as_ref()
     }
 
-    /// What is being done for those who were let in.
-    pub(super) const fn deeds(&self) -> &Deeds {
-        &self.deeds
+    /// Returns the mutating requests that are in progress.
+    pub(super) const fn pending_actions(&self) -> &PendingActions {
+        &self.pending_actions
     }
 
-    /// Asks on every page of `router` for at least this role.
+    /// Requires at least the given role on every route of `router`.
     pub(super) fn guard(
         self: &Arc<Self>,
-        state: &Arc<State>,
-        wanted: Role,
-        router: Router<Arc<State>>,
-    ) -> Router<Arc<State>> {
+        state: &Arc<GatewayState>,
+        required: Role,
+        router: Router<Arc<GatewayState>>,
+    ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, move |access, request| {
-            access.judge(request, wanted, Instant::now())
+            access.authorize(request, required, Instant::now())
         })
     }
 
-    /// Asks only when probes are to be asked.
+    /// Requires authentication on `router` only if `metrics_auth` is set.
     pub(super) fn guard_probes(
         self: &Arc<Self>,
-        state: &Arc<State>,
-        router: Router<Arc<State>>,
-    ) -> Router<Arc<State>> {
+        state: &Arc<GatewayState>,
+        router: Router<Arc<GatewayState>>,
+    ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, |access, request| {
-            if access.terms.load().probes {
-                return access.judge(request, Role::View, Instant::now());
+            if access.settings.load().authenticate_probes {
+                return access.authorize(request, Role::View, Instant::now());
             }
-            Ok(Caller::anybody(request))
+            Ok(Caller::anonymous(request))
         })
     }
 
-    /// Asks nobody: what these pages say is the same for every gateway.
-    pub(super) fn open(
+    /// Serves `router` without authentication. Only for static content that is the same for every
+    /// gateway.
+    pub(super) fn unauthenticated(
         self: &Arc<Self>,
-        state: &Arc<State>,
-        router: Router<Arc<State>>,
-    ) -> Router<Arc<State>> {
-        self.layer(state, router, |_, request| Ok(Caller::anybody(request)))
+        state: &Arc<GatewayState>,
+        router: Router<Arc<GatewayState>>,
+    ) -> Router<Arc<GatewayState>> {
+        self.layer(state, router, |_, request| Ok(Caller::anonymous(request)))
     }
 
     fn layer(
         self: &Arc<Self>,
-        state: &Arc<State>,
-        router: Router<Arc<State>>,
-        judge: impl Fn(&Self, &Request) -> Result<Caller, Refusal> + Clone + Send + Sync + 'static,
-    ) -> Router<Arc<State>> {
+        state: &Arc<GatewayState>,
+        router: Router<Arc<GatewayState>>,
+        authorize: impl Fn(&Self, &Request) -> Result<Caller, AccessDenied>
+        + Clone
+        + Send
+        + Sync
+        + 'static,
+    ) -> Router<Arc<GatewayState>> {
         let (access, state) = (Arc::clone(self), Arc::clone(state));
-        // Pages that are none stay 404 for everybody.
+        // With `route_layer`, unknown paths return 404 even to unauthenticated callers.
         router.route_layer(from_fn(move |mut request: Request, next: Next| {
-            let judged = judge(&access, &request);
+            let result = authorize(&access, &request);
             let (access, state) = (Arc::clone(&access), Arc::clone(&state));
             async move {
-                match judged {
+                match result {
                     Ok(caller) => {
                         let role = caller.role;
-                        let visitor = request.extensions().get::<ConnectInfo<Visitor>>().cloned();
-                        let has_asked = || {
-                            if let Some(ConnectInfo(visitor)) = &visitor {
-                                visitor.has_asked();
+                        let client = request
+                            .extensions()
+                            .get::<ConnectInfo<ClientInfo>>()
+                            .cloned();
+                        let mark_received = || {
+                            if let Some(ConnectInfo(client)) = &client {
+                                client.mark_request_received();
                             }
                         };
                         request.extensions_mut().insert(caller);
-                        // Whoever may only look changes nothing, and nothing is read of what it sends.
-                        if Deeds::is_look(request.method()) || role == Role::View {
-                            has_asked();
+                        // Read-only requests and callers change nothing, so their body is not read.
+                        if PendingActions::is_read_only(request.method()) || role == Role::View {
+                            mark_received();
                             return next.run(request).await;
                         }
-                        access.deeds.run(request, next, has_asked).await
+                        access
+                            .pending_actions
+                            .run(request, next, mark_received)
+                            .await
                     }
-                    Err(refusal) => {
+                    Err(rejection) => {
                         let (method, path) = (request.method().as_str(), request.uri().path());
-                        refusal.note(&state, &from(&request), method, path);
-                        refusal.problem().into_response()
+                        rejection.audit(&state, &request_origin(&request), method, path);
+                        rejection.problem().into_response()
                     }
                 }
             }
         }))
     }
 
-    fn judge(&self, request: &Request, wanted: Role, now: Instant) -> Result<Caller, Refusal> {
-        let from = from(request);
-        let terms = self.terms.load();
-        // The kernel's word is enough for whoever runs the process. Others at the socket may look, and more with a token.
-        let (guesser, without) = match from {
+    fn authorize(
+        &self,
+        request: &Request,
+        required: Role,
+        now: Instant,
+    ) -> Result<Caller, AccessDenied> {
+        let origin = request_origin(request);
+        let settings = self.settings.load();
+        // On the Unix socket, root and the gateway's own user are admins. Other users may read, and
+        // need a token for more.
+        let (throttle_key, tokenless_principal) = match origin {
             Origin::Local { uid } => {
-                let who = format!("uid {uid}");
+                let principal = format!("uid {uid}");
                 if uid == self.uid || uid == 0 {
                     let role = Role::Admin;
-                    return Ok(Caller { role, who, from });
+                    return Ok(Caller {
+                        role,
+                        principal,
+                        origin,
+                    });
                 }
-                (Guesser::User(uid), Some(who))
+                (ThrottleKey::User(uid), Some(principal))
             }
             Origin::Net(address) => {
                 let has_token = request.headers().contains_key(header::AUTHORIZATION);
-                if let Some((role, proof)) = terms.certified.zip(proof(request))
+                if let Some((role, fingerprint)) = settings
+                    .certificate_role
+                    .zip(certificate_fingerprint(request))
                     && !has_token
                 {
-                    // A browser shows it for every page that asks.
-                    if !Deeds::is_look(request.method()) && is_of_another_site(request, "https://")
+                    // A browser presents the certificate for requests from any site (CSRF).
+                    if !PendingActions::is_read_only(request.method())
+                        && is_cross_site(request, "https://")
                     {
-                        return Err(Refusal::Foreign);
+                        return Err(AccessDenied::CrossSite);
                     }
-                    let who = format!("certificate {proof}");
-                    return Caller { role, who, from }.at_least(wanted);
+                    let principal = format!("certificate {fingerprint}");
+                    return Caller {
+                        role,
+                        principal,
+                        origin,
+                    }
+                    .require_role(required);
                 }
-                let is_open = terms.tokens.is_empty() && terms.certified.is_none();
+                let is_open = settings.tokens.is_empty() && settings.certificate_role.is_none();
                 if is_open
                     && self.local_dashboard.load(Ordering::Relaxed)
                     && address.ip().is_loopback()
                     && is_local_dashboard_action(request)
                 {
-                    let (role, who) = (Role::Operate, "local dashboard".to_owned());
-                    return Caller { role, who, from }.at_least(wanted);
+                    let (role, principal) = (Role::Operate, "local dashboard".to_owned());
+                    return Caller {
+                        role,
+                        principal,
+                        origin,
+                    }
+                    .require_role(required);
                 }
-                let anybody = is_open.then(|| "anonymous".to_owned());
-                if anybody.is_some() && names_a_site(request) {
-                    return Err(Refusal::Named);
+                let anonymous = is_open.then(|| "anonymous".to_owned());
+                if anonymous.is_some() && has_domain_host(request) {
+                    return Err(AccessDenied::DomainHost);
                 }
-                (Guesser::address(address.ip()), anybody)
+                (ThrottleKey::address(address.ip()), anonymous)
             }
         };
         let mut presented = request.headers().get_all(header::AUTHORIZATION).iter();
-        let (first, more) = (presented.next(), presented.next());
-        let (role, who) = match without {
-            // Without tokens there is none to present.
-            Some(who) if first.is_none() || terms.tokens.is_empty() => (Role::View, who),
-            // Also with the right one: the guess that hits must not be told from those that did not.
-            _ if self.guesses.is_over(guesser, now) => return Err(Refusal::TooManyGuesses),
-            _ if first.is_none() => return Err(Refusal::TokenRequired),
+        let (first, second) = (presented.next(), presented.next());
+        let (role, principal) = match tokenless_principal {
+            // If no tokens are configured, a presented one is ignored.
+            Some(principal) if first.is_none() || settings.tokens.is_empty() => {
+                (Role::View, principal)
+            }
+            // Reject a valid token too, so that a throttled caller cannot recognize a correct
+            // guess.
+            _ if self.throttle.is_throttled(throttle_key, now) => {
+                return Err(AccessDenied::Throttled);
+            }
+            _ if first.is_none() => return Err(AccessDenied::TokenRequired),
             _ => {
-                let only = first.filter(|_| more.is_none());
-                let Some((number, role)) = only.and_then(|value| terms.role(value)) else {
-                    self.guesses.count(guesser, now);
-                    return Err(Refusal::WrongToken);
+                let only = first.filter(|_| second.is_none());
+                let Some((number, role)) = only.and_then(|value| settings.role(value)) else {
+                    self.throttle.record_failure(throttle_key, now);
+                    return Err(AccessDenied::WrongToken);
                 };
                 (role, format!("token {number}"))
             }
         };
-        let caller = Caller { role, who, from };
-        match caller.at_least(wanted) {
-            Err(_role) if terms.tokens.is_empty() => Err(Refusal::NoToken),
-            judged => judged,
+        let caller = Caller {
+            role,
+            principal,
+            origin,
+        };
+        match caller.require_role(required) {
+            Err(_role) if settings.tokens.is_empty() => Err(AccessDenied::NoTokenConfigured),
+            result => result,
         }
     }
 }
 
-impl Terms {
-    /// Number and role of the token in a header. Digests are compared, each to its end, so the time taken tells nothing.
+impl AuthSettings {
+    /// Returns the 1-based number and the role of the token in an `Authorization` header. Digests
+    /// are compared in constant time.
     fn role(&self, value: &HeaderValue) -> Option<(usize, Role)> {
         let token = value.to_str().ok()?.strip_prefix("Bearer ")?;
         let presented: [u8; 32] = Sha256::digest(token).into();
         let mut found = None;
-        for (at, (role, digest)) in self.tokens.iter().enumerate() {
+        for (index, (role, digest)) in self.tokens.iter().enumerate() {
             let pairs = presented.iter().zip(digest);
             if pairs.fold(0, |sum, (a, b)| sum | (a ^ b)) == 0 {
-                found = Some((at + 1, *role));
+                found = Some((index + 1, *role));
             }
         }
         found
     }
 }
 
-/// Whether we are asked as if we were a site of the internet. A page of that site, whose name was turned to our address, could read
-/// whatever everybody may.
-fn names_a_site(request: &Request) -> bool {
+/// Returns whether the `Host` header is a public domain name. With DNS rebinding, a page of that
+/// domain could read everything that needs no token.
+fn has_domain_host(request: &Request) -> bool {
     let host = request.headers().get(header::HOST);
-    let Some(host) = host.and_then(|it| it.to_str().ok()) else {
+    let Some(host) = host.and_then(|value| value.to_str().ok()) else {
         return false;
     };
     let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
-    let name = match port.bytes().all(|it| it.is_ascii_digit()) {
+    let name = match port.bytes().all(|byte| byte.is_ascii_digit()) {
         true => name,
         false => host,
     };
@@ -311,8 +360,8 @@ fn names_a_site(request: &Request) -> bool {
     name.contains('.') && !is_address && !name.ends_with(".localhost")
 }
 
-/// Whether a browser sends it for a page that is not ours.
-fn is_of_another_site(request: &Request, scheme: &str) -> bool {
+/// Returns whether a browser sent the request for a page of another origin.
+fn is_cross_site(request: &Request, scheme: &str) -> bool {
     let header = |name: HeaderName| {
         let value = request.headers().get(name)?;
         Some(value.to_str().unwrap_or_default())
@@ -320,11 +369,12 @@ fn is_of_another_site(request: &Request, scheme: &str) -> bool {
     let site = header(HeaderName::from_static("sec-fetch-site"));
     let host = header(header::HOST).unwrap_or_default();
     let origin = header(header::ORIGIN);
-    site.is_some_and(|it| !matches!(it, "same-origin" | "none"))
-        || origin.is_some_and(|it| it.strip_prefix(scheme) != Some(host))
+    site.is_some_and(|site| !matches!(site, "same-origin" | "none"))
+        || origin.is_some_and(|origin| origin.strip_prefix(scheme) != Some(host))
 }
 
-/// Whether a request is for a resource that the dashboard has buttons for, and cannot come from another website.
+/// Returns whether a request is for a resource that the dashboard has buttons for, and cannot come
+/// from another website.
 ///
 /// The `Host` header must name loopback, which rules out DNS rebinding.
 fn is_local_dashboard_action(request: &Request) -> bool {
@@ -343,13 +393,13 @@ fn is_local_dashboard_action(request: &Request) -> bool {
         resource,
         Some("routes" | "brokers" | "sessions" | "deadletters")
     ) && is_loopback
-        && !is_of_another_site(request, "http://")
+        && !is_cross_site(request, "http://")
 }
 
-/// The beginning of the SHA-256 of the certificate that the client proved to have.
-fn proof(request: &Request) -> Option<String> {
-    let ConnectInfo(visitor) = request.extensions().get::<ConnectInfo<Visitor>>()?;
-    let digest = visitor.proof.get()?;
+/// Returns a hexadecimal prefix of the SHA-256 of the verified client certificate.
+fn certificate_fingerprint(request: &Request) -> Option<String> {
+    let ConnectInfo(client) = request.extensions().get::<ConnectInfo<ClientInfo>>()?;
+    let digest = client.certificate.get()?;
     Some(digest.iter().take(8).fold(String::new(), |mut hex, byte| {
         // Writing to a string cannot fail.
         let _: fmt::Result = write!(hex, "{byte:02x}");
@@ -357,30 +407,32 @@ fn proof(request: &Request) -> Option<String> {
     }))
 }
 
-fn from(request: &Request) -> Origin {
-    let visitor = request.extensions().get::<ConnectInfo<Visitor>>();
-    visitor.map_or(Origin::Local { uid: u32::MAX }, |ConnectInfo(it)| it.from)
+fn request_origin(request: &Request) -> Origin {
+    let client = request.extensions().get::<ConnectInfo<ClientInfo>>();
+    client.map_or(Origin::Local { uid: u32::MAX }, |ConnectInfo(client)| {
+        client.origin
+    })
 }
 
-/// Why a request is not let in.
+/// The reason a request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
+enum AccessDenied {
     TokenRequired,
     WrongToken,
-    /// There is none to present.
-    NoToken,
-    /// The same, and a web page may be asking.
-    Named,
-    /// A web page of another site asks with the certificate of whoever looks at it.
-    Foreign,
-    TooManyGuesses,
+    /// The request needs a token, but none is configured.
+    NoTokenConfigured,
+    /// No token is configured and the `Host` header suggests DNS rebinding.
+    DomainHost,
+    /// A cross-site request that authenticates with the browser's client certificate.
+    CrossSite,
+    Throttled,
     Role {
-        has: Role,
-        wanted: Role,
+        actual: Role,
+        required: Role,
     },
 }
 
-impl Refusal {
+impl AccessDenied {
     fn problem(self) -> Problem {
         match self {
             Self::TokenRequired | Self::WrongToken => Problem::new(
@@ -388,43 +440,44 @@ impl Refusal {
                 "unauthorized",
                 "token required",
             ),
-            Self::NoToken => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(
+            Self::NoTokenConfigured => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(
                 "no admin token is configured, so this action is only allowed over the Unix socket, for the user that runs the gateway",
             ),
-            Self::Named => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(
+            Self::DomainHost => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(
                 "no admin token is configured, so the Host header must be an IP address or `localhost`",
             ),
-            Self::Foreign => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(
+            Self::CrossSite => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(
                 "cross-site requests cannot authenticate with a client certificate",
             ),
-            Self::TooManyGuesses => Problem::new(
+            Self::Throttled => Problem::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "rate_limited",
                 "too many invalid tokens",
             ),
-            Self::Role { has, wanted } => {
-                Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(format!(
+            Self::Role { actual, required } => {
+                Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(format!(
                     "this request requires the role `{}`, but your role is `{}`",
-                    wanted.as_str(),
-                    has.as_str()
+                    required.as_str(),
+                    actual.as_str()
                 ))
             }
         }
     }
 
-    /// Wrong tokens and roles are for the audit log; a request without a token is only a question.
-    fn note(self, state: &State, from: &Origin, method: &str, path: &str) {
-        let what = match self {
-            Self::TokenRequired | Self::NoToken | Self::Named => return,
+    /// Records the rejection in the audit log, unless the request merely lacked credentials.
+    fn audit(self, state: &GatewayState, origin: &Origin, method: &str, path: &str) {
+        let reason = match self {
+            Self::TokenRequired | Self::NoTokenConfigured | Self::DomainHost => return,
             Self::WrongToken => "wrong token",
-            Self::Foreign => "cross-site request",
-            Self::TooManyGuesses => "too many invalid tokens",
+            Self::CrossSite => "cross-site request",
+            Self::Throttled => "too many invalid tokens",
             Self::Role { .. } => "role",
         };
-        let more = json!({ "from": from.to_string(), "why": what, "method": method, "path": path });
+        let details =
+            json!({ "from": origin.to_string(), "why": reason, "method": method, "path": path });
         state
             .audit()
-            .refusal("admin-refused", "unauthenticated", more);
+            .record_rejection("admin-refused", "unauthenticated", details);
     }
 }
 
@@ -432,14 +485,15 @@ impl Refusal {
 mod tests {
     use weida_bridge::config::Secret;
 
-    use super::super::guesses::MAX_GUESSES;
+    use super::super::auth_throttle::MAX_FAILURES;
     use super::*;
 
-    /// Another user at the socket may look; with a token it may what the token may, and it guesses as little as anybody.
+    /// Another user on the Unix socket may read, gets the role of a token it presents, and is
+    /// throttled like a remote caller.
     #[tokio::test(start_paused = true)]
-    async fn gateway_4_a_token_counts_at_the_socket_too() {
-        let access = Access::serving(
-            &config::Admin {
+    async fn token_grants_its_role_on_the_unix_socket() {
+        let access = AccessControl::new(
+            &config::AdminConfig {
                 bind: "127.0.0.1:0".parse().unwrap(),
                 token: Some(Secret::new("secret")),
                 metrics_auth: false,
@@ -450,37 +504,40 @@ mod tests {
             },
             None,
         );
-        let judge = |uid: u32, token: &str, wanted: Role| {
+        let authorize = |uid: u32, token: &str, required: Role| {
             let mut request = Request::new(axum::body::Body::empty());
-            let visitor = Visitor::new(Origin::Local { uid });
-            request.extensions_mut().insert(ConnectInfo(visitor));
+            let client = ClientInfo::new(Origin::Local { uid });
+            request.extensions_mut().insert(ConnectInfo(client));
             if !token.is_empty() {
                 let value = format!("Bearer {token}").parse().unwrap();
                 request.headers_mut().insert(header::AUTHORIZATION, value);
             }
-            let judged = access.judge(&request, wanted, Instant::now());
-            judged.map(|caller| caller.role)
+            let result = access.authorize(&request, required, Instant::now());
+            result.map(|caller| caller.role)
         };
         let (own, other) = (access.uid, access.uid + 1);
-        assert_eq!(judge(own, "", Role::Admin), Ok(Role::Admin));
-        assert_eq!(judge(own, "stale", Role::Admin), Ok(Role::Admin));
-        assert_eq!(judge(other, "", Role::View), Ok(Role::View));
-        assert!(judge(other, "", Role::Admin).is_err());
-        assert_eq!(judge(other, "secret", Role::Admin), Ok(Role::Admin));
-        for _ in 0..MAX_GUESSES {
-            assert_eq!(judge(other, "wrong", Role::View), Err(Refusal::WrongToken));
+        assert_eq!(authorize(own, "", Role::Admin), Ok(Role::Admin));
+        assert_eq!(authorize(own, "stale", Role::Admin), Ok(Role::Admin));
+        assert_eq!(authorize(other, "", Role::View), Ok(Role::View));
+        assert!(authorize(other, "", Role::Admin).is_err());
+        assert_eq!(authorize(other, "secret", Role::Admin), Ok(Role::Admin));
+        for _ in 0..MAX_FAILURES {
+            assert_eq!(
+                authorize(other, "wrong", Role::View),
+                Err(AccessDenied::WrongToken)
+            );
         }
-        let over = judge(other, "secret", Role::Admin);
-        assert_eq!(over, Err(Refusal::TooManyGuesses));
-        assert_eq!(judge(other, "", Role::View), Ok(Role::View));
-        assert_eq!(judge(other + 1, "secret", Role::Admin), Ok(Role::Admin));
+        let throttled = authorize(other, "secret", Role::Admin);
+        assert_eq!(throttled, Err(AccessDenied::Throttled));
+        assert_eq!(authorize(other, "", Role::View), Ok(Role::View));
+        assert_eq!(authorize(other + 1, "secret", Role::Admin), Ok(Role::Admin));
     }
 
-    /// Without a token everybody may look, but not a page of another site whose name leads here.
+    /// Anonymous reads are allowed, but not through DNS rebinding.
     #[tokio::test(start_paused = true)]
-    async fn gateway_4_a_web_page_of_another_site_reads_nothing() {
-        let access = Access::serving(
-            &config::Admin {
+    async fn anonymous_request_with_domain_host_is_rejected() {
+        let access = AccessControl::new(
+            &config::AdminConfig {
                 bind: "127.0.0.1:0".parse().unwrap(),
                 token: None,
                 metrics_auth: false,
@@ -491,14 +548,14 @@ mod tests {
             },
             None,
         );
-        let judge = |host: &str| {
+        let authorize = |host: &str| {
             let mut request = Request::new(axum::body::Body::empty());
-            let visitor = Visitor::new(Origin::Net("127.0.0.1:5".parse().unwrap()));
-            request.extensions_mut().insert(ConnectInfo(visitor));
+            let client = ClientInfo::new(Origin::Net("127.0.0.1:5".parse().unwrap()));
+            request.extensions_mut().insert(ConnectInfo(client));
             let host = host.parse().unwrap();
             request.headers_mut().insert(header::HOST, host);
-            let judged = access.judge(&request, Role::View, Instant::now());
-            judged.map(|caller| caller.role)
+            let result = access.authorize(&request, Role::View, Instant::now());
+            result.map(|caller| caller.role)
         };
         for host in [
             "127.0.0.1:9090",
@@ -507,14 +564,14 @@ mod tests {
             "localhost:9090",
             "gateway:9090",
         ] {
-            assert_eq!(judge(host), Ok(Role::View), "{host}");
+            assert_eq!(authorize(host), Ok(Role::View), "{host}");
         }
         for host in [
             "site.example:9090",
             "site.example",
             "127.0.0.1.site.example",
         ] {
-            assert_eq!(judge(host), Err(Refusal::Named), "{host}");
+            assert_eq!(authorize(host), Err(AccessDenied::DomainHost), "{host}");
         }
     }
 
@@ -522,18 +579,18 @@ mod tests {
     const HEX: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
     fn roles(text: &str, presented: &str) -> Option<(usize, Role)> {
-        let tokens = tokens(&Secret::new(text)).unwrap();
-        let terms = Terms {
+        let tokens = parse_tokens(&Secret::new(text)).unwrap();
+        let settings = AuthSettings {
             tokens,
-            probes: false,
-            certified: None,
+            authenticate_probes: false,
+            certificate_role: None,
         };
         let header = HeaderValue::from_str(&format!("Bearer {presented}")).unwrap();
-        terms.role(&header)
+        settings.role(&header)
     }
 
     #[test]
-    fn gateway_4_a_token_or_its_digest_lets_in() {
+    fn token_file_accepts_a_token_or_its_digest() {
         let digest = format!("sha256:{HEX}");
         for file in ["secret", &digest] {
             assert_eq!(roles(file, "secret"), Some((1, Role::Admin)));
@@ -541,12 +598,13 @@ mod tests {
                 assert_eq!(roles(file, wrong), None, "{wrong}");
             }
         }
-        // What `openssl rand -hex 32` prints is a token, as the help of a short one says.
+        // The output of `openssl rand -hex 32` is a valid token. The help for a short token
+        // recommends it.
         assert_eq!(roles(HEX, HEX), Some((1, Role::Admin)));
     }
 
     #[test]
-    fn gateway_4_a_line_of_a_token_file_says_what_its_token_may() {
+    fn token_file_assigns_a_role_per_line() {
         let other: String = Sha256::digest("other")
             .iter()
             .map(|byte| format!("{byte:02x}"))
@@ -556,7 +614,7 @@ mod tests {
         assert_eq!(roles(&file, "other"), Some((2, Role::Operate)));
         assert_eq!(roles(&file, HEX), None);
         let broken = Secret::new(format!("view:{HEX}\noperator:{other}\n"));
-        assert_eq!(tokens(&broken), Err(2));
+        assert_eq!(parse_tokens(&broken), Err(2));
         let spaced = format!("# viewers\n\nview:{HEX}\n");
         assert_eq!(roles(&spaced, "secret"), Some((1, Role::View)));
         for (text, line) in [
@@ -564,7 +622,7 @@ mod tests {
             ("# empty\n".to_owned() + "\n#", 1),
             ("one\ntwo".to_owned(), 1),
         ] {
-            assert_eq!(tokens(&Secret::new(text)), Err(line));
+            assert_eq!(parse_tokens(&Secret::new(text)), Err(line));
         }
         assert!(Role::View < Role::Operate && Role::Operate < Role::Admin);
     }

@@ -1,7 +1,7 @@
-//! The page for people: its files are part of the program, and it asks nobody else for anything. [gateway 5]
+//! The dashboard's static files, which are built into the binary and load no external resources.
 //!
-//! The files hold nothing of this gateway, so everybody may have them; what they show is asked for at the API, with a token where
-//! one is wanted.
+//! The files contain no gateway data, so they are served without authentication. The dashboard
+//! fetches its data from the admin API, with a token if one is required.
 
 use axum::Router;
 use axum::http::header::{
@@ -9,13 +9,14 @@ use axum::http::header::{
 };
 use axum::routing::get;
 
-/// Only this page's own files and the API beside it: no other host, no text that becomes code, no frame around it.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
+/// Content security policy that allows only the dashboard's own files and the API: no other hosts,
+/// inline code or framing.
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Path, type and text of one file.
+/// Expands to the path, content type and contents of one file.
 macro_rules! file {
     ($path:literal, $kind:expr, $name:literal) => {
         ($path, $kind, include_str!(concat!("dashboard/", $name)))
@@ -41,17 +42,17 @@ const FILES: [(&str, &str, &str); 12] = [
     file!("/dashboard/lists.js", SCRIPT, "lists.js"),
 ];
 
-/// The page and its files.
+/// Returns a router that serves the dashboard's files.
 pub(super) fn files<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES
         .iter()
         .fold(Router::new(), |router, (path, kind, text)| {
             let headers = [
                 (CONTENT_TYPE, *kind),
-                (CONTENT_SECURITY_POLICY, POLICY),
+                (CONTENT_SECURITY_POLICY, CSP),
                 (X_CONTENT_TYPE_OPTIONS, "nosniff"),
                 (REFERRER_POLICY, "no-referrer"),
-                // Another version of the program has other files under the same names.
+                // Another gateway version serves different files under the same names.
                 (CACHE_CONTROL, "no-cache"),
             ];
             router.route(path, get(async move || (headers, *text)))

@@ -7,29 +7,29 @@
 //! | --- | --- |
 //! | Endpoints and their description | `handlers`, [`description`], `problem`, `paging` |
 //! | Dashboard | `dashboard` |
-//! | Authentication and roles | `access`, `guesses` |
-//! | Connections and TLS | `door`, `socket`, `wire` |
-//! | Actions that outlive their connection | `deeds` |
+//! | Authentication and roles | `access`, `auth_throttle` |
+//! | Connections and TLS | `listener`, `socket`, `tls` |
+//! | Actions that outlive their connection | `pending_actions` |
 //!
 //! # Limits
 //!
-//! The address and the socket each serve 64 connections at once, and answer another one with 503.
-//! A request may take 2 s to arrive and have 1 MiB. A connection lasts at most 30 s, or an hour if
-//! it streams events. After ten invalid tokens in a minute, an address gets 429 until the minute
-//! is over.
+//! The address and the socket each serve 64 connections at once, and answer another one with 503. A
+//! request may take 2 s to arrive and have 1 MiB. A connection lasts at most 30 s, or an hour if it
+//! streams events. After ten invalid tokens in a minute, an address gets 429 for the rest of that
+//! minute.
 
 mod access;
+mod auth_throttle;
 mod dashboard;
-mod deeds;
-mod door;
-mod guesses;
 mod handlers;
+mod listener;
 mod openapi;
 mod paging;
+mod pending_actions;
 mod problem;
 mod requests;
 mod socket;
-mod wire;
+mod tls;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -45,85 +45,89 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_net::ServerTls;
 
-pub use self::access::Access;
+pub use self::access::AccessControl;
 pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
 
-use self::door::{Door, Socket, Visitor};
 use self::handlers::{
-    brokers, history, letters, listeners, peers, probes, process, routes, sessions, topology,
-    watching,
+    brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
+    topology,
 };
+use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
 use self::socket::SocketFile;
 use crate::config::{self, Role};
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
-/// Connections at once.
+/// Maximum number of concurrent connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
-/// Longest life of one connection.
-const CONNECTION_LIFE: Duration = Duration::from_secs(30);
-/// How long the thread may finish answers after its stop.
-const STOP_PATIENCE: Duration = Duration::from_millis(500);
-/// Largest body.
+/// Maximum lifetime of a connection.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+/// Time allowed for in-flight responses to finish after shutdown begins.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum size of a request body, in bytes.
 const MAX_BODY: usize = 1 << 20;
 
 /// The running admin server.
 #[derive(Debug)]
-pub struct Admin {
+pub struct AdminServer {
     address: SocketAddr,
-    access: Arc<Access>,
+    access: Arc<AccessControl>,
     stop: CancellationToken,
     thread: Option<std::thread::JoinHandle<()>>,
-    _file: Option<SocketFile>,
+    _socket_file: Option<SocketFile>,
 }
 
-/// The admin address cannot be opened.
+/// An error while starting the admin server.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// The TCP address.
+    /// The TCP address cannot be bound.
     #[error("admin API cannot listen on {address}")]
     Address {
-        /// Where it should have listened.
+        /// The configured address.
         address: SocketAddr,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The Unix socket.
+    /// The Unix socket cannot be bound.
     #[error("admin API cannot listen on {}", path.display())]
     Socket {
-        /// Where it should have been.
+        /// The configured path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The certificates that it shows.
+    /// The server certificates cannot be loaded.
     #[error("invalid TLS configuration for the admin API")]
     Tls(#[from] weida_net::TlsError),
 }
 
-impl Admin {
-    /// Binds the address and serves it.
+impl AdminServer {
+    /// Binds the configured sockets and starts the server thread.
     ///
     /// # Errors
-    /// When the address cannot be bound or no thread can be had.
-    pub fn start(config: &config::Admin, state: Arc<State>) -> Result<Self, AdminError> {
-        let failed = |source| AdminError::Address {
+    /// Fails if a socket cannot be bound, the certificates are invalid or the thread cannot be
+    /// spawned.
+    pub fn start(
+        config: &config::AdminConfig,
+        state: Arc<GatewayState>,
+    ) -> Result<Self, AdminError> {
+        let address_error = |source| AdminError::Address {
             address: config.bind,
             source,
         };
-        let listener = std::net::TcpListener::bind(config.bind).map_err(failed)?;
-        listener.set_nonblocking(true).map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        let listener = std::net::TcpListener::bind(config.bind).map_err(address_error)?;
+        listener.set_nonblocking(true).map_err(address_error)?;
+        let address = listener.local_addr().map_err(address_error)?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(failed)?;
+            .map_err(address_error)?;
         let socket = config.socket.as_ref().map(SocketFile::bind).transpose();
         let socket = match (socket, &config.socket) {
             (Ok(socket), _) => socket.map(|(listener, file)| (listener, Some(file))),
-            (Err(error), Some(wanted)) if wanted.required => {
-                let path = wanted.path.clone();
+            (Err(error), Some(socket_config)) if socket_config.required => {
+                let path = socket_config.path.clone();
                 return Err(AdminError::Socket {
                     path,
                     source: error,
@@ -136,52 +140,59 @@ impl Admin {
         };
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
         let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
-        let access = Access::serving(config, certificates.transpose()?);
+        let access = AccessControl::new(config, certificates.transpose()?);
         let router = router(&access, Arc::clone(&state), config.dashboard);
-        let deeds = Arc::clone(&access);
+        let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("admin".into())
             .spawn(move || {
-                runtime.block_on(serve(listener, local, router, state, deeds, stopped));
-                // A thread that waits for a file system that hangs must not keep the process.
+                runtime.block_on(serve(
+                    listener,
+                    local,
+                    router,
+                    state,
+                    server_access,
+                    stopped,
+                ));
+                // A blocking task stuck on a hung file system must not delay process exit.
                 runtime.shutdown_background();
             })
-            .map_err(failed)?;
+            .map_err(address_error)?;
         Ok(Self {
             address,
             access,
             stop,
             thread: Some(thread),
-            _file: file,
+            _socket_file: file,
         })
     }
 
-    /// Where it listens.
+    /// Returns the bound TCP address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Who is let in; a reload may say others.
+    /// Returns the access control, which a reload can update.
     #[must_use]
-    pub fn access(&self) -> &Arc<Access> {
+    pub fn access(&self) -> &Arc<AccessControl> {
         &self.access
     }
 }
 
-impl Drop for Admin {
+impl Drop for AdminServer {
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(thread) = self.thread.take() {
-            // Bounded by STOP_PATIENCE.
+            // The join is bounded by `SHUTDOWN_TIMEOUT`.
             let _: Result<(), _> = thread.join();
         }
     }
 }
 
-fn router(access: &Arc<Access>, state: Arc<State>, dashboard: bool) -> Router {
+fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool) -> Router {
     let probes = Router::new()
         .route("/livez", get(probes::livez))
         .route("/readyz", get(probes::readyz))
@@ -194,41 +205,44 @@ fn router(access: &Arc<Access>, state: Arc<State>, dashboard: bool) -> Router {
         .route("/api/v1/topology", get(topology::topology))
         .route("/api/v1/history", get(history::history))
         .route("/api/v1/listeners", get(listeners::list))
-        .route("/api/v1/listeners/{name}", get(listeners::one))
+        .route("/api/v1/listeners/{name}", get(listeners::get))
         .route("/api/v1/brokers", get(brokers::list))
         .route("/api/v1/peers", get(peers::list))
-        .route("/api/v1/brokers/{name}", get(brokers::one))
+        .route("/api/v1/brokers/{name}", get(brokers::get))
         .route("/api/v1/routes", get(routes::list))
-        .route("/api/v1/routes/{name}", get(routes::one))
-        .route("/api/v1/deadletters", get(letters::list))
-        .route("/api/v1/deadletters/{id}", get(letters::one))
+        .route("/api/v1/routes/{name}", get(routes::get))
+        .route("/api/v1/deadletters", get(dead_letter::list))
+        .route("/api/v1/deadletters/{id}", get(dead_letter::get))
         .route("/api/v1/sessions", get(sessions::list))
-        .route("/api/v1/sessions/{id}", get(sessions::one))
-        .route("/api/v1/refusals", get(watching::refusals))
-        .route("/api/v1/events", get(watching::events));
+        .route("/api/v1/sessions/{id}", get(sessions::get))
+        .route("/api/v1/refusals", get(events::refusals))
+        .route("/api/v1/events", get(events::events));
     let operate = Router::new()
         .route("/api/v1/config:check", post(process::check))
         .route("/api/v1/loglevel", put(process::log_level))
-        .route("/api/v1/brokers/{name}", post(brokers::act))
-        .route("/api/v1/routes/{name}", post(routes::act))
-        .route("/api/v1/deadletters:replay", post(letters::replay_all))
-        .route("/api/v1/deadletters:discard", post(letters::discard_all))
+        .route("/api/v1/brokers/{name}", post(brokers::reconnect))
+        .route("/api/v1/routes/{name}", post(routes::apply_action))
+        .route("/api/v1/deadletters:replay", post(dead_letter::replay_all))
+        .route(
+            "/api/v1/deadletters:discard",
+            post(dead_letter::discard_all),
+        )
         .route(
             "/api/v1/deadletters/{id}",
-            post(letters::act).delete(letters::discard),
+            post(dead_letter::apply_action).delete(dead_letter::discard),
         )
         .route("/api/v1/sessions/{id}", delete(sessions::end));
     let admin = Router::new()
         .route("/api/v1/reload", post(process::reload))
         .route("/api/v1/drain", post(process::drain))
-        .route("/api/v1/audit", get(watching::audit));
-    let page = match dashboard {
-        true => access.open(&state, dashboard::files()),
+        .route("/api/v1/audit", get(events::audit));
+    let dashboard_files = match dashboard {
+        true => access.unauthenticated(&state, dashboard::files()),
         false => Router::new(),
     };
     access
         .guard_probes(&state, probes)
-        .merge(page)
+        .merge(dashboard_files)
         .merge(access.guard(&state, Role::View, view))
         .merge(access.guard(&state, Role::Operate, operate))
         .merge(access.guard(&state, Role::Admin, admin))
@@ -238,7 +252,10 @@ fn router(access: &Arc<Access>, state: Arc<State>, dashboard: bool) -> Router {
             Problem::new(status, code, "method not allowed")
         })
         .layer(DefaultBodyLimit::max(MAX_BODY))
-        .layer(from_fn_with_state(Arc::clone(&state), requests::counted))
+        .layer(from_fn_with_state(
+            Arc::clone(&state),
+            requests::count_request,
+        ))
         .with_state(state)
 }
 
@@ -246,19 +263,19 @@ async fn serve(
     listener: std::net::TcpListener,
     local: Option<std::os::unix::net::UnixListener>,
     router: Router,
-    state: Arc<State>,
-    access: Arc<Access>,
+    state: Arc<GatewayState>,
+    access: Arc<AccessControl>,
     stop: CancellationToken,
 ) {
-    let opened = tokio::net::TcpListener::from_std(listener).map(Socket::Tcp);
+    let tcp = tokio::net::TcpListener::from_std(listener).map(AdminSocket::Tcp);
     let local =
-        local.map(|listener| tokio::net::UnixListener::from_std(listener).map(Socket::Unix));
-    let mut doors = tokio::task::JoinSet::new();
-    let both = [
-        Some((opened, access.certificates().cloned())),
+        local.map(|listener| tokio::net::UnixListener::from_std(listener).map(AdminSocket::Unix));
+    let mut servers = tokio::task::JoinSet::new();
+    let sockets = [
+        Some((tcp, access.certificates().cloned())),
         local.map(|socket| (socket, None)),
     ];
-    for (socket, certificates) in both.into_iter().flatten() {
+    for (socket, certificates) in sockets.into_iter().flatten() {
         let socket = match socket {
             Ok(socket) => socket,
             Err(error) => {
@@ -266,22 +283,27 @@ async fn serve(
                 continue;
             }
         };
-        let door = Door::new(socket, Arc::clone(&state), MAX_CONNECTIONS, CONNECTION_LIFE)
-            .showing(certificates);
+        let door = AdminListener::new(
+            socket,
+            Arc::clone(&state),
+            MAX_CONNECTIONS,
+            CONNECTION_LIFETIME,
+        )
+        .with_tls(certificates);
         let service = router
             .clone()
-            .into_make_service_with_connect_info::<Visitor>();
+            .into_make_service_with_connect_info::<ClientInfo>();
         let stopped = stop.clone().cancelled_owned();
         let server = axum::serve(door, service).with_graceful_shutdown(stopped);
-        doors.spawn(server.into_future());
+        servers.spawn(server.into_future());
     }
     stop.cancelled().await;
-    // They never end by themselves; accept errors are waited out in the door.
-    let ended = async {
-        while doors.join_next().await.is_some() {}
-        access.deeds().finished().await;
+    // The servers only exit on shutdown: `AdminListener` retries accept errors.
+    let drained = async {
+        while servers.join_next().await.is_some() {}
+        access.pending_actions().finished().await;
     };
-    let _late: Result<(), _> = tokio::time::timeout(STOP_PATIENCE, ended).await;
+    let _timed_out: Result<(), _> = tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await;
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use utoipa::OpenApi;
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 
 use super::handlers::{
-    brokers, history, letters, listeners, peers, probes, process, routes, sessions, topology,
-    watching,
+    brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
+    topology,
 };
 
 #[derive(OpenApi)]
@@ -27,64 +27,64 @@ use super::handlers::{
         process::log_level,
         process::identity,
         listeners::list,
-        listeners::one,
+        listeners::get,
         brokers::list,
-        brokers::one,
-        brokers::act,
+        brokers::get,
+        brokers::reconnect,
         routes::list,
-        routes::one,
+        routes::get,
         routes::pause,
         routes::resume,
         routes::test,
-        letters::replay_route,
-        letters::list,
-        letters::one,
-        letters::discard,
-        letters::act,
-        letters::replay_all,
-        letters::discard_all,
+        dead_letter::replay_route,
+        dead_letter::list,
+        dead_letter::get,
+        dead_letter::discard,
+        dead_letter::apply_action,
+        dead_letter::replay_all,
+        dead_letter::discard_all,
         peers::list,
         sessions::list,
-        sessions::one,
+        sessions::get,
         sessions::end,
         topology::topology,
         history::history,
-        watching::refusals,
-        watching::events,
-        watching::audit,
+        events::refusals,
+        events::events,
+        events::audit,
     )
 )]
-struct Description;
+struct ApiDoc;
 
-/// What each page of the API may answer, whatever it is about.
-const ALWAYS: [(&str, &str); 4] = [
+/// Error responses that every API endpoint can return.
+const COMMON_ERRORS: [(&str, &str); 4] = [
     ("400", "invalid request"),
     ("401", "missing or invalid token"),
     ("403", "the caller's role does not allow this request"),
     ("429", "too many invalid tokens from this address"),
 ];
 
-/// The description as it is served.
+/// Returns the OpenAPI document.
 #[must_use]
 pub fn description() -> utoipa::openapi::OpenApi {
-    let mut document = Description::openapi();
-    let pages = document.paths.paths.iter_mut();
-    for (_, page) in pages.filter(|(path, _)| path.starts_with("/api/")) {
+    let mut document = ApiDoc::openapi();
+    let paths = document.paths.paths.iter_mut();
+    for (_, item) in paths.filter(|(path, _)| path.starts_with("/api/")) {
         let methods = [
-            &mut page.get,
-            &mut page.post,
-            &mut page.put,
-            &mut page.delete,
+            &mut item.get,
+            &mut item.post,
+            &mut item.put,
+            &mut item.delete,
         ];
         for operation in methods.into_iter().flatten() {
-            for (status, what) in ALWAYS {
+            for (status, summary) in COMMON_ERRORS {
                 let content = Content::new(Some(Ref::from_schema_name("Problem")));
                 let response = ResponseBuilder::new()
-                    .description(what)
+                    .description(summary)
                     .content("application/problem+json", content);
                 let responses = &mut operation.responses.responses;
-                let known = responses.entry(status.to_owned());
-                known.or_insert_with(|| response.build().into());
+                let entry = responses.entry(status.to_owned());
+                entry.or_insert_with(|| response.build().into());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Lists in pages: `limit` at most 1000, and an opaque `cursor` for the next one. [gateway 4]
+//! Pagination of lists with a `limit` of at most 1000 and an opaque `cursor`.
 
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
@@ -8,10 +8,10 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::problem::Problem;
 
-/// Most entries of one page.
-const MAX: usize = 1000;
-/// Entries of a page whose asker names no number.
-const USUAL: usize = 100;
+/// Maximum page size.
+const MAX_LIMIT: usize = 1000;
+/// Page size if the request has no `limit`.
+const DEFAULT_LIMIT: usize = 100;
 
 /// Pagination parameters.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -32,11 +32,11 @@ pub(crate) struct Page<T> {
     pub(crate) cursor: Option<String>,
 }
 
-/// The query of a request; one that is not understood is a problem like any other.
+/// A query string extractor that rejects invalid input with a [`Problem`].
 #[derive(Clone, Debug)]
-pub(crate) struct Asked<T>(pub(crate) T);
+pub(crate) struct ApiQuery<T>(pub(crate) T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Asked<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for ApiQuery<T> {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
@@ -48,28 +48,30 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Asked<T> {
 
 impl Paging {
     pub(crate) fn limit(&self) -> usize {
-        self.limit.unwrap_or(USUAL).clamp(1, MAX)
+        self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT)
     }
 
     pub(crate) fn cursor(&self) -> Option<&str> {
         self.cursor.as_deref()
     }
 
-    /// The page of a list whose order stays; the cursor is the key of the last entry shown.
+    /// Returns one page of a list with a stable order. The cursor is the key of the last item
+    /// returned.
     pub(crate) fn page<T, K: ToString>(&self, all: Vec<T>, key: impl Fn(&T) -> K) -> Page<T> {
         let start = match self.cursor() {
             None => 0,
-            // One that has gone meanwhile: from the beginning, so that nothing is left out.
+            // If the cursor's item was removed, restart from the beginning so that nothing is
+            // skipped.
             Some(last) => {
-                let at = all.iter().position(|it| key(it).to_string() == last);
-                at.map_or(0, |at| at + 1)
+                let index = all.iter().position(|item| key(item).to_string() == last);
+                index.map_or(0, |index| index + 1)
             }
         };
-        let more = all.len() > start + self.limit();
+        let has_more = all.len() > start + self.limit();
         let items: Vec<T> = all.into_iter().skip(start).take(self.limit()).collect();
-        let last = items.last().map(|it| key(it).to_string());
+        let last = items.last().map(|item| key(item).to_string());
         Page {
-            cursor: last.filter(|_| more),
+            cursor: last.filter(|_| has_more),
             items,
         }
     }
@@ -80,11 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_4_a_list_is_read_page_by_page() {
+    fn cursor_walks_the_whole_list() {
         let (mut seen, mut cursor) = (Vec::new(), None);
         loop {
             let limit = Some(3);
-            let page = Paging { limit, cursor }.page((0..8).collect(), |it| *it);
+            let page = Paging { limit, cursor }.page((0..8).collect(), |item| *item);
             seen.extend(page.items);
             cursor = page.cursor;
             if cursor.is_none() {

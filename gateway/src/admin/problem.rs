@@ -1,4 +1,4 @@
-//! What somebody hears whose request is not done: `application/problem+json` with a code that stays. [gateway 4]
+//! Error responses in the `application/problem+json` format, with stable error codes.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -37,25 +37,25 @@ impl Problem {
         }
     }
 
-    pub(crate) fn with(mut self, detail: impl Into<String>) -> Self {
+    pub(crate) fn with_detail(mut self, detail: impl Into<String>) -> Self {
         self.detail = Some(detail.into());
         self
     }
 
-    pub(crate) fn errors(mut self, errors: Vec<Diagnostic>) -> Self {
+    pub(crate) fn with_errors(mut self, errors: Vec<Diagnostic>) -> Self {
         self.errors = errors;
         self
     }
 
-    /// There is nothing of that name.
-    pub(crate) fn unknown(what: &str, name: &str) -> Self {
+    /// Returns a 404 response for an unknown resource.
+    pub(crate) fn unknown(resource: &str, name: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, "not_found", "not found")
-            .with(format!("unknown {what} {name:?}"))
+            .with_detail(format!("unknown {resource} {name:?}"))
     }
 
-    /// The request says something that it may not.
+    /// Returns a 400 response for an invalid request.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "malformed", "invalid request").with(detail)
+        Self::new(StatusCode::BAD_REQUEST, "malformed", "invalid request").with_detail(detail)
     }
 }
 

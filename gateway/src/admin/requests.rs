@@ -6,11 +6,11 @@ use axum::extract::{Request, State as Shared};
 use axum::middleware::Next;
 use axum::response::Response;
 
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// Counts one request with the status of its response.
-pub(super) async fn counted(
-    Shared(state): Shared<Arc<State>>,
+pub(super) async fn count_request(
+    Shared(state): Shared<Arc<GatewayState>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -24,13 +24,13 @@ pub(super) async fn counted(
 
 /// Returns the path segment that names the handler.
 fn handler(path: &str) -> &str {
-    let page = path.strip_prefix("/api/v1/").unwrap_or_else(|| match path {
+    let endpoint = path.strip_prefix("/api/v1/").unwrap_or_else(|| match path {
         "/livez" | "/readyz" | "/metrics" => &path[1..],
         "/" => "dashboard",
         _ if path.starts_with("/dashboard/") => "dashboard",
         _ => "",
     });
-    page.split(['/', ':']).next().unwrap_or_default()
+    endpoint.split(['/', ':']).next().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn a_request_is_counted_by_its_first_path_segment() {
-        for (path, wanted) in [
+        for (path, expected) in [
             ("/livez", "livez"),
             ("/api/v1/status", "status"),
             ("/api/v1/sessions/x%2Fy", "sessions"),
@@ -50,7 +50,7 @@ mod tests {
             ("/dashboard/page.js", "dashboard"),
             ("/dashboards", ""),
         ] {
-            assert_eq!(handler(path), wanted, "{path}");
+            assert_eq!(handler(path), expected, "{path}");
         }
     }
 }

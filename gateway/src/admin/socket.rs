@@ -1,4 +1,4 @@
-//! The Unix socket of the admin pages: whoever may open it is known by the kernel's word. [gateway 4]
+//! The admin API's Unix socket file.
 
 use std::fs;
 use std::io;
@@ -8,53 +8,54 @@ use std::path::{Path, PathBuf};
 
 use crate::config::AdminSocket;
 
-/// The file of a socket that listens; it goes with its owner.
+/// The file of a listening Unix socket, which is removed on drop.
 #[derive(Debug)]
 pub(super) struct SocketFile {
     path: PathBuf,
-    /// Inode and time: another one may stand there when we end.
-    made: (u64, i64, i64),
+    /// Inode and change time, to detect that another process has replaced the file.
+    id: (u64, i64, i64),
 }
 
 impl SocketFile {
-    /// Listens at a path, for its owner and group. A socket that nobody serves any more is replaced; anything else there stays.
-    pub(super) fn bind(wanted: &AdminSocket) -> io::Result<(UnixListener, Self)> {
-        let path = &wanted.path;
-        clear(path)?;
+    /// Binds a socket that its owner and group can access. Replaces a stale socket, but no other
+    /// kind of file.
+    pub(super) fn bind(config: &AdminSocket) -> io::Result<(UnixListener, Self)> {
+        let path = &config.path;
+        remove_stale(path)?;
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o660))?;
         listener.set_nonblocking(true)?;
-        let made = made(path)?;
+        let id = file_id(path)?;
         let path = path.clone();
-        Ok((listener, Self { path, made }))
+        Ok((listener, Self { path, id }))
     }
 }
 
-/// An inode alone is given to the next file.
-fn made(path: &Path) -> io::Result<(u64, i64, i64)> {
-    let found = fs::symlink_metadata(path)?;
-    Ok((found.ino(), found.ctime(), found.ctime_nsec()))
+/// Returns the inode and change time of a file. The inode alone could have been reused.
+fn file_id(path: &Path) -> io::Result<(u64, i64, i64)> {
+    let metadata = fs::symlink_metadata(path)?;
+    Ok((metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
 }
 
-fn clear(path: &Path) -> io::Result<()> {
-    let found = match fs::symlink_metadata(path) {
-        Ok(found) => found,
+fn remove_stale(path: &Path) -> io::Result<()> {
+    let metadata = match fs::symlink_metadata(path) {
+        Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    if !found.file_type().is_socket() {
+    if !metadata.file_type().is_socket() {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
     match UnixStream::connect(path) {
         Ok(_) => Err(io::ErrorKind::AddrInUse.into()),
-        Err(_nobody) => fs::remove_file(path),
+        Err(_not_listening) => fs::remove_file(path),
     }
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if made(&self.path).is_ok_and(|made| made == self.made) {
-            // Gone already is as good.
+        if file_id(&self.path).is_ok_and(|id| id == self.id) {
+            // The file may already be gone.
             let _: io::Result<()> = fs::remove_file(&self.path);
         }
     }
@@ -65,23 +66,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_4_only_a_socket_that_nobody_serves_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| AdminSocket {
-            path: folder.path().join(name),
+    fn only_a_stale_socket_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket_at = |name: &str| AdminSocket {
+            path: dir.path().join(name),
             required: true,
         };
-        let (served, file) = SocketFile::bind(&at("a")).unwrap();
-        let taken = SocketFile::bind(&at("a")).unwrap_err();
-        assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
-        drop(served);
-        let (_again, newer) = SocketFile::bind(&at("a")).unwrap();
+        let (listener, file) = SocketFile::bind(&socket_at("a")).unwrap();
+        let in_use = SocketFile::bind(&socket_at("a")).unwrap_err();
+        assert_eq!(in_use.kind(), io::ErrorKind::AddrInUse);
+        drop(listener);
+        let (_again, newer) = SocketFile::bind(&socket_at("a")).unwrap();
         drop(file);
-        assert!(at("a").path.exists(), "the newer socket must remain");
+        assert!(socket_at("a").path.exists(), "the newer socket must remain");
         drop(newer);
-        assert!(!at("a").path.exists());
-        fs::write(at("b").path, "not a socket").unwrap();
-        let other = SocketFile::bind(&at("b")).unwrap_err();
+        assert!(!socket_at("a").path.exists());
+        fs::write(socket_at("b").path, "not a socket").unwrap();
+        let other = SocketFile::bind(&socket_at("b")).unwrap_err();
         assert_eq!(other.kind(), io::ErrorKind::AlreadyExists);
     }
 }

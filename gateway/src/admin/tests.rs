@@ -1,3 +1,5 @@
+//! Tests of the admin server, and the fixtures that its test modules share.
+
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -9,15 +11,15 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::AnySpec;
 use weida_bridge::config::Secret;
 use weida_bridge::metrics::{self as names, MetricsScope};
-use weida_bridge::pressure::Level;
+use weida_bridge::pressure::PressureLevel;
 use weida_bridge::status::{BrokerState, BrokerStatus};
-use weida_bridge::{ConnectionState, Envelope, GatewayId, MemoryFabric, Outcome, Topic};
+use weida_bridge::{ConnectionState, Envelope, GatewayId, MemoryRouteTable, Outcome, Topic};
 use weida_core::Fingerprint;
 
-use self::adapter::{SLASHES, Script};
+use self::adapter::{FakeState, SLASHES};
 use super::*;
-use crate::config::{Config, Input, load};
-use crate::persistence::Kept;
+use crate::config::{Config, ConfigInput, load};
+use crate::persistence::Persistence;
 use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
 use crate::topology::state::ComponentEntry;
 
@@ -46,7 +48,7 @@ fn config_of(text: &str) -> Config {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.toml");
     std::fs::write(&file, text).unwrap();
-    let input = Input {
+    let input = ConfigInput {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
@@ -57,15 +59,15 @@ fn config_of(text: &str) -> Config {
         .0
 }
 
-fn state() -> Arc<State> {
+fn state() -> Arc<GatewayState> {
     state_of(&config(), None)
 }
 
 /// Returns the state of a process whose components are not open yet.
-fn state_of(config: &Config, kept: Option<&Kept>) -> Arc<State> {
+fn state_of(config: &Config, stored: Option<&Persistence>) -> Arc<GatewayState> {
     let key = Fingerprint::of_spki(b"k");
-    let state = State::new("plant-7".into(), key, MetricsScope::default());
-    let route = RouteHandle::detached(config.routes[0].clone(), GatewayId([1; 8]), kept);
+    let state = GatewayState::new("plant-7".into(), key, MetricsScope::default());
+    let route = RouteHandle::detached(config.routes[0].clone(), GatewayId([1; 8]), stored);
     state.set_routes(vec![route]);
     state.configure(config);
     state.reloads().begin(Arc::clone(&config.loaded));
@@ -73,8 +75,8 @@ fn state_of(config: &Config, kept: Option<&Kept>) -> Arc<State> {
 }
 
 /// Adds the components of [`FILE`], and returns their script and the broker's status.
-fn open_components(state: &State) -> (Arc<Script>, BrokerStatus) {
-    let cx = MemoryFabric::new().context();
+fn open_components(state: &GatewayState) -> (Arc<FakeState>, BrokerStatus) {
+    let cx = MemoryRouteTable::new().context();
     let entry = |spec: &AnySpec| ComponentEntry {
         name: spec.name().into(),
         adapter: spec.adapter.clone(),
@@ -86,14 +88,14 @@ fn open_components(state: &State) -> (Arc<Script>, BrokerStatus) {
 }
 
 #[test]
-fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
+fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
     let (state, now) = (state(), tokio::time::Instant::now());
     let (script, broker) = open_components(&state);
     let connection = broker.connection();
     connection.set_connected(None);
     let alarms = |seconds| {
-        state.look(now + Duration::from_secs(seconds));
-        let all = state.pulse().alarms().into_iter();
+        state.sample(now + Duration::from_secs(seconds));
+        let all = state.monitor().alarms().into_iter();
         all.map(|alarm| alarm.code).collect::<Vec<_>>()
     };
     let sink = state.routes()[0].ends().sink().unwrap();
@@ -101,7 +103,7 @@ fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
     assert!(alarms(0).is_empty() && alarms(59).is_empty());
     assert_eq!(alarms(61), ["route_stuck"]);
     sink.set_state(ConnectionState::Connected);
-    state.reloads().looked(false);
+    state.reloads().record_file_check(false);
     script.store_fails.store(true, Ordering::Relaxed);
     assert_eq!(alarms(62), ["files_rejected", "sessions_not_kept"]);
 }
@@ -112,10 +114,10 @@ fn a_broker_that_stays_disconnected_is_an_alarm() {
     let connection = open_components(&state).1.connection();
     connection.set(BrokerState::Connecting, Some("refused".into()));
     let now = tokio::time::Instant::now();
-    state.look(now + Duration::from_secs(30));
-    assert_eq!(state.pulse().alarms(), []);
-    state.look(now + Duration::from_secs(60));
-    let alarm = &state.pulse().alarms()[0];
+    state.sample(now + Duration::from_secs(30));
+    assert_eq!(state.monitor().alarms(), []);
+    state.sample(now + Duration::from_secs(60));
+    let alarm = &state.monitor().alarms()[0];
     assert_eq!(
         [&alarm.code, &alarm.subject, &alarm.message],
         ["broker_down", "b", "refused"]
@@ -130,10 +132,10 @@ fn no_error_remains_after_a_first_connection_that_succeeds() {
     sink.set_state(ConnectionState::Reconnecting(
         "the broker was not reached yet".into(),
     ));
-    state.look(tokio::time::Instant::now());
+    state.sample(tokio::time::Instant::now());
     connection.set_connected(None);
     sink.set_state(ConnectionState::Connected);
-    let status = serde_json::to_string(&Status::of(&state)).unwrap();
+    let status = serde_json::to_string(&Status::new(&state)).unwrap();
     assert!(!status.contains("not reached"), "{status}");
 }
 
@@ -147,9 +149,9 @@ from = { listener = "devices", topics = ["office/#"] }
 to = { broker = "b" }
 "#;
     let state = state_of(&config_of(&format!("{FILE}{disabled}")), None);
-    let server = Admin::start(&admin(Some("secret"), false), state).unwrap();
-    let request = |method, path| {
-        let (code, body) = ask(
+    let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+    let call = |method, path| {
+        let (code, body) = request(
             server.address(),
             method,
             path,
@@ -160,7 +162,7 @@ to = { broker = "b" }
             serde_json::from_str::<serde_json::Value>(&body).unwrap(),
         )
     };
-    let (_, page) = request("GET", "/api/v1/routes");
+    let (_, page) = call("GET", "/api/v1/routes");
     assert_eq!(
         page["items"][0]["definition"],
         serde_json::json!({
@@ -169,17 +171,17 @@ to = { broker = "b" }
             "to": { "broker": "b" },
         })
     );
-    let (code, later) = request("GET", "/api/v1/routes/later");
+    let (code, later) = call("GET", "/api/v1/routes/later");
     assert_eq!((code, &later["state"]), (200, &"disabled".into()));
     assert_eq!(later, page["items"][1]);
     assert_eq!(
-        request("POST", "/api/v1/routes/later:pause").1["code"],
+        call("POST", "/api/v1/routes/later:pause").1["code"],
         "disabled"
     );
 }
 
-fn admin(token: Option<&str>, metrics_auth: bool) -> config::Admin {
-    config::Admin {
+fn admin(token: Option<&str>, metrics_auth: bool) -> config::AdminConfig {
+    config::AdminConfig {
         bind: "127.0.0.1:0".parse().unwrap(),
         token: token.map(Secret::new),
         metrics_auth,
@@ -191,29 +193,27 @@ fn admin(token: Option<&str>, metrics_auth: bool) -> config::Admin {
 }
 
 fn get(address: SocketAddr, path: &str, header: &str) -> (u16, String) {
-    ask(address, "GET", path, header)
+    request(address, "GET", path, header)
 }
 
-fn ask(address: SocketAddr, method: &str, path: &str, header: &str) -> (u16, String) {
+fn request(address: SocketAddr, method: &str, path: &str, header: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();
-    let request =
-        format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{header}\r\n");
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let code = answer.split(' ').nth(1).unwrap().parse().unwrap();
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let text = format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{header}\r\n");
+    stream.write_all(text.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let code = response.split(' ').nth(1).unwrap().parse().unwrap();
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     (code, body.to_owned())
 }
 
-/// Ready follows the start and the drain, and says what is missing.
 #[test]
-fn gateway_7_2_readyz_follows_the_life_of_the_process() {
+fn readyz_tracks_startup_store_memory_and_drain() {
     let state = state();
-    let server = Admin::start(&admin(None, false), Arc::clone(&state)).unwrap();
+    let server = AdminServer::start(&admin(None, false), Arc::clone(&state)).unwrap();
     let ready = |path| get(server.address(), path, "");
     let (code, body) = ready("/readyz");
     assert_eq!(code, 503);
@@ -223,11 +223,11 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
     state.set_ready();
     assert_eq!(ready("/readyz").0, 200);
     let (code, body) = ready("/readyz?verbose");
-    let page: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(code, 200);
-    assert_eq!(page["checks"]["draining"], "ok");
+    assert_eq!(json["checks"]["draining"], "ok");
     assert_eq!(
-        page["status"],
+        json["status"],
         serde_json::Value::Null,
         "the status requires a token"
     );
@@ -238,7 +238,7 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
     assert_eq!(ready("/readyz").0, 200);
     let pressure = weida_bridge::Pressure::default();
     state.set_pressure(pressure.clone());
-    for (level, code) in [(Level::Full, 503), (Level::High, 200)] {
+    for (level, code) in [(PressureLevel::Full, 503), (PressureLevel::High, 200)] {
         pressure.set(level);
         assert_eq!(ready("/readyz").0, code, "{level:?}");
     }
@@ -249,23 +249,22 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
 }
 
 #[test]
-fn gateway_4_status_is_one_page() {
+fn status_describes_the_gateway_and_its_routes() {
     let state = state();
-    let server = Admin::start(&admin(None, false), state).unwrap();
+    let server = AdminServer::start(&admin(None, false), state).unwrap();
     let (code, body) = get(server.address(), "/api/v1/status", "");
-    let page: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(code, 200);
-    assert_eq!(page["schema"], 1);
-    assert_eq!(page["name"], "plant-7");
-    assert_eq!(page["state"], "starting");
-    assert_eq!(page["routes"][0]["name"], "up");
-    assert_eq!(page["routes"][0]["difference"], 0);
+    assert_eq!(json["schema"], 1);
+    assert_eq!(json["name"], "plant-7");
+    assert_eq!(json["state"], "starting");
+    assert_eq!(json["routes"][0]["name"], "up");
+    assert_eq!(json["routes"][0]["difference"], 0);
     assert_eq!(get(server.address(), "/nothing", "").0, 404);
 }
 
-/// Every series of a configured object is there before anything happened, with 0, under its listed name.
 #[test]
-fn gateway_6_all_series_exist_from_the_start() {
+fn all_series_exist_at_startup() {
     let state = state();
     let text = state.render_metrics().unwrap();
     for line in [
@@ -282,7 +281,7 @@ fn gateway_6_all_series_exist_from_the_start() {
         "weida_gateway_ready 0.0",
     ] {
         assert!(
-            text.lines().any(|have| have == line),
+            text.lines().any(|actual| actual == line),
             "missing: {line}\n{text}"
         );
     }
@@ -296,9 +295,8 @@ fn gateway_6_all_series_exist_from_the_start() {
     assert!(text.ends_with("# EOF\n"));
 }
 
-/// No name of ours stands on the page that the list of names does not hold.
 #[test]
-fn gateway_6_only_listed_names_are_scraped() {
+fn only_declared_metrics_are_exported() {
     let text = state().render_metrics().unwrap();
     let mut seen = 0;
     for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
@@ -318,8 +316,8 @@ fn gateway_6_only_listed_names_are_scraped() {
     assert!(seen > 25, "{seen} families");
 }
 
-/// Sends a message of 10 bytes through a route. The sink answers `first`, and accepts the retry
-/// 3 ms later.
+/// Sends a 10-byte message through a route. The sink reports `first`, and accepts the retry 3 ms
+/// later.
 async fn deliver_after(route: &RouteHandle, first: Outcome) {
     let (mut source, mut sink) = (route.ends().source(), route.ends().sink().unwrap());
     let (topic, now) = (Topic::new(&SLASHES, "a"), tokio::time::Instant::now());
@@ -334,9 +332,8 @@ async fn deliver_after(route: &RouteHandle, first: Outcome) {
     sink.complete([(deliveries[1].id, Outcome::Accepted)]);
 }
 
-/// What a route counts is what the page shows.
 #[tokio::test(start_paused = true)]
-async fn gateway_6_counts_are_shown() {
+async fn route_counters_appear_in_the_metrics() {
     let state = state();
     let route = Arc::clone(&state.routes()[0]);
     deliver_after(&route, Outcome::Unavailable).await;
@@ -354,10 +351,10 @@ async fn gateway_6_counts_are_shown() {
         r#"weida_gateway_route_latency_seconds_bucket{route="up",le="+Inf"} 1"#,
         r#"weida_gateway_route_latency_seconds_sum{route="up"} 0.003"#,
     ] {
-        let found = text.lines().any(|have| {
-            // Labels of a histogram may stand in either order.
-            have == line
-                || have
+        let found = text.lines().any(|actual| {
+            // A histogram's labels may be in either order.
+            actual == line
+                || actual
                     == line
                         .replace(r#"{route="up",le="#, r#"{le="#)
                         .replace("} ", r#",route="up"} "#)
@@ -366,11 +363,10 @@ async fn gateway_6_counts_are_shown() {
     }
 }
 
-/// With a token the API asks for it, and the probes only when told to.
 #[test]
-fn gateway_4_the_token_guards_the_api() {
+fn token_protects_the_api_and_optionally_the_probes() {
     let bearer = "authorization: Bearer secret\r\n";
-    let open = Admin::start(&admin(Some("secret"), false), state()).unwrap();
+    let open = AdminServer::start(&admin(Some("secret"), false), state()).unwrap();
     assert_eq!(get(open.address(), "/metrics", "").0, 200);
     assert_eq!(get(open.address(), "/api/v1/status", "").0, 401);
     assert_eq!(
@@ -383,39 +379,38 @@ fn gateway_4_the_token_guards_the_api() {
         401
     );
     assert_eq!(get(open.address(), "/api/v1/status", bearer).0, 200);
-    let shut = Admin::start(&admin(Some("secret"), true), state()).unwrap();
-    assert_eq!(get(shut.address(), "/metrics", "").0, 401);
-    assert_eq!(get(shut.address(), "/livez", "").0, 401);
-    assert_eq!(get(shut.address(), "/metrics", bearer).0, 200);
+    let protected = AdminServer::start(&admin(Some("secret"), true), state()).unwrap();
+    assert_eq!(get(protected.address(), "/metrics", "").0, 401);
+    assert_eq!(get(protected.address(), "/livez", "").0, 401);
+    assert_eq!(get(protected.address(), "/metrics", bearer).0, 200);
 }
 
-/// 64 connections that say nothing do not stop the process from answering: the next one hears 503, and places come back.
+/// With 64 idle connections, the next gets 503. Closing one frees its permit.
 #[test]
-fn gateway_10_one_connection_too_many_is_answered_503() {
-    let server = Admin::start(&admin(None, false), state()).unwrap();
-    let mut held: Vec<_> = (0..MAX_CONNECTIONS)
+fn connection_over_the_limit_gets_503() {
+    let server = AdminServer::start(&admin(None, false), state()).unwrap();
+    let mut connections: Vec<_> = (0..MAX_CONNECTIONS)
         .map(|_| TcpStream::connect(server.address()).unwrap())
         .collect();
-    // Connections are accepted in the order they came, so when this one is answered all others have a place.
+    // Connections are accepted in order, so all earlier ones hold a permit by now.
     assert_eq!(get(server.address(), "/livez", "").0, 503);
-    held.pop();
-    let begun = tokio::time::Instant::now();
+    connections.pop();
+    let started = tokio::time::Instant::now();
     while get(server.address(), "/livez", "").0 != 200 {
         assert!(
-            begun.elapsed() < Duration::from_secs(10),
+            started.elapsed() < Duration::from_secs(10),
             "the permit was not released"
         );
     }
 }
 
-/// The thread ends with its owner, and the address is free again.
 #[test]
-fn gateway_7_3_the_admin_thread_ends_with_its_owner() {
-    let server = Admin::start(&admin(None, false), state()).unwrap();
+fn dropping_the_server_frees_its_address() {
+    let server = AdminServer::start(&admin(None, false), state()).unwrap();
     let address = server.address();
     let _silent = TcpStream::connect(address).unwrap();
     drop(server);
-    let again = config::Admin {
+    let same_address = config::AdminConfig {
         bind: address,
         token: None,
         metrics_auth: false,
@@ -424,22 +419,22 @@ fn gateway_7_3_the_admin_thread_ends_with_its_owner() {
         tls: None,
         client_role: Role::Admin,
     };
-    assert!(Admin::start(&again, state()).is_ok());
+    assert!(AdminServer::start(&same_address, state()).is_ok());
 }
 
-/// Half a request gives its place back soon: a probe is kept out for moments, not for the life of a connection.
+/// Incomplete requests time out after `REQUEST_TIMEOUT`, long before the connection lifetime.
 #[test]
-fn gateway_10_half_requests_do_not_keep_a_probe_out() {
-    let server = Admin::start(&admin(None, false), state()).unwrap();
-    let halves: Vec<_> = (0..MAX_CONNECTIONS)
+fn incomplete_requests_do_not_block_probes() {
+    let server = AdminServer::start(&admin(None, false), state()).unwrap();
+    let incomplete: Vec<_> = (0..MAX_CONNECTIONS)
         .map(|_| {
             let mut stream = TcpStream::connect(server.address()).unwrap();
             stream.write_all(b"GET /livez HTTP/1.1\r\nhost: ").unwrap();
             stream
         })
         .collect();
-    // Each of them hears that its time is over; nobody has to leave first.
-    for mut stream in halves {
+    // The server closes each connection on its own.
+    for mut stream in incomplete {
         stream
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
@@ -450,9 +445,9 @@ fn gateway_10_half_requests_do_not_keep_a_probe_out() {
     assert_ne!(get(server.address(), "/readyz", "").1, "");
 }
 
-/// Every page with every credential: who hears what. The probes want the token only when they are told to.
+/// Checks the status of each endpoint for each kind of credential.
 #[test]
-fn gateway_4_each_page_answers_each_credential() {
+fn status_code_for_each_endpoint_and_credential() {
     const CREDENTIALS: [&str; 6] = [
         "",
         "authorization: Bearer wrong\r\n",
@@ -502,14 +497,14 @@ fn gateway_4_each_page_answers_each_credential() {
         ),
         ("/nothing", Some("secret"), true, [404; 6]),
     ];
-    for (page, token, metrics_auth, wanted) in rows {
-        // A fresh server for each row: wrong tokens add up.
-        let server = Admin::start(&admin(token, metrics_auth), state()).unwrap();
-        for (credential, wanted) in CREDENTIALS.iter().zip(wanted) {
-            let (code, body) = get(server.address(), page, credential);
+    for (path, token, metrics_auth, expected) in rows {
+        // Use a new server for each row, because invalid tokens accumulate.
+        let server = AdminServer::start(&admin(token, metrics_auth), state()).unwrap();
+        for (credential, expected) in CREDENTIALS.iter().zip(expected) {
+            let (code, body) = get(server.address(), path, credential);
             assert_eq!(
-                code, wanted,
-                "{page} {token:?} {metrics_auth} {credential:?}"
+                code, expected,
+                "{path} {token:?} {metrics_auth} {credential:?}"
             );
             if code == 401 {
                 assert!(
@@ -521,12 +516,12 @@ fn gateway_4_each_page_answers_each_credential() {
     }
 }
 
-/// The eleventh wrong token of a minute is not judged any more, and neither is the right one; probes go on, and a request
-/// without a token was no guess.
+/// After ten invalid tokens, even the valid one gets 429. Probes still work, and requests without a
+/// token do not count.
 #[test]
-fn gateway_4_guessing_a_token_ends_after_ten() {
+fn ten_invalid_tokens_trigger_throttling() {
     let state = state();
-    let server = Admin::start(&admin(Some("secret"), false), Arc::clone(&state)).unwrap();
+    let server = AdminServer::start(&admin(Some("secret"), false), Arc::clone(&state)).unwrap();
     let status = |header: &str| get(server.address(), "/api/v1/status", header).0;
     for _ in 0..20 {
         assert_eq!(status(""), 401);
@@ -542,30 +537,30 @@ fn gateway_4_guessing_a_token_ends_after_ten() {
         let line = format!(
             "weida_gateway_admin_requests_total{{handler=\"status\",code=\"{code}\"}} {count}"
         );
-        assert!(text.lines().any(|have| have == line), "{line}\n{text}");
+        assert!(text.lines().any(|actual| actual == line), "{line}\n{text}");
     }
 }
 
-/// Whatever a stranger sends: an answer or a close, and the next probe is served.
+/// Each malformed request gets an error or a closed connection, and the server keeps working.
 #[test]
-fn gateway_4_odd_requests_are_answered_or_closed() {
-    let server = Admin::start(&admin(Some("secret"), false), state()).unwrap();
-    let ask = |request: &[u8]| {
+fn malformed_requests_are_rejected() {
+    let server = AdminServer::start(&admin(Some("secret"), false), state()).unwrap();
+    let send = |request: &[u8]| {
         let mut stream = TcpStream::connect(server.address()).unwrap();
         stream
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
-        // A request that is refused early may find the connection closed while it is still written.
+        // The server may close the connection before the whole request is written.
         let _: std::io::Result<()> = stream.write_all(request);
-        let mut answer = Vec::new();
-        let _: std::io::Result<usize> = stream.read_to_end(&mut answer);
-        let text = String::from_utf8_lossy(&answer).into_owned();
+        let mut response = Vec::new();
+        let _: std::io::Result<usize> = stream.read_to_end(&mut response);
+        let text = String::from_utf8_lossy(&response).into_owned();
         text.split(' ')
             .nth(1)
             .and_then(|code| code.parse::<u16>().ok())
     };
     assert_eq!(
-        ask(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"),
+        send(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"),
         Some(200),
         "a valid request succeeds"
     );
@@ -604,14 +599,14 @@ fn gateway_4_odd_requests_are_answered_or_closed() {
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", &[Some(400), None]),
         (b"\r\n\r\n\r\nnonsense\r\n\r\n", &[Some(400), None]),
     ];
-    for (request, wanted) in rows {
-        let got = ask(request);
-        let shown = String::from_utf8_lossy(&request[..request.len().min(60)]).into_owned();
-        assert!(wanted.contains(&got), "{shown:?} got {got:?}");
+    for (request, expected) in rows {
+        let status = send(request);
+        let preview = String::from_utf8_lossy(&request[..request.len().min(60)]).into_owned();
+        assert!(expected.contains(&status), "{preview:?} got {status:?}");
         assert_eq!(
             get(server.address(), "/livez", "").0,
             200,
-            "after {shown:?}"
+            "after {preview:?}"
         );
     }
 }
@@ -638,7 +633,7 @@ fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
 
     let (state, fan_out): (_, Arc<dyn FanOut>) = (state(), Arc::new(Declining));
     state.routes()[0].set_fan_out(Arc::downgrade(&fan_out));
-    let status = serde_json::to_value(Status::of(&state)).unwrap();
+    let status = serde_json::to_value(Status::new(&state)).unwrap();
     let worst = &status["routes"][0]["copies_dropped"][0];
     assert_eq!(
         (&worst["topic"], &worst["declined"]),
@@ -648,23 +643,22 @@ fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
     assert!(state.render_metrics().unwrap().contains(series));
 }
 
-/// Sessions are ended by whoever has the token, and by nobody where there is none.
 #[test]
-fn gateway_4_an_operator_ends_sessions() {
+fn ending_a_session_requires_the_token() {
     let state = state();
     let (script, _) = open_components(&state);
     let ended = || std::mem::take(&mut *script.ended.lock().unwrap());
     let bearer = "authorization: Bearer sesame\r\n";
-    let open = Admin::start(&admin(None, false), Arc::clone(&state)).unwrap();
-    let page = "/api/v1/sessions/7";
-    assert_eq!(ask(open.address(), "DELETE", page, bearer).0, 403);
-    let server = Admin::start(&admin(Some("sesame"), false), state).unwrap();
-    assert_eq!(ask(server.address(), "DELETE", page, "").0, 401);
+    let open = AdminServer::start(&admin(None, false), Arc::clone(&state)).unwrap();
+    let path = "/api/v1/sessions/7";
+    assert_eq!(request(open.address(), "DELETE", path, bearer).0, 403);
+    let server = AdminServer::start(&admin(Some("sesame"), false), state).unwrap();
+    assert_eq!(request(server.address(), "DELETE", path, "").0, 401);
     assert_eq!(ended(), []);
-    let (code, body) = ask(server.address(), "DELETE", page, bearer);
+    let (code, body) = request(server.address(), "DELETE", path, bearer);
     assert_eq!((code, body.as_str()), (200, r#"{"ended":1}"#));
     assert_eq!(ended(), [(7, false)]);
-    let (code, _) = ask(
+    let (code, _) = request(
         server.address(),
         "DELETE",
         "/api/v1/sessions/7?purge",
@@ -675,26 +669,27 @@ fn gateway_4_an_operator_ends_sessions() {
 }
 
 mod adapter;
-mod certified;
-mod described;
-mod letters;
+mod client_certificates;
+mod dead_letter;
+mod openapi_schema;
 mod operators;
 
-/// The page and every file that one of its files names are there, for everybody, and none may ask another host for anything.
+/// The index page and every file it references are served without a token, with a policy that
+/// blocks other hosts.
 #[test]
-fn gateway_5_the_dashboard_is_whole_and_asks_nobody_else() {
-    let server = Admin::start(&admin(Some("secret"), true), state()).unwrap();
-    let (mut known, mut at) = (vec!["/".to_owned()], 0);
-    while let Some(path) = known.get(at).cloned() {
-        at += 1;
+fn dashboard_files_are_complete_and_self_contained() {
+    let server = AdminServer::start(&admin(Some("secret"), true), state()).unwrap();
+    let (mut paths, mut index) = (vec!["/".to_owned()], 0);
+    while let Some(path) = paths.get(index).cloned() {
+        index += 1;
         let stream = TcpStream::connect(server.address()).unwrap();
         let mut stream = stream;
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
-        let head = answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+        let head = response
             .split("\r\n\r\n")
             .next()
             .unwrap()
@@ -703,23 +698,23 @@ fn gateway_5_the_dashboard_is_whole_and_asks_nobody_else() {
             head.contains("default-src 'none'") && head.contains("nosniff"),
             "{head}"
         );
-        let named = answer.split(['"', '\'']).filter_map(|word| {
+        let referenced = response.split(['"', '\'']).filter_map(|word| {
             let file = word
                 .strip_prefix("./")
                 .or_else(|| word.strip_prefix("/dashboard/"))?;
             file.contains('.').then(|| format!("/dashboard/{file}"))
         });
-        for file in named {
-            if !known.contains(&file) {
-                known.push(file);
+        for file in referenced {
+            if !paths.contains(&file) {
+                paths.push(file);
             }
         }
     }
-    assert_eq!(known.len(), 12, "{known:?}");
-    let without = config::Admin {
+    assert_eq!(paths.len(), 12, "{paths:?}");
+    let disabled = config::AdminConfig {
         dashboard: false,
         ..admin(None, false)
     };
-    let server = Admin::start(&without, state()).unwrap();
+    let server = AdminServer::start(&disabled, state()).unwrap();
     assert_eq!(get(server.address(), "/", "").0, 404);
 }

@@ -20,12 +20,12 @@ use weida_bridge::adapter::setup::{EndSetup, Field, Selection};
 use self::progress::Progress;
 use super::check::guarantee;
 use super::plan::{
-    ALLOW_PLAINTEXT, Broker, BrokerUrl, Password, Plan, entry, is_incomplete, url_forms,
+    ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Password, entry, is_incomplete, url_forms,
     without_login,
 };
-use super::run::{finish, runtime, to_end};
-use super::{Common, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, NO_BROKER, input, terminal};
-use crate::config::{Config, DEFAULT_FILE, Input, admin_place, load_text};
+use super::run::{block_on, finish, runtime};
+use super::{GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, NO_BROKER, input, terminal};
+use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, load_text};
 use crate::process::{self, Started};
 
 /// How long a broker may take to verify the route before the bridge starts without that.
@@ -129,12 +129,12 @@ impl Side {
     }
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    try_run(common, arguments).unwrap_or_else(|code| code)
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    try_run(global, arguments).unwrap_or_else(|code| code)
 }
 
-fn try_run(common: &Common, arguments: &Arguments) -> Result<u8, u8> {
-    if common.named_file().is_some() {
+fn try_run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    if global.named_file().is_some() {
         return Err(terminal::usage(
             "bridge reads no configuration file: remove --config, or use `weida-gateway run`",
         ));
@@ -144,49 +144,53 @@ fn try_run(common: &Common, arguments: &Arguments) -> Result<u8, u8> {
     input
         .environment
         .retain(|(name, _)| !name.starts_with("WEIDA_GATEWAY__"));
-    let mut plan = arguments.plan(&mut input)?;
-    let name = arguments.instance_name(&plan);
-    let folder = match &arguments.data_dir {
-        Some(folder) => absolute(folder),
-        None => state_folder().join(&name),
+    let mut draft = arguments.build_draft(&mut input)?;
+    let name = arguments.instance_name(&draft);
+    let dir = match &arguments.data_dir {
+        Some(dir) => absolute(dir),
+        None => state_dir().join(&name),
     };
-    input.file = folder.join(DEFAULT_FILE);
+    input.file = dir.join(DEFAULT_FILE);
     if arguments.print {
-        plan.gateway.extend(
+        draft.gateway.extend(
             arguments
                 .data_dir
                 .iter()
-                .map(|_| entry("data_dir", folder.display())),
+                .map(|_| entry("data_dir", dir.display())),
         );
-        plan.admin
+        draft
+            .admin
             .extend(arguments.admin.map(|address| entry("bind", address)));
-        load(&plan, &input)?;
-        return Ok(print(&plan));
+        load(&draft, &input)?;
+        return Ok(print(&draft));
     }
     let admin = arguments
         .admin
         .unwrap_or_else(|| ([127, 0, 0, 1], 0).into());
-    plan.gateway = vec![entry("name", &name), entry("data_dir", ".")];
-    plan.admin = vec![entry("bind", admin)];
-    let config = load(&plan, &input)?;
-    save(&plan, &input, &folder)?;
+    draft.gateway = vec![entry("name", &name), entry("data_dir", ".")];
+    draft.admin = vec![entry("bind", admin)];
+    let config = load(&draft, &input)?;
+    save(&draft, &input, &dir)?;
     let mut telemetry = config.telemetry.clone();
     "warn".clone_into(&mut telemetry.level);
-    common.start_logging(&telemetry)?;
-    Ok(to_end(runtime(&config)?, serve(config, &plan, &input.file)))
+    global.start_logging(&telemetry)?;
+    Ok(block_on(
+        runtime(&config)?,
+        serve(config, &draft, &input.file),
+    ))
 }
 
 impl Arguments {
     /// Builds the route. A password from a URL is added to the environment of `input`.
-    fn plan(&self, input: &mut Input) -> Result<Plan, u8> {
-        let mut plan = Plan::default();
-        let source = self.broker(Side::From, &plan, input)?;
-        plan.brokers.push(source.clone());
-        let mut sink = self.broker(Side::To, &plan, input)?;
+    fn build_draft(&self, input: &mut ConfigInput) -> Result<ConfigDraft, u8> {
+        let mut draft = ConfigDraft::default();
+        let source = self.broker(Side::From, &draft, input)?;
+        draft.brokers.push(source.clone());
+        let mut sink = self.broker(Side::To, &draft, input)?;
         // With one table for both ends, the gateway recognizes its own messages.
         match source.url.is_same(&sink.url) && (sink.user.is_none() || sink.user == source.user) {
             true => sink = source.clone(),
-            false => plan.brokers.push(sink.clone()),
+            false => draft.brokers.push(sink.clone()),
         }
         if self.ca_file.is_some() && !source.url.scheme.tls && !sink.url.scheme.tls {
             return Err(terminal::usage(
@@ -194,11 +198,16 @@ impl Arguments {
             ));
         }
         let from = source.source(self.selection(Side::From, &source)?);
-        plan.add_route(from, sink.sink(self.selection(Side::To, &sink)?));
-        Ok(plan)
+        draft.add_route(from, sink.sink(self.selection(Side::To, &sink)?));
+        Ok(draft)
     }
 
-    fn broker(&self, side: Side, plan: &Plan, input: &mut Input) -> Result<Broker, u8> {
+    fn broker(
+        &self,
+        side: Side,
+        draft: &ConfigDraft,
+        input: &mut ConfigInput,
+    ) -> Result<Broker, u8> {
         let (text, user) = match side {
             Side::From => (&self.from, &self.from_user),
             Side::To => (&self.to, &self.to_user),
@@ -218,7 +227,7 @@ impl Arguments {
                 .environment
                 .push((variable.to_owned(), password.as_str().to_owned()));
         }
-        let mut broker = plan.new_broker(url, login.user.or_else(|| user.clone()));
+        let mut broker = draft.new_broker(url, login.user.or_else(|| user.clone()));
         let has_password = input.environment.iter().any(|(name, _)| name == variable);
         match (&broker.user, has_password) {
             (Some(_), true) => broker.password = Some(Password::Variable(variable.to_owned())),
@@ -295,22 +304,22 @@ impl Arguments {
 
     /// Returns a name that depends only on where the bridge reads and writes.
     ///
-    /// The name selects the data directory, whose key determines the client IDs. The same
-    /// arguments therefore resume the same broker sessions, and other arguments do not disturb them.
-    fn instance_name(&self, plan: &Plan) -> String {
+    /// The name selects the data directory, whose key determines the client IDs. The same arguments
+    /// therefore resume the same broker sessions, and other arguments do not disturb them.
+    fn instance_name(&self, draft: &ConfigDraft) -> String {
         let mut hash = Sha256::new();
-        for broker in &plan.brokers {
+        for broker in &draft.brokers {
             hash.update(format!(
                 "{}\n{}\n",
                 broker.url,
                 broker.user.as_deref().unwrap_or_default()
             ));
         }
-        for route in &plan.routes {
+        for route in &draft.routes {
             hash.update([route.from.entries.concat(), route.to.entries.concat()].join("\n"));
         }
-        if let Some(folder) = &self.data_dir {
-            hash.update(absolute(folder).as_os_str().as_encoded_bytes());
+        if let Some(dir) = &self.data_dir {
+            hash.update(absolute(dir).as_os_str().as_encoded_bytes());
         }
         let digest: [u8; 32] = hash.finalize().into();
         let [a, b, c, d, e, f, ..] = digest;
@@ -326,7 +335,7 @@ fn absolute(path: &Path) -> PathBuf {
 }
 
 /// Returns the directory that holds the data directories of all bridges of this user.
-fn state_folder() -> PathBuf {
+fn state_dir() -> PathBuf {
     let variable = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)
@@ -342,17 +351,17 @@ fn state_folder() -> PathBuf {
     )
 }
 
-fn load(plan: &Plan, input: &Input) -> Result<Config, u8> {
-    let (config, found) = match load_text(input, plan.to_string()) {
+fn load(draft: &ConfigDraft, input: &ConfigInput) -> Result<Config, u8> {
+    let (config, report) = match load_text(input, draft.to_string()) {
         Ok((config, warnings)) => (Some(config), warnings),
         Err(errors) => (None, errors),
     };
-    diagnostics::print(&found, plan);
+    diagnostics::print(&report, draft);
     config.ok_or(INVALID)
 }
 
-fn print(plan: &Plan) -> u8 {
-    for broker in &plan.brokers {
+fn print(draft: &ConfigDraft) -> u8 {
+    for broker in &draft.brokers {
         if let Some(Password::Variable(name)) = &broker.password {
             terminal::note(format!(
                 "the file reads the password for {} from {name}",
@@ -360,18 +369,18 @@ fn print(plan: &Plan) -> u8 {
             ));
         }
     }
-    terminal::out_bytes(plan.to_string().as_bytes())
+    terminal::out_bytes(draft.to_string().as_bytes())
 }
 
 /// Writes the file into the data directory, so that `status` and `routes` can find the bridge.
-fn save(plan: &Plan, input: &Input, folder: &Path) -> Result<(), u8> {
+fn save(draft: &ConfigDraft, input: &ConfigInput, dir: &Path) -> Result<(), u8> {
     const HEADER: &str =
         "# Generated by `weida-gateway bridge`, which replaces it at each start.\n";
-    let socket = admin_place(input).socket.filter(|_| input.file.exists());
+    let socket = admin_location(input).socket.filter(|_| input.file.exists());
     if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
         return Err(terminal::fail_with(format!(
             "another bridge or gateway is using {}: stop it, or choose another directory with --data-dir",
-            folder.display()
+            dir.display()
         )));
     }
     if std::fs::read(&input.file).is_ok_and(|text| !text.starts_with(HEADER.as_bytes())) {
@@ -380,8 +389,8 @@ fn save(plan: &Plan, input: &Input, folder: &Path) -> Result<(), u8> {
             input.file.display()
         )));
     }
-    let written = crate::store::make_folder(folder)
-        .and_then(|()| std::fs::write(&input.file, format!("{HEADER}{plan}")));
+    let written = crate::store::create_private_dir(dir)
+        .and_then(|()| std::fs::write(&input.file, format!("{HEADER}{draft}")));
     written.map_err(|error| {
         terminal::fail_with(format!(
             "failed to write {}: {error}; choose another directory with --data-dir",
@@ -408,7 +417,7 @@ async fn verify_route(config: &Config) -> bool {
     errors.is_empty()
 }
 
-async fn serve(config: Config, plan: &Plan, file: &Path) -> u8 {
+async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> u8 {
     if !verify_route(&config).await {
         return NO_BROKER;
     }
@@ -434,7 +443,7 @@ async fn serve(config: Config, plan: &Plan, file: &Path) -> u8 {
         started.admin,
         file.display()
     ));
-    let mut progress = Progress::new(&started.state, plan);
+    let mut progress = Progress::new(&started.state, draft);
     let report = loop {
         tokio::select! {
             report = &mut gateway => break report,

@@ -6,7 +6,7 @@ pub(super) mod guarantee;
 
 use clap::{Args, ValueEnum};
 
-use super::{Common, INVALID, OK, input, terminal};
+use super::{GlobalArgs, INVALID, OK, input, terminal};
 use crate::config::{check_series, default_file, json_schema, load, summary};
 use crate::registry;
 
@@ -41,7 +41,7 @@ pub(super) struct Arguments {
 
 impl Arguments {
     /// Returns the arguments of `check`, or of `check --connect`.
-    pub(super) const fn plain(connect: bool) -> Self {
+    pub(super) const fn with_defaults(connect: bool) -> Self {
         Self {
             format: Format::Text,
             strict: false,
@@ -63,14 +63,14 @@ enum Format {
     Json,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     if arguments.schema {
         return terminal::out(format!("{:#}", json_schema(&registry::adapters())));
     }
     if arguments.print_default {
         return terminal::out(default_file(&registry::adapters()).trim_end());
     }
-    let mut input = input(common.file());
+    let mut input = input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
     let (config, report) = match load(&input) {
         Ok((config, mut report)) => {
@@ -107,8 +107,8 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         return code;
     };
     if let Some(url) = &arguments.diff {
-        let at = super::asked::At::new(url, arguments.token_file.as_deref());
-        let code = diff::run(common, &at, &config);
+        let admin = super::admin_client::AdminArgs::new(url, arguments.token_file.as_deref());
+        let code = diff::run(global, &admin, &config);
         if code != OK {
             return code;
         }

@@ -1,8 +1,8 @@
 //! `quickstart --demo`: built-in clients that keep messages moving through the running gateway.
 //!
-//! A flow is one route with a sender in front of it and a receiver behind it. Both are ordinary network clients, and
-//! both reconnect when they are disconnected. A flow fails when its receiver gets nothing for [`STALL_TIMEOUT`] while
-//! the route is not paused.
+//! A flow is one route with a sender in front of it and a receiver behind it. Both are ordinary
+//! network clients, and both reconnect when they are disconnected. A flow fails when its receiver
+//! gets nothing for [`STALL_TIMEOUT`] while the route is not paused.
 
 mod amqp;
 mod clients;
@@ -25,11 +25,12 @@ use weida_bridge::metrics::RouteState;
 use self::clients::{ClientError, Receiver, Sender};
 use super::terminal;
 use crate::topology::route::RouteHandle;
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// How long a flow may go without delivering a message.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a receiver waits for a message before it reconnects. weida and ZeroMQ do not report every disconnect.
+/// How long a receiver waits for a message before it reconnects. weida and ZeroMQ do not report
+/// every disconnect.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often progress is checked.
 const POLL: Duration = Duration::from_millis(50);
@@ -66,7 +67,7 @@ struct FlowError {
 
 /// The flows of a running demo.
 struct Demo {
-    state: Arc<State>,
+    state: Arc<GatewayState>,
     flows: Vec<Flow>,
 }
 
@@ -80,7 +81,7 @@ struct Flow {
     progress: Progress,
 }
 
-/// What the sender, the receiver and the watchdog of a flow share.
+/// State shared by the sender, the receiver and the watchdog of a flow.
 #[derive(Default)]
 struct Progress {
     subscribed: Cell<bool>,
@@ -92,7 +93,7 @@ struct Progress {
 
 impl Demo {
     /// Returns `None` if the gateway lacks a listener that the demo needs.
-    fn new(endpoints: &Endpoints, state: Arc<State>) -> Option<Self> {
+    fn new(endpoints: &Endpoints, state: Arc<GatewayState>) -> Option<Self> {
         let (mqtt, amqp, weida) = (endpoints.mqtt, endpoints.amqp?, &endpoints.weida);
         let flow = |route, sender, topic, millis, receiver| Flow {
             route,
@@ -187,7 +188,7 @@ impl Demo {
 }
 
 impl Flow {
-    async fn run(&self, state: &State) -> FlowError {
+    async fn run(&self, state: &GatewayState) -> FlowError {
         let reason = tokio::select! {
             reason = self.reconnecting(state, "sender", || self.send(state)) => reason,
             reason = self.reconnecting(state, "receiver", || self.receive(state)) => reason,
@@ -200,7 +201,12 @@ impl Flow {
     }
 
     /// Restarts a client whenever it fails. Returns its error if the flow has never worked.
-    async fn reconnecting<F>(&self, state: &State, role: &str, client: impl Fn() -> F) -> String
+    async fn reconnecting<F>(
+        &self,
+        state: &GatewayState,
+        role: &str,
+        client: impl Fn() -> F,
+    ) -> String
     where
         F: Future<Output = Result<Infallible, ClientError>>,
     {
@@ -220,7 +226,7 @@ impl Flow {
         }
     }
 
-    async fn send(&self, state: &State) -> Result<Infallible, ClientError> {
+    async fn send(&self, state: &GatewayState) -> Result<Infallible, ClientError> {
         let mut connection = self.sender.connect(self.route).await?;
         loop {
             if self.can_deliver(state) {
@@ -230,7 +236,7 @@ impl Flow {
         }
     }
 
-    async fn receive(&self, state: &State) -> Result<Infallible, ClientError> {
+    async fn receive(&self, state: &GatewayState) -> Result<Infallible, ClientError> {
         let progress = &self.progress;
         let mut subscription = self.receiver.subscribe(self.route).await?;
         progress.subscribed.set(true);
@@ -244,7 +250,7 @@ impl Flow {
                     Err(error) => break error,
                 },
                 // The first message has all of STALL_TIMEOUT.
-                () = silence, if progress.received.get() > 0 => break ClientError::Silent,
+                () = silence, if progress.received.get() > 0 => break ClientError::Timeout,
             };
             progress.first.get_or_init(|| message);
             progress.received.set(progress.received.get() + 1);
@@ -254,12 +260,14 @@ impl Flow {
         Err(error)
     }
 
-    /// Whether a message sent now would reach the receiver. One that did not would show up as a drop.
-    fn can_deliver(&self, state: &State) -> bool {
+    /// Whether a message sent now would reach the receiver. One that did not would show up as a
+    /// drop.
+    fn can_deliver(&self, state: &GatewayState) -> bool {
         let Some(route) = self.handle(state) else {
             return false;
         };
-        // weida and ZeroMQ do not acknowledge subscriptions, so only the gateway knows when they are in place.
+        // weida and ZeroMQ do not acknowledge subscriptions, so only the gateway can report that
+        // they are active.
         let has_subscriber = match self.receiver {
             Receiver::Weida(_) => route.has_subscribers(),
             Receiver::Zmq(_) => {
@@ -275,12 +283,12 @@ impl Flow {
             && !state.is_draining()
     }
 
-    fn is_paused(&self, state: &State) -> bool {
+    fn is_paused(&self, state: &GatewayState) -> bool {
         let route = self.handle(state);
         route.is_some_and(|route| route.engine().is_paused())
     }
 
-    fn handle(&self, state: &State) -> Option<Arc<RouteHandle>> {
+    fn handle(&self, state: &GatewayState) -> Option<Arc<RouteHandle>> {
         let routes = state.routes();
         let mut routes = routes.iter();
         routes
@@ -288,11 +296,13 @@ impl Flow {
             .cloned()
     }
 
-    fn stall_reason(&self, state: &State) -> String {
+    fn stall_reason(&self, state: &GatewayState) -> String {
         let route = match self.handle(state).map(|route| route.state(Instant::now())) {
             None => "the route is not configured".to_owned(),
-            Some((is, None)) => format!("the route is {}", is.as_str()),
-            Some((is, Some(why))) => format!("the route is {} ({why})", is.as_str()),
+            Some((route_state, None)) => format!("the route is {}", route_state.as_str()),
+            Some((route_state, Some(reason))) => {
+                format!("the route is {} ({reason})", route_state.as_str())
+            }
         };
         let error = self.progress.error.take();
         let error = error.map_or_else(String::new, |error| format!("; {error}"));
@@ -313,7 +323,8 @@ async fn stalled(limit: Duration, received: &Cell<u64>, is_paused: impl Fn() -> 
     let (mut seen, mut quiet) = (received.get(), Duration::ZERO);
     while quiet < limit {
         sleep(POLL).await;
-        // Adding up polls instead of reading the clock ignores time during which the process was suspended.
+        // Adding up polls instead of reading the clock ignores time during which the process was
+        // suspended.
         quiet += POLL;
         if received.get() != seen || is_paused() {
             (seen, quiet) = (received.get(), Duration::ZERO);

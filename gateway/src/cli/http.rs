@@ -28,7 +28,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The status code and body of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub(super) status: u16,
     pub(super) body: String,
 }
@@ -38,8 +38,8 @@ pub(super) struct Answer {
 pub(super) enum HttpError {
     #[error("invalid URL {url:?}: expected http://HOST:PORT or https://HOST:PORT")]
     Url { url: String },
-    #[error("request to {place} failed")]
-    Request { place: String, source: BoxError },
+    #[error("request to {endpoint} failed")]
+    Request { endpoint: String, source: BoxError },
 }
 
 /// The TLS arguments for an `https` URL.
@@ -71,13 +71,13 @@ impl TlsFiles {
 
 /// The location of an admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum AdminEndpoint {
     /// `http://HOST:PORT` or `https://HOST:PORT`.
     Url(String, TlsFiles),
     Socket(PathBuf),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for AdminEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Url(url, _) => f.write_str(url),
@@ -96,15 +96,15 @@ pub(super) enum Method<'a> {
 }
 
 /// Sends one request on a new connection. Must not be called from an async task.
-pub(super) fn ask(
-    place: &Place,
+pub(super) fn request(
+    endpoint: &AdminEndpoint,
     method: Method<'_>,
     path: &str,
     token: Option<&str>,
-) -> Result<Answer, HttpError> {
-    let host = match place {
-        Place::Url(url, _) => host(url)?,
-        Place::Socket(_) => "localhost",
+) -> Result<HttpResponse, HttpError> {
+    let host = match endpoint {
+        AdminEndpoint::Url(url, _) => host(url)?,
+        AdminEndpoint::Socket(_) => "localhost",
     };
     let (request, body, limit) = match method {
         Method::Get => (Request::get(path), "", READ_TIMEOUT),
@@ -118,55 +118,55 @@ pub(super) fn ask(
     if let Some(token) = token {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
-    let run = || -> Result<Answer, BoxError> {
+    let run = || -> Result<HttpResponse, BoxError> {
         let request = request.body(Full::from(body.to_owned()))?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let exchange = Box::pin(connect_and_send(place, host, request));
+        let exchange = Box::pin(connect_and_send(endpoint, host, request));
         let result = runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
         // Dropping the runtime would wait for a name lookup that hangs.
         runtime.shutdown_background();
         result.map_err(|_| format!("no response within {limit:?}"))?
     };
     run().map_err(|source| HttpError::Request {
-        place: place.to_string(),
+        endpoint: endpoint.to_string(),
         source,
     })
 }
 
 async fn connect_and_send(
-    place: &Place,
+    endpoint: &AdminEndpoint,
     host: &str,
     request: Request<Full<Bytes>>,
-) -> Result<Answer, BoxError> {
-    match place {
-        Place::Socket(path) => send(UnixStream::connect(path).await?, request).await,
-        Place::Url(url, files) if url.starts_with("https:") => {
+) -> Result<HttpResponse, BoxError> {
+    match endpoint {
+        AdminEndpoint::Socket(path) => send(UnixStream::connect(path).await?, request).await,
+        AdminEndpoint::Url(url, files) if url.starts_with("https:") => {
             let stream = TcpStream::connect(host).await?;
             let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
             let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
             send(files.connector()?.connect(name, stream).await?, request).await
         }
-        Place::Url(..) => send(TcpStream::connect(host).await?, request).await,
+        AdminEndpoint::Url(..) => send(TcpStream::connect(host).await?, request).await,
     }
 }
 
 async fn send(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<Full<Bytes>>,
-) -> Result<Answer, BoxError> {
+) -> Result<HttpResponse, BoxError> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let mut response = std::pin::pin!(async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
-        Ok(Answer {
+        Ok(HttpResponse {
             status: head.status.as_u16(),
             body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
         })
     });
     tokio::select! {
-        answer = &mut response => answer,
+        result = &mut response => result,
         // The response is complete or has failed by now, and reports the connection's error.
         _ = connection => response.await,
     }

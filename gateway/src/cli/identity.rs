@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use weida::Fingerprint;
 use weida_bridge::config::{Bind, IdentitySettings};
 
-use super::{Common, terminal};
+use super::{GlobalArgs, terminal};
 use crate::config::Config;
 use crate::process::identity;
 
@@ -21,7 +21,7 @@ pub(super) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Generate a key. Fails if the key file already exists.
-    Init(Place),
+    Init(KeyFileArgs),
     /// Generate the next key. The gateway switches to it at its first start after the overlap
     /// period. Add it to your peers' trust lists before then.
     Rotate(Rotate),
@@ -34,14 +34,14 @@ enum Command {
 #[derive(Debug, Args)]
 struct Export {
     #[command(flatten)]
-    place: Place,
+    place: KeyFileArgs,
     /// Confirm that only the public certificate is exported.
     #[arg(long, required = true)]
     public: bool,
 }
 
 #[derive(Debug, Args)]
-struct Place {
+struct KeyFileArgs {
     /// Key file. Default: the one in the configuration.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -50,7 +50,7 @@ struct Place {
 #[derive(Debug, Args)]
 struct Rotate {
     #[command(flatten)]
-    place: Place,
+    place: KeyFileArgs,
     /// How long the current key stays active.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = humantime::parse_duration)]
     overlap: Duration,
@@ -59,24 +59,27 @@ struct Rotate {
 #[derive(Debug, Args)]
 struct Show {
     #[command(flatten)]
-    place: Place,
+    place: KeyFileArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     match &arguments.command {
-        Command::Init(place) => init(common, place),
-        Command::Rotate(rotate) => self::rotate(common, rotate),
-        Command::Show(show) => self::show(common, show),
-        Command::Export(export) => self::export(common, &export.place),
+        Command::Init(place) => init(global, place),
+        Command::Rotate(rotate) => self::rotate(global, rotate),
+        Command::Show(show) => self::show(global, show),
+        Command::Export(export) => self::export(global, &export.place),
     }
 }
 
 /// Returns the identity's files, and the configuration if they come from it.
-fn files(common: &Common, place: &Place) -> Result<(IdentitySettings, Option<Config>), u8> {
-    match &place.key_file {
+fn files(
+    global: &GlobalArgs,
+    key_args: &KeyFileArgs,
+) -> Result<(IdentitySettings, Option<Config>), u8> {
+    match &key_args.key_file {
         Some(file) => {
             let identity = IdentitySettings {
                 key_file: file.clone(),
@@ -86,14 +89,14 @@ fn files(common: &Common, place: &Place) -> Result<(IdentitySettings, Option<Con
             Ok((identity, None))
         }
         None => {
-            let (config, _warnings) = common.load()?;
+            let (config, _warnings) = global.load()?;
             Ok((config.settings.identity.clone(), Some(config)))
         }
     }
 }
 
-fn init(common: &Common, place: &Place) -> u8 {
-    let (files, _) = match files(common, place) {
+fn init(global: &GlobalArgs, key_args: &KeyFileArgs) -> u8 {
+    let (files, _) = match files(global, key_args) {
         Ok(files) => files,
         Err(code) => return code,
     };
@@ -106,8 +109,8 @@ fn init(common: &Common, place: &Place) -> u8 {
     }
 }
 
-fn rotate(common: &Common, rotate: &Rotate) -> u8 {
-    let (files, _) = match files(common, &rotate.place) {
+fn rotate(global: &GlobalArgs, rotate: &Rotate) -> u8 {
+    let (files, _) = match files(global, &rotate.place) {
         Ok(files) => files,
         Err(code) => return code,
     };
@@ -117,9 +120,9 @@ fn rotate(common: &Common, rotate: &Rotate) -> u8 {
         );
     }
     // A rotation needs a current key.
-    let made = identity::load(&files)
+    let rotated = identity::load(&files)
         .and_then(|_| identity::rotate(&files.key_file, SystemTime::now() + rotate.overlap));
-    match made {
+    match rotated {
         Ok(next) => {
             let due = humantime::format_rfc3339_seconds(next.due);
             terminal::note(format!(
@@ -131,8 +134,8 @@ fn rotate(common: &Common, rotate: &Rotate) -> u8 {
     }
 }
 
-fn export(common: &Common, place: &Place) -> u8 {
-    let (files, _) = match files(common, place) {
+fn export(global: &GlobalArgs, key_args: &KeyFileArgs) -> u8 {
+    let (files, _) = match files(global, key_args) {
         Ok(files) => files,
         Err(code) => return code,
     };
@@ -144,12 +147,12 @@ fn export(common: &Common, place: &Place) -> u8 {
 }
 
 /// Reads only the key file, so it works while the gateway is running.
-fn show(common: &Common, show: &Show) -> u8 {
-    let (files, config) = match files(common, &show.place) {
+fn show(global: &GlobalArgs, show: &Show) -> u8 {
+    let (files, config) = match files(global, &show.place) {
         Ok(files) => files,
         Err(code) => return code,
     };
-    let shown = identity::load(&files).and_then(|identity| {
+    let loaded = identity::load(&files).and_then(|identity| {
         let key = |source| identity::IdentityError::Key {
             path: files.key_file.clone(),
             source,
@@ -159,15 +162,15 @@ fn show(common: &Common, show: &Show) -> u8 {
             identity.certificate_pem().map_err(key)?,
         ))
     });
-    let (fingerprint, certificate) = match shown {
-        Ok(shown) => shown,
+    let (fingerprint, certificate) = match loaded {
+        Ok(loaded) => loaded,
         Err(error) => return terminal::fail(&error),
     };
-    let next = match identity::next(&files.key_file) {
+    let next = match identity::next_key(&files.key_file) {
         Ok(next) => next,
         Err(error) => return terminal::fail(&error),
     };
-    let due = |next: &identity::Next| humantime::format_rfc3339_seconds(next.due).to_string();
+    let due = |next: &identity::NextKey| humantime::format_rfc3339_seconds(next.due).to_string();
     if let Some(next) = &next {
         terminal::note(format!(
             "next key, from {}: {}",

@@ -20,8 +20,8 @@ use zeroize::Zeroizing;
 use self::container::Container;
 use self::dialog::Dialog;
 use self::join::{Listeners, listener_flag, listener_help};
-use super::plan::{BrokerUrl, Password, Plan, UrlError, entry, url_forms, without_login};
-use super::{Common, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
+use super::plan::{BrokerUrl, ConfigDraft, Password, UrlError, entry, url_forms, without_login};
+use super::{GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
 use crate::config::DEFAULT_FILE;
 
 /// The name of the admin token's file, beside the configuration.
@@ -78,12 +78,13 @@ fn broker_help() -> String {
 
 /// Everything that `init` is about to write.
 #[derive(Debug)]
-struct Project {
+struct GeneratedConfig {
     /// The path of the configuration file.
     path: PathBuf,
-    plan: Plan,
-    /// For each of the plan's brokers, the text after `#` in its URL.
-    reads: Vec<Option<String>>,
+    draft: ConfigDraft,
+    /// For each of the plan's brokers, the text after `#` in its URL: the topic filter, exchange or
+    /// address to read.
+    selectors: Vec<Option<String>>,
     /// The passwords that the user typed, by broker name.
     passwords: Vec<(String, Zeroizing<String>)>,
     listeners: Listeners,
@@ -92,51 +93,54 @@ struct Project {
     container: Option<Container>,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    let path = common.config.clone().unwrap_or_else(|| DEFAULT_FILE.into());
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    let path = global.config.clone().unwrap_or_else(|| DEFAULT_FILE.into());
     if path.symlink_metadata().is_ok() {
         return terminal::fail_with(format!(
             "{} already exists: edit it, remove it, or choose another path with `--config FILE`",
             path.display()
         ));
     }
-    let project = match Project::new(arguments, path).and_then(Project::write) {
-        Ok(project) => project,
+    let generated = match GeneratedConfig::new(arguments, path).and_then(GeneratedConfig::write) {
+        Ok(generated) => generated,
         Err(code) => return code,
     };
-    let common = Common {
-        config: Some(project.path.clone()),
-        ..common.clone()
+    let global = GlobalArgs {
+        config: Some(generated.path.clone()),
+        ..global.clone()
     };
-    let code = check::run(&common, &check::Arguments::plain(!arguments.offline));
-    next_steps::print(&project, code);
+    let code = check::run(
+        &global,
+        &check::Arguments::with_defaults(!arguments.offline),
+    );
+    next_steps::print(&generated, code);
     code
 }
 
-impl Project {
+impl GeneratedConfig {
     fn new(arguments: &Arguments, path: PathBuf) -> Result<Self, u8> {
         let container = arguments.image.clone();
         let default_admin = (Ipv4Addr::LOCALHOST, DEFAULT_ADMIN_PORT).into();
-        let mut project = Self {
+        let mut generated = Self {
             path,
-            plan: Plan::default(),
-            reads: Vec::new(),
+            draft: ConfigDraft::default(),
+            selectors: Vec::new(),
             passwords: Vec::new(),
             listeners: Listeners::default(),
             admin: arguments.admin.unwrap_or(default_admin),
             container: container.map(|image| Container::new(image, arguments.network.clone())),
         };
-        let image_data = project
+        let image_data = generated
             .container
             .as_ref()
             .map(|_| Path::new(IMAGE_DATA_DIR));
         let data_dir = arguments.data_dir.as_deref().or(image_data);
-        project
-            .plan
+        generated
+            .draft
             .gateway
             .extend(data_dir.map(|folder| entry("data_dir", folder.display())));
         for text in &arguments.brokers {
-            project.add_flag_broker(text, arguments)?;
+            generated.add_flag_broker(text, arguments)?;
         }
 
         let has_flags = !arguments.brokers.is_empty() || arguments.serve.is_some();
@@ -147,24 +151,24 @@ impl Project {
             arguments.join || implies_join || has_flags && !std::io::stdin().is_terminal();
         let mut dialog = Dialog::new(arguments);
         if !(joins && has_flags) {
-            dialog.ask_for_brokers(&mut project)?;
+            dialog.ask_for_brokers(&mut generated)?;
         }
-        project.check_logins(arguments)?;
+        generated.check_logins(arguments)?;
         // In a container, the other side of a single broker is the gateway's own listener.
-        joins |= project.container.is_some() && project.plan.brokers.len() == 1;
+        joins |= generated.container.is_some() && generated.draft.brokers.len() == 1;
         match joins {
-            true => join::add_routes(&mut project, arguments)?,
-            false => dialog.ask_for_routes(&mut project)?,
+            true => join::add_routes(&mut generated, arguments)?,
+            false => dialog.ask_for_routes(&mut generated)?,
         }
 
-        let bind = project.bind(project.admin);
-        project.plan = project.plan.without_unused_brokers();
-        project
-            .plan
+        let bind = generated.bind(generated.admin);
+        generated.draft = generated.draft.without_unused_brokers();
+        generated
+            .draft
             .admin
             .extend((bind != default_admin).then(|| entry("bind", bind)));
-        project.plan.admin.push(entry("token_file", TOKEN_FILE));
-        Ok(project)
+        generated.draft.admin.push(entry("token_file", TOKEN_FILE));
+        Ok(generated)
     }
 
     fn add_flag_broker(&mut self, text: &str, arguments: &Arguments) -> Result<(), u8> {
@@ -173,10 +177,10 @@ impl Project {
         let fail = |error: &dyn std::fmt::Display| {
             terminal::usage(format!("--broker {}: {error}", without_login(text)))
         };
-        let (address, reads) = split_reads(text);
+        let (address, selector) = split_selector(text);
         let (url, login) = match BrokerUrl::parse(address) {
             // The start of a password with a `#` looks like a port.
-            Err(UrlError::Port) if reads.is_some_and(|rest| rest.contains('@')) => {
+            Err(UrlError::Port) if selector.is_some_and(|rest| rest.contains('@')) => {
                 Err(fail(&PASSWORD))
             }
             Ok((_, login)) if login.password.is_some() => Err(fail(&PASSWORD)),
@@ -185,19 +189,19 @@ impl Project {
         if let Some(problem) = self.unreachable_from_container(&url) {
             return Err(terminal::usage(problem));
         }
-        let mut broker = self.plan.new_broker(url, login.user);
+        let mut broker = self.draft.new_broker(url, login.user);
         broker.password = broker
             .user
             .as_ref()
             .and_then(|_| self.given_password(arguments));
-        self.plan.brokers.push(broker);
-        self.reads.push(reads.map(str::to_owned));
+        self.draft.brokers.push(broker);
+        self.selectors.push(selector.map(str::to_owned));
         Ok(())
     }
 
     fn check_logins(&self, arguments: &Arguments) -> Result<(), u8> {
         let mut logins = self
-            .plan
+            .draft
             .brokers
             .iter()
             .filter(|broker| broker.user.is_some());
@@ -254,7 +258,7 @@ impl Project {
     fn write(mut self) -> Result<Self, u8> {
         for (name, password) in std::mem::take(&mut self.passwords) {
             let Some(index) = self
-                .plan
+                .draft
                 .brokers
                 .iter()
                 .position(|broker| broker.name == name)
@@ -267,14 +271,14 @@ impl Project {
                 file = format!("{name}.{number}.password");
             }
             self.write_file(&self.path.with_file_name(&file), &password, 0o600)?;
-            self.plan.brokers[index].password = Some(Password::File(file.into()));
+            self.draft.brokers[index].password = Some(Password::File(file.into()));
         }
         let token_file = self.path.with_file_name(TOKEN_FILE);
         if !token_file.exists() {
             let random = [(); 3].map(|()| format!("{:016x}", OsRng.next_u64()));
             self.write_file(&token_file, &(random.concat() + "\n"), 0o600)?;
         }
-        self.write_file(&self.path, &self.plan.to_string(), 0o666)?;
+        self.write_file(&self.path, &self.draft.to_string(), 0o666)?;
         Ok(self)
     }
 
@@ -301,9 +305,9 @@ impl Project {
 }
 
 /// Splits a URL at its first `#`.
-fn split_reads(text: &str) -> (&str, Option<&str>) {
+fn split_selector(text: &str) -> (&str, Option<&str>) {
     match text.split_once('#') {
-        Some((address, reads)) => (address, Some(reads)),
+        Some((address, selector)) => (address, Some(selector)),
         None => (text, None),
     }
 }

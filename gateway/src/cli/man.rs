@@ -43,7 +43,7 @@ fn file_page() -> String {
     for key in config::keys(&crate::registry::adapters()) {
         page.control("TP", []);
         page.text([bold(key.path)]);
-        page.text([roman(key.about)]);
+        page.text([roman(key.description)]);
     }
     page.control("SH", ["SEE ALSO"]);
     page.text([roman("weida-gateway(1), weida-gateway-check(1)")]);

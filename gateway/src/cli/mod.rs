@@ -2,10 +2,10 @@
 //!
 //! A function that returns `Err(code)` has printed the error, and `code` is the exit code.
 
-mod asked;
+mod admin_client;
 mod bridge;
 mod check;
-mod dead;
+mod dead_letter;
 #[cfg(feature = "demo")]
 mod demo;
 mod http;
@@ -29,7 +29,9 @@ use std::process::ExitCode;
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use weida_bridge::config::Diagnostics;
 
-use crate::config::{Config, DEFAULT_FILE, Input, LogFormat, Telemetry, load, parse_log_filter};
+use crate::config::{
+    Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, load, parse_log_filter,
+};
 use crate::registry;
 use crate::telemetry::logging;
 
@@ -52,7 +54,7 @@ pub const NOT_READY: u8 = 8;
 const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
 /// The data directory of the packages and the container image.
 const IMAGE_DATA_DIR: &str = "/var/lib/weida-gateway";
-/// The variable in which the container image has its own name.
+/// The environment variable that holds the name of the container image.
 const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
 
 #[derive(Debug, Parser)]
@@ -138,7 +140,7 @@ impl From<LogFormatArgument> for LogFormat {
 
 /// The arguments that all commands share.
 #[derive(Debug, Clone)]
-struct Common {
+struct GlobalArgs {
     config: Option<PathBuf>,
     log: Option<String>,
     log_format: Option<LogFormat>,
@@ -147,28 +149,28 @@ struct Common {
 /// Parses the arguments of this process and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    if let Some(code) = version::asked(std::env::args_os().skip(1)) {
+    if let Some(code) = version::handle(std::env::args_os().skip(1)) {
         return ExitCode::from(code);
     }
     let arguments = Arguments::parse();
-    let common = Common {
+    let global = GlobalArgs {
         config: arguments.config,
         log: arguments.log,
         log_format: arguments.log_format.map(LogFormat::from),
     };
     let code = match arguments.command {
-        Command::Run(run) => run::run(&common, &run),
-        Command::Bridge(bridge) => bridge::run(&common, &bridge),
+        Command::Run(run) => run::run(&global, &run),
+        Command::Bridge(bridge) => bridge::run(&global, &bridge),
         #[cfg(feature = "demo")]
-        Command::Quickstart(quickstart) => demo::quickstart::run(&common, &quickstart),
-        Command::Init(init) => init::run(&common, &init),
-        Command::Check(check) => check::run(&common, &check),
-        Command::Identity(identity) => identity::run(&common, &identity),
-        Command::Passwd(passwd) => passwd::run(&common, &passwd),
-        Command::Status(status) => status::run(&common, &status),
-        Command::Routes(routes) => routes::run(&common, &routes),
-        Command::Sessions(sessions) => sessions::run(&common, &sessions),
-        Command::Reload(reload) => reload::run(&common, &reload),
+        Command::Quickstart(quickstart) => demo::quickstart::run(&global, &quickstart),
+        Command::Init(init) => init::run(&global, &init),
+        Command::Check(check) => check::run(&global, &check),
+        Command::Identity(identity) => identity::run(&global, &identity),
+        Command::Passwd(passwd) => passwd::run(&global, &passwd),
+        Command::Status(status) => status::run(&global, &status),
+        Command::Routes(routes) => routes::run(&global, &routes),
+        Command::Sessions(sessions) => sessions::run(&global, &sessions),
+        Command::Reload(reload) => reload::run(&global, &reload),
         Command::Man(man) => man::run(&man),
         Command::Completions(Completions { shell }) => completions(shell),
     };
@@ -183,11 +185,11 @@ fn completions(shell: clap_complete::Shell) -> u8 {
 }
 
 /// Returns the loader's input for `file`, with this process's environment and all adapters.
-fn input(file: PathBuf) -> Input {
-    Input::from_process(file, registry::adapters())
+fn input(file: PathBuf) -> ConfigInput {
+    ConfigInput::from_process(file, registry::adapters())
 }
 
-impl Common {
+impl GlobalArgs {
     /// Returns the configuration file.
     fn file(&self) -> PathBuf {
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into()])
@@ -219,11 +221,11 @@ impl Common {
         let filter =
             parse_log_filter(level).map_err(|error| terminal::usage(format!("--log: {error}")))?;
         let format = self.log_format.unwrap_or(telemetry.format);
-        logging::limit(telemetry.lines_per_second);
+        logging::set_rate_limit(telemetry.lines_per_second);
         logging::start(filter, format, &registry::adapters())
             .map_err(|error| terminal::fail(&error))?;
         if self.log.is_some() {
-            logging::fix();
+            logging::pin_filter();
         }
         Ok(())
     }
@@ -247,13 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn the_commands_of_the_book_are_understood() {
+    fn documented_commands_parse() {
         let calls = weida_testkit::book::calls("weida-gateway").unwrap();
         assert!(calls.len() >= 6, "{calls:?}");
-        for (place, words) in calls {
+        for (location, words) in calls {
             if let Err(error) = Arguments::try_parse_from(&words) {
                 // Help and version are errors that go to stdout.
-                assert!(!error.use_stderr(), "{place}: {words:?}: {error}");
+                assert!(!error.use_stderr(), "{location}: {words:?}: {error}");
             }
         }
     }

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use zeroize::Zeroizing;
 
-use super::{Common, FAILED, INVALID, OK, input, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, input, terminal};
 use crate::config::credential_files;
-use crate::config::passwd::{File, MAX_PASSWORD_BYTES, Scheme};
+use crate::config::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -44,10 +44,10 @@ enum Command {
     },
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     let path = match &arguments.file {
         Some(file) => file.clone(),
-        None => match only_file(common) {
+        None => match only_file(global) {
             Ok(file) => file,
             Err(code) => return code,
         },
@@ -68,8 +68,8 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             }
         }),
         #[cfg(feature = "scram")]
-        Command::Set { user, scram: true } => set(&path, user, Scheme::Scram),
-        Command::Set { user, .. } => set(&path, user, Scheme::Argon2id),
+        Command::Set { user, scram: true } => set(&path, user, HashScheme::Scram),
+        Command::Set { user, .. } => set(&path, user, HashScheme::Argon2id),
         Command::Verify { user } => {
             let verified =
                 existing(&path).and_then(|file| Ok(file.verify(user, &read_password(false)?)));
@@ -83,7 +83,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
 }
 
 /// Reads the password first, so that the file is not locked while the user types.
-fn set(path: &Path, user: &str, scheme: Scheme) -> u8 {
+fn set(path: &Path, user: &str, scheme: HashScheme) -> u8 {
     match read_password(true) {
         Ok(password) => edit(path, |file| {
             let set = file.set(user, &password, scheme);
@@ -94,7 +94,7 @@ fn set(path: &Path, user: &str, scheme: Scheme) -> u8 {
 }
 
 /// Reads a password file that must exist.
-fn existing(path: &Path) -> Result<File, u8> {
+fn existing(path: &Path) -> Result<PasswordFile, u8> {
     if !path.exists() {
         return Err(terminal::fail_with(format!(
             "{}: no such file",
@@ -105,20 +105,20 @@ fn existing(path: &Path) -> Result<File, u8> {
 }
 
 /// Reads a password file. A missing one has no users.
-fn read(path: &Path) -> Result<File, u8> {
+fn read(path: &Path) -> Result<PasswordFile, u8> {
     let fail = |error: &dyn std::fmt::Display| {
         Err(terminal::fail_with(format!("{}: {error}", path.display())))
     };
     match std::fs::read(path) {
-        Ok(bytes) => File::parse(&bytes).or_else(|error| fail(&error)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(File::default()),
+        Ok(bytes) => PasswordFile::parse(&bytes).or_else(|error| fail(&error)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PasswordFile::default()),
         Err(error) => fail(&error),
     }
 }
 
 /// Reads, changes and saves the file under a lock.
-fn edit(path: &Path, change: impl FnOnce(&mut File) -> Result<(), u8>) -> u8 {
-    let _lock = match File::lock(path) {
+fn edit(path: &Path, change: impl FnOnce(&mut PasswordFile) -> Result<(), u8>) -> u8 {
+    let _lock = match PasswordFile::lock(path) {
         Ok(lock) => lock,
         Err(error) => return terminal::fail_with(format!("{}: {error}", path.display())),
     };
@@ -130,8 +130,8 @@ fn edit(path: &Path, change: impl FnOnce(&mut File) -> Result<(), u8>) -> u8 {
 }
 
 /// Returns the configuration's only password file, which need not exist yet.
-fn only_file(common: &Common) -> Result<PathBuf, u8> {
-    let files = credential_files(&input(common.file())).map_err(|report| {
+fn only_file(global: &GlobalArgs) -> Result<PathBuf, u8> {
+    let files = credential_files(&input(global.file())).map_err(|report| {
         terminal::report(&report);
         INVALID
     })?;

@@ -13,7 +13,7 @@ pub(super) use self::url::{BrokerUrl, Login, UrlError, url_forms, without_login}
 
 /// A configuration that has not been checked yet.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Plan {
+pub(super) struct ConfigDraft {
     /// The lines of `[gateway]`.
     pub(super) gateway: Vec<String>,
     pub(super) brokers: Vec<Broker>,
@@ -24,7 +24,7 @@ pub(super) struct Plan {
     pub(super) admin: Vec<String>,
 }
 
-/// A broker, or a listener of the gateway that takes the place of one.
+/// A broker, or a listener of the gateway that is used like one.
 #[derive(Debug, Clone)]
 pub(super) struct Broker {
     pub(super) name: String,
@@ -33,11 +33,11 @@ pub(super) struct Broker {
     pub(super) password: Option<Password>,
     /// Further lines of its table.
     pub(super) extra: Vec<String>,
-    /// Whether it is a listener, whose table is in [`Plan::listeners`].
+    /// Whether it is a listener, whose table is in [`ConfigDraft::listeners`].
     pub(super) is_listener: bool,
 }
 
-/// Where the gateway finds a password.
+/// The source of a password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Password {
     Variable(String),
@@ -48,13 +48,13 @@ pub(super) enum Password {
 #[derive(Debug, Clone)]
 pub(super) struct Route {
     pub(super) name: String,
-    pub(super) from: End,
-    pub(super) to: End,
+    pub(super) from: RouteEndpoint,
+    pub(super) to: RouteEndpoint,
 }
 
 /// The `from` or `to` table of a route.
 #[derive(Debug, Clone, Default)]
-pub(super) struct End {
+pub(super) struct RouteEndpoint {
     /// The name of its broker or listener.
     pub(super) broker: Option<String>,
     pub(super) selection: Selection,
@@ -80,7 +80,7 @@ fn unique(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
     name
 }
 
-impl Plan {
+impl ConfigDraft {
     /// Creates a broker under a name that is free. The caller adds it.
     pub(super) fn new_broker(&self, url: BrokerUrl, user: Option<String>) -> Broker {
         Broker {
@@ -98,7 +98,7 @@ impl Plan {
     }
 
     /// Adds a route that is named after the brokers at its ends.
-    pub(super) fn add_route(&mut self, from: End, to: End) {
+    pub(super) fn add_route(&mut self, from: RouteEndpoint, to: RouteEndpoint) {
         let [source, sink] = [&from, &to].map(|end| end.broker.as_deref().unwrap_or_default());
         let is_taken = |name: &str| self.routes.iter().any(|route| route.name == name);
         let name = unique(&format!("{source}-to-{sink}"), is_taken);
@@ -107,15 +107,16 @@ impl Plan {
 
     /// Returns the plan without the brokers that no route uses.
     pub(super) fn without_unused_brokers(&self) -> Self {
-        let mut plan = self.clone();
-        plan.brokers
+        let mut draft = self.clone();
+        draft
+            .brokers
             .retain(|broker| self.usage(broker) != (false, false));
-        plan
+        draft
     }
 
     /// Returns whether routes read from the broker, and whether they write to it.
     fn usage(&self, broker: &Broker) -> (bool, bool) {
-        let is_here = |end: &End| end.broker.as_ref() == Some(&broker.name);
+        let is_here = |end: &RouteEndpoint| end.broker.as_ref() == Some(&broker.name);
         (
             self.routes.iter().any(|route| is_here(&route.from)),
             self.routes.iter().any(|route| is_here(&route.to)),
@@ -136,7 +137,7 @@ impl Plan {
     }
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for ConfigDraft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = |name: &str, lines: &[String]| {
             (!lines.is_empty()).then(|| format!("[{name}]\n{}\n", lines.join("\n")))
@@ -160,12 +161,12 @@ impl Broker {
     }
 
     /// Returns the `from` table that reads `selection` here.
-    pub(super) fn source(&self, selection: Selection) -> End {
+    pub(super) fn source(&self, selection: Selection) -> RouteEndpoint {
         self.end(&self.setup().source, selection)
     }
 
     /// Returns the `to` table that writes to `selection` here.
-    pub(super) fn sink(&self, selection: Selection) -> End {
+    pub(super) fn sink(&self, selection: Selection) -> RouteEndpoint {
         self.end(&self.setup().sink, selection)
     }
 
@@ -179,7 +180,7 @@ impl Broker {
         entry(key, &self.name)
     }
 
-    fn end(&self, setup: &EndSetup, mut selection: Selection) -> End {
+    fn end(&self, setup: &EndSetup, mut selection: Selection) -> RouteEndpoint {
         (setup.complete)(&mut selection);
         let entries = setup.keys.iter().filter_map(|&(field, key)| {
             // A broker may create a transient queue for an address that is a bare name.
@@ -198,7 +199,7 @@ impl Broker {
                 values => Some(format!("{key} = [{}]", values.join(", "))),
             }
         });
-        End {
+        RouteEndpoint {
             broker: Some(self.name.clone()),
             entries: [self.reference()].into_iter().chain(entries).collect(),
             selection,

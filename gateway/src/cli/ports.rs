@@ -8,20 +8,20 @@ use weida_bridge::config::Bind;
 use crate::config::Config;
 
 /// Returns the addresses of a configuration that another program has bound.
-pub(super) fn taken(config: &Config) -> Vec<SocketAddr> {
+pub(super) fn in_use(config: &Config) -> Vec<SocketAddr> {
     let listeners = config.instances.iter().flat_map(|instance| {
         let addresses = instance.caps.addresses.iter().filter_map(Bind::ip);
         addresses.filter(|address| match instance.caps.is_udp {
-            true => is_taken(UdpSocket::bind(address)),
-            false => is_taken(TcpListener::bind(address)),
+            true => is_in_use(UdpSocket::bind(address)),
+            false => is_in_use(TcpListener::bind(address)),
         })
     });
-    let admin = Some(config.admin.bind).filter(|address| is_taken(TcpListener::bind(address)));
+    let admin = Some(config.admin.bind).filter(|address| is_in_use(TcpListener::bind(address)));
     listeners.chain(admin).collect()
 }
 
 /// Any other error is reported when the gateway starts.
-fn is_taken<T>(bound: Result<T>) -> bool {
+fn is_in_use<T>(bound: Result<T>) -> bool {
     bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 

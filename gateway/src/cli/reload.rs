@@ -3,23 +3,23 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::asked::{Asked, At, list, plain, report_problem};
+use super::admin_client::{AdminArgs, AdminClient, as_array, report_problem, sanitize};
 use super::http::Method;
-use super::{Common, INVALID, terminal};
+use super::{GlobalArgs, INVALID, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: At,
+    at: AdminArgs,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    reload(common, &arguments.at).unwrap_or_else(|code| code)
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    reload(global, &arguments.at).unwrap_or_else(|code| code)
 }
 
-fn reload(common: &Common, at: &At) -> Result<u8, u8> {
-    let asked = Asked::new(common, at)?;
-    match asked.try_json(Method::Post(""), "/api/v1/reload")? {
+fn reload(global: &GlobalArgs, admin: &AdminArgs) -> Result<u8, u8> {
+    let client = AdminClient::new(global, admin)?;
+    match client.try_json(Method::Post(""), "/api/v1/reload")? {
         Ok(result) => Ok(terminal::out(describe(&result))),
         Err(problem) => {
             let code = report_problem(&problem);
@@ -38,8 +38,8 @@ fn describe(result: &Value) -> String {
     if result["result"] != "applied" {
         return format!("no changes; configuration {generation} remains active");
     }
-    let changes = list(&result["changes"]).iter().map(|change| {
-        let path = plain(&change["path"]);
+    let changes = as_array(&result["changes"]).iter().map(|change| {
+        let path = sanitize(&change["path"]);
         match (&change["before"], &change["after"]) {
             (Value::Null, after) => format!("\n  {path}: set to {after}"),
             (before, Value::Null) => format!("\n  {path}: removed (was {before})"),

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::asked::{Asked, At, percent_encode, plain};
+use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{Common, FAILED, INVALID, OK, USAGE, dead, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, USAGE, dead_letter, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: At,
+    at: AdminArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -53,7 +53,7 @@ enum Command {
     },
     /// Inspect, replay or discard dead letters.
     #[command(subcommand)]
-    Dead(dead::Command),
+    Dead(dead_letter::Command),
 }
 
 #[derive(Debug, Args)]
@@ -77,43 +77,47 @@ struct Test {
     user: Option<String>,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    let asked = match Asked::new(common, &arguments.at) {
-        Ok(asked) => asked,
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    let client = match AdminClient::new(global, &arguments.at) {
+        Ok(client) => client,
         // This command does not validate the configuration; it only failed to find the gateway.
         Err(INVALID) => return FAILED,
         Err(code) => return code,
     };
-    let done = match &arguments.command {
-        Command::List { json } => list_all(&asked, *json),
-        Command::Show { name } => asked
-            .json(Method::Get, &page(name, ""))
+    let result = match &arguments.command {
+        Command::List { json } => list_all(&client, *json),
+        Command::Show { name } => client
+            .json(Method::Get, &route_path(name, ""))
             .map(|route| terminal::out(format!("{route:#}"))),
-        Command::Pause { name } => asked
-            .json(Method::Post(""), &page(name, ":pause"))
+        Command::Pause { name } => client
+            .json(Method::Post(""), &route_path(name, ":pause"))
             .map(|route| terminal::out(line(&route))),
-        Command::Resume { name } => asked
-            .json(Method::Post(""), &page(name, ":resume"))
+        Command::Resume { name } => client
+            .json(Method::Post(""), &route_path(name, ":resume"))
             .map(|route| terminal::out(line(&route))),
-        Command::Test(wanted) => test(&asked, wanted),
+        Command::Test(message) => test(&client, message),
         Command::Replay { name, since } => {
-            let page = format!("{}?since={}", page(name, ":replay"), percent_encode(since));
-            asked
-                .json(Method::Post(""), &page)
-                .map(|done| terminal::out(dead::summary(&done, "replay")))
+            let path = format!(
+                "{}?since={}",
+                route_path(name, ":replay"),
+                percent_encode(since)
+            );
+            client
+                .json(Method::Post(""), &path)
+                .map(|result| terminal::out(dead_letter::summary(&result, "replay")))
         }
-        Command::Dead(command) => dead::run(&asked, command),
+        Command::Dead(command) => dead_letter::run(&client, command),
     };
-    done.unwrap_or_else(|code| code)
+    result.unwrap_or_else(|code| code)
 }
 
 /// Returns the API path of a route.
-fn page(name: &str, action: &str) -> String {
+fn route_path(name: &str, action: &str) -> String {
     format!("/api/v1/routes/{}{action}", percent_encode(name))
 }
 
-fn list_all(asked: &Asked, as_json: bool) -> Result<u8, u8> {
-    let routes = asked.all_pages("/api/v1/routes", "")?;
+fn list_all(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
+    let routes = client.all_pages("/api/v1/routes", "")?;
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }
@@ -128,8 +132,8 @@ fn line(route: &Value) -> String {
     let reason = super::status::route_reason(route);
     format!(
         "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped {dropped}{}",
-        plain(&route["name"]),
-        plain(&route["state"]),
+        sanitize(&route["name"]),
+        sanitize(&route["state"]),
         count("received"),
         count("delivered"),
         count("dead_lettered"),
@@ -138,34 +142,34 @@ fn line(route: &Value) -> String {
     )
 }
 
-fn test(asked: &Asked, test: &Test) -> Result<u8, u8> {
+fn test(client: &AdminClient, test: &Test) -> Result<u8, u8> {
     let size = match &test.payload {
         None => 0,
         Some(file) => match std::fs::metadata(file) {
-            Ok(found) => found.len(),
+            Ok(metadata) => metadata.len(),
             Err(error) => {
                 return Err(terminal::fail_with(format!("{}: {error}", file.display())));
             }
         },
     };
-    let mut meta = Vec::new();
+    let mut headers = Vec::new();
     for pair in &test.meta {
         let Some((name, value)) = pair.split_once('=') else {
             terminal::fail_with(format!("invalid --meta {pair:?}: expected NAME=VALUE"));
             return Err(USAGE);
         };
-        meta.push([name, value]);
+        headers.push([name, value]);
     }
-    let wanted = json!({
+    let message = json!({
         "topic": test.topic,
         "payload_bytes": size,
         "content_type": test.content_type,
-        "meta": meta,
+        "meta": headers,
         "user": test.user,
     });
-    let result = asked.json(
-        Method::Post(&wanted.to_string()),
-        &page(&test.name, ":test"),
+    let result = client.json(
+        Method::Post(&message.to_string()),
+        &route_path(&test.name, ":test"),
     )?;
     terminal::out(format!("{result:#}"));
     Ok(match result["result"].as_str() {
@@ -180,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_name_cannot_change_the_path() {
-        assert_eq!(page("in", ":pause"), "/api/v1/routes/in:pause");
-        assert_eq!(page("a/../b?x", ""), "/api/v1/routes/a%2F..%2Fb%3Fx");
+        assert_eq!(route_path("in", ":pause"), "/api/v1/routes/in:pause");
+        assert_eq!(route_path("a/../b?x", ""), "/api/v1/routes/a%2F..%2Fb%3Fx");
     }
 }

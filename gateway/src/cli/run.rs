@@ -6,10 +6,10 @@ use clap::Args;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{Common, FAILED, INVALID, input, terminal};
+use super::{FAILED, GlobalArgs, INVALID, input, terminal};
 use crate::config::{Config, load};
 use crate::process::sockets::Sockets;
-use crate::process::{self, ExitReport, Given, Manager, Started};
+use crate::process::{self, ExitReport, Inherited, ServiceManager, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -18,8 +18,8 @@ pub(super) struct Arguments {
     allow_overcommit: bool,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    let mut input = input(common.file());
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    let mut input = input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
     let (config, report) = match load(&input) {
         Ok(loaded) => loaded,
@@ -28,24 +28,24 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             return INVALID;
         }
     };
-    if let Err(code) = common.start_logging(&config.telemetry) {
+    if let Err(code) = global.start_logging(&config.telemetry) {
         return code;
     }
     for warning in report.iter() {
         tracing::warn!(code = warning.code, path = %warning.path, line = warning.line, "{}", warning.message);
     }
     // These modify the environment, which is only safe while there is one thread.
-    let given = Given {
+    let inherited = Inherited {
         sockets: Sockets::from_environment(),
-        manager: Manager::from_environment(),
+        manager: ServiceManager::from_environment(),
     };
     let runtime = match runtime(&config) {
         Ok(runtime) => runtime,
         Err(code) => return code,
     };
     let stop = CancellationToken::new();
-    let running = process::start_given(config, given, stop, |_: Started| {});
-    finish(&to_end(runtime, running))
+    let running = process::start_with(config, inherited, stop, |_: Started| {});
+    finish(&block_on(runtime, running))
 }
 
 /// Creates the async runtime.
@@ -64,11 +64,11 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
 const BLOCKING_GRACE: Duration = Duration::from_millis(500);
 
 /// Runs a future and shuts the runtime down, even if a thread hangs on the file system.
-pub(super) fn to_end<T>(runtime: Runtime, running: impl Future<Output = T>) -> T {
-    let _log = crate::telemetry::logging::Background::start();
-    let ended = runtime.block_on(running);
+pub(super) fn block_on<T>(runtime: Runtime, running: impl Future<Output = T>) -> T {
+    let _log = crate::telemetry::logging::BackgroundWriter::start();
+    let output = runtime.block_on(running);
     runtime.shutdown_timeout(BLOCKING_GRACE);
-    ended
+    output
 }
 
 /// Returns the exit code of a run, and prints a startup error that was not logged.
@@ -93,12 +93,12 @@ mod tests {
             .worker_threads(1)
             .build()
             .unwrap();
-        let (hangs, never) = std::sync::mpsc::channel::<()>();
-        let ended = to_end(runtime, async move {
-            drop(tokio::task::spawn_blocking(move || never.recv()));
+        let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+        let output = block_on(runtime, async move {
+            drop(tokio::task::spawn_blocking(move || blocked.recv()));
             7
         });
-        assert_eq!(ended, 7);
-        drop(hangs);
+        assert_eq!(output, 7);
+        drop(unblock);
     }
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::asked::{Asked, At, percent_encode, plain};
+use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{Common, terminal};
+use super::{GlobalArgs, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: At,
+    at: AdminArgs,
     /// List only the sessions on this listener.
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
@@ -44,22 +44,23 @@ enum Command {
     },
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    let result = Asked::new(common, &arguments.at).and_then(|asked| match arguments.command {
-        None => list(&asked, arguments),
-        Some(Command::End { number, purge }) => end(&asked, number, purge),
-    });
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    let result =
+        AdminClient::new(global, &arguments.at).and_then(|client| match arguments.command {
+            None => list(&client, arguments),
+            Some(Command::End { number, purge }) => end(&client, number, purge),
+        });
     result.unwrap_or_else(|code| code)
 }
 
-fn list(asked: &Asked, arguments: &Arguments) -> Result<u8, u8> {
+fn list(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
     let mut filter = String::new();
     if let Some(listener) = arguments.listener.as_deref().map(percent_encode) {
         // Reports a misspelled name, which would otherwise look like a listener without clients.
-        asked.json(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
+        client.json(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
         filter = format!("&listener={listener}");
     }
-    let sessions = asked.all_pages("/api/v1/sessions", &filter)?;
+    let sessions = client.all_pages("/api/v1/sessions", &filter)?;
     Ok(if arguments.json || arguments.format == Format::Json {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))
     } else if sessions.is_empty() {
@@ -69,9 +70,9 @@ fn list(asked: &Asked, arguments: &Arguments) -> Result<u8, u8> {
     })
 }
 
-fn end(asked: &Asked, number: u64, purge: bool) -> Result<u8, u8> {
+fn end(client: &AdminClient, number: u64, purge: bool) -> Result<u8, u8> {
     let query = if purge { "?purge" } else { "" };
-    let result = asked.json(Method::Delete, &format!("/api/v1/sessions/{number}{query}"))?;
+    let result = client.json(Method::Delete, &format!("/api/v1/sessions/{number}{query}"))?;
     Ok(terminal::out(match (result["ended"] == 0, purge) {
         (true, _) => format!("session {number} is not connected"),
         (false, true) => format!("session {number} deleted"),
@@ -118,10 +119,10 @@ fn row(session: &Value) -> [String; 8] {
     };
     [
         session["number"].to_string(),
-        plain(&session["listener"]),
-        plain(&session["unproved_id"]),
-        plain(&session["principal"]),
-        plain(&session["address"]),
+        sanitize(&session["listener"]),
+        sanitize(&session["unproved_id"]),
+        sanitize(&session["principal"]),
+        sanitize(&session["address"]),
         connected,
         session["filters"].to_string(),
         session["queued"].to_string(),

@@ -7,14 +7,14 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use super::asked::{Asked, At, list, plain};
-use super::http::{Answer, HttpError};
-use super::{Common, NOT_READY, OK, terminal};
+use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+use super::http::{HttpError, HttpResponse};
+use super::{GlobalArgs, NOT_READY, OK, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: At,
+    at: AdminArgs,
     /// Report readiness by exit code only: 0 ready, 8 not ready, 7 unreachable.
     #[arg(long, conflicts_with_all = ["live", "json"])]
     ready: bool,
@@ -29,29 +29,29 @@ pub(super) struct Arguments {
     watch: bool,
 }
 
-pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    let asked = match Asked::new(common, &arguments.at) {
-        Ok(asked) => asked,
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    let client = match AdminClient::new(global, &arguments.at) {
+        Ok(client) => client,
         Err(code) => return code,
     };
     if arguments.live || arguments.ready {
-        let page = if arguments.live { "/livez" } else { "/readyz" };
-        return match asked.get(page) {
-            Ok(Answer { status: 200, .. }) => OK,
-            Ok(Answer { status: 503, .. }) => NOT_READY,
-            Ok(answer) => asked.refused(&answer),
-            Err(error) => asked.unreachable(&error),
+        let path = if arguments.live { "/livez" } else { "/readyz" };
+        return match client.get(path) {
+            Ok(HttpResponse { status: 200, .. }) => OK,
+            Ok(HttpResponse { status: 503, .. }) => NOT_READY,
+            Ok(response) => client.report_status(&response),
+            Err(error) => client.report_unreachable(&error),
         };
     }
     if !arguments.watch {
-        return once(&asked, arguments.json);
+        return print_once(&client, arguments.json);
     }
     loop {
         if std::io::stdout().is_terminal() {
             // Clears the screen.
             terminal::out_bytes(b"\x1b[H\x1b[J");
         }
-        let code = once(&asked, false);
+        let code = print_once(&client, false);
         if !matches!(code, OK | NOT_READY) {
             return code;
         }
@@ -60,63 +60,63 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     }
 }
 
-fn once(asked: &Asked, as_json: bool) -> u8 {
-    let answers = || -> Result<_, HttpError> {
+fn print_once(client: &AdminClient, as_json: bool) -> u8 {
+    let responses = || -> Result<_, HttpError> {
         Ok([
-            asked.get("/livez")?,
-            asked.get("/readyz?verbose")?,
-            asked.get("/api/v1/status")?,
+            client.get("/livez")?,
+            client.get("/readyz?verbose")?,
+            client.get("/api/v1/status")?,
         ])
     };
-    let [live, ready, status] = match answers() {
-        Ok(answers) => answers,
-        Err(error) => return asked.unreachable(&error),
+    let [live, ready, status] = match responses() {
+        Ok(responses) => responses,
+        Err(error) => return client.report_unreachable(&error),
     };
     if !matches!(ready.status, 200 | 503) {
-        return asked.refused(&ready);
+        return client.report_status(&ready);
     }
-    let json = |answer: &Answer| serde_json::from_str::<Value>(&answer.body).ok();
+    let json = |response: &HttpResponse| serde_json::from_str::<Value>(&response.body).ok();
     let mut detail = json(&ready).unwrap_or_else(|| Value::String(ready.body.trim().to_owned()));
-    if let (200, Some(page), Some(detail)) = (status.status, json(&status), detail.as_object_mut())
+    if let (200, Some(body), Some(detail)) = (status.status, json(&status), detail.as_object_mut())
     {
-        detail.insert("status".to_owned(), page);
+        detail.insert("status".to_owned(), body);
     }
     if as_json {
         terminal::out(serde_json::json!({
             "schema": 1,
-            "url": asked.place().to_string(),
+            "url": client.endpoint().to_string(),
             "live": live.status == 200,
             "ready": ready.status == 200,
             "detail": detail,
         }));
     } else {
-        let yes = |answer: &Answer| if answer.status == 200 { "yes" } else { "no" };
+        let yes = |response: &HttpResponse| if response.status == 200 { "yes" } else { "no" };
         terminal::out(format!(
             "admin     {}\nalive     {}\nready     {}",
-            asked.place(),
+            client.endpoint(),
             yes(&live),
             yes(&ready)
         ));
         match &detail {
             Value::String(text) => terminal::out(text),
-            detail => terminal::out_bytes(screen(detail).as_bytes()),
+            detail => terminal::out_bytes(render(detail).as_bytes()),
         };
     }
     let code = if ready.status == 200 { OK } else { NOT_READY };
     match status.status {
         200 => code,
-        // The probes need no token, so their result stands.
-        401 if asked.token.is_none() => {
-            terminal::note(asked.why(&status));
+        // The probes need no token, so their result is still valid.
+        401 if client.token.is_none() => {
+            terminal::note(client.explain(&status));
             code
         }
-        _ => asked.refused(&status),
+        _ => client.report_status(&status),
     }
 }
 
 /// Formats the responses of `/readyz?verbose` and `/api/v1/status`. It skips missing fields,
 /// because the gateway may be an older version.
-fn screen(detail: &Value) -> String {
+fn render(detail: &Value) -> String {
     let mut out = String::new();
     let mut line = |key: &str, value: &str| {
         if !value.is_empty() {
@@ -124,44 +124,44 @@ fn screen(detail: &Value) -> String {
             let _: std::fmt::Result = writeln!(out, "{key:<9} {value}");
         }
     };
-    for reason in list(&detail["reasons"]) {
-        line("not ready", &plain(reason));
+    for reason in as_array(&detail["reasons"]) {
+        line("not ready", &sanitize(reason));
     }
     let status = &detail["status"];
-    line("name", &plain(&status["name"]));
-    line("state", &plain(&status["state"]));
-    line("version", &plain(&status["version"]));
+    line("name", &sanitize(&status["name"]));
+    line("state", &sanitize(&status["state"]));
+    line("version", &sanitize(&status["version"]));
     if let Some(seconds) = status["uptime_seconds"].as_u64() {
         line(
             "up",
             &humantime::format_duration(Duration::from_secs(seconds)).to_string(),
         );
     }
-    line("key", &plain(&status["fingerprint"]));
+    line("key", &sanitize(&status["fingerprint"]));
     if let Some(generation) = status["generation"].as_u64() {
-        let hash = plain(&status["config_hash"]);
+        let hash = sanitize(&status["config_hash"]);
         line("config", &format!("{generation} ({hash})"));
     }
-    for alarm in list(&status["alarms"]) {
-        let (subject, message) = (plain(&alarm["subject"]), plain(&alarm["message"]));
+    for alarm in as_array(&status["alarms"]) {
+        let (subject, message) = (sanitize(&alarm["subject"]), sanitize(&alarm["message"]));
         line("alarm", &format!("{subject}: {message}"));
     }
-    for listener in list(&status["listeners"]) {
-        let (name, protocol) = (plain(&listener["name"]), plain(&listener["protocol"]));
+    for listener in as_array(&status["listeners"]) {
+        let (name, protocol) = (sanitize(&listener["name"]), sanitize(&listener["protocol"]));
         line(
             "listener",
-            &format!("{name} ({protocol}) {}", plain(&listener["address"])),
+            &format!("{name} ({protocol}) {}", sanitize(&listener["address"])),
         );
     }
-    for broker in list(&status["brokers"]) {
-        let reason = match plain(&broker["reason"]) {
+    for broker in as_array(&status["brokers"]) {
+        let reason = match sanitize(&broker["reason"]) {
             reason if reason.is_empty() => reason,
             reason => format!(" ({reason})"),
         };
-        let (name, state) = (plain(&broker["name"]), plain(&broker["state"]));
+        let (name, state) = (sanitize(&broker["name"]), sanitize(&broker["state"]));
         line("broker", &format!("{name} {state}{reason}"));
     }
-    for route in list(&status["routes"]) {
+    for route in as_array(&status["routes"]) {
         let reason = route_reason(route);
         let dropped: u64 = route["dropped"]
             .as_object()
@@ -185,7 +185,7 @@ fn screen(detail: &Value) -> String {
         let rate = route["delivered_per_second"].as_f64();
         let rate = rate.filter(|rate| *rate > 0.0);
         let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1}/s"));
-        let (name, state) = (plain(&route["name"]), plain(&route["state"]));
+        let (name, state) = (sanitize(&route["name"]), sanitize(&route["state"]));
         line(
             "route",
             &format!("{name} {state}{reason}{counts}, dropped {dropped}{stored}{rate}"),
@@ -205,7 +205,7 @@ pub(super) fn stored_dead_letters(route: &Value) -> String {
 
 /// Formats what a route waits for and for how long, or returns nothing for a healthy route.
 pub(super) fn route_reason(route: &Value) -> String {
-    let reason = plain(&route["reason"]);
+    let reason = sanitize(&route["reason"]);
     match route["waiting_seconds"].as_f64() {
         _ if reason.is_empty() => reason,
         Some(seconds) if seconds >= 1.0 => format!(" ({reason}; for {seconds:.0} s)"),
@@ -234,7 +234,7 @@ mod tests {
             },
         });
         assert_eq!(
-            screen(&detail),
+            render(&detail),
             "not ready draining\nname      plant-7\nstate     draining\nversion   0.2.0\nup        1h 1m 1s\n\
              key       sha256:ab\nlistener  peers (weida) 127.0.0.1:7443\n\
              route     in retrying (notconnected), received 5, delivered 2, dead lettered 3, \
@@ -249,7 +249,7 @@ mod tests {
             serde_json::json!([]),
             serde_json::json!({ "status": 7 }),
         ] {
-            assert_eq!(screen(&detail), "");
+            assert_eq!(render(&detail), "");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use weida_bridge::config::Diagnostics;
 
 use super::{FAILED, OK, USAGE};
-use crate::telemetry::logging::colours;
+use crate::telemetry::logging::use_color;
 
 /// Prints one line of a result.
 pub(super) fn out(line: impl Display) -> u8 {
@@ -46,7 +46,7 @@ pub(super) fn fail(error: &dyn std::error::Error) -> u8 {
 
 /// Prints `error: ...`, and returns the exit code of a failed command.
 pub(super) fn fail_with(text: impl Display) -> u8 {
-    let word = if colours() {
+    let word = if use_color() {
         "\x1b[1;31merror:\x1b[0m"
     } else {
         "error:"
@@ -63,18 +63,18 @@ pub(super) fn usage(text: impl Display) -> u8 {
 
 /// Prints diagnostics and their number.
 pub(super) fn report(report: &Diagnostics) {
-    let text = report.to_text(colours());
+    let text = report.to_text(use_color());
     let mut stderr = std::io::stderr().lock();
     // A failure of stderr cannot be reported.
     let _: std::io::Result<()> = stderr.write_all(text.as_bytes());
     let (errors, warnings) = (report.error_count(), report.warning_count());
     if errors + warnings > 0 {
-        let _: std::io::Result<()> = writeln!(stderr, "{}", counted(errors, warnings));
+        let _: std::io::Result<()> = writeln!(stderr, "{}", format_counts(errors, warnings));
     }
 }
 
 /// Formats counts, as in `2 errors, 1 warning`.
-pub(super) fn counted(errors: usize, warnings: usize) -> String {
+pub(super) fn format_counts(errors: usize, warnings: usize) -> String {
     let plural =
         |count: usize, word: &str| format!("{count} {word}{}", if count == 1 { "" } else { "s" });
     match (errors, warnings) {

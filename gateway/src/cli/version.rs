@@ -7,9 +7,9 @@ use serde_json::json;
 use super::terminal;
 
 /// Prints it and returns the exit code, if the arguments are exactly `--version` and `--json`.
-pub(super) fn asked(mut arguments: impl Iterator<Item = OsString>) -> Option<u8> {
+pub(super) fn handle(mut arguments: impl Iterator<Item = OsString>) -> Option<u8> {
     let (mut version, mut as_json) = (false, false);
-    let fits = arguments.all(|argument| {
+    let only_known = arguments.all(|argument| {
         match argument.to_str() {
             Some("--version" | "-V") => version = true,
             Some("--json") => as_json = true,
@@ -17,10 +17,10 @@ pub(super) fn asked(mut arguments: impl Iterator<Item = OsString>) -> Option<u8>
         }
         true
     });
-    (fits && version && as_json).then(|| terminal::out(format!("{:#}", page())))
+    (only_known && version && as_json).then(|| terminal::out(format!("{:#}", build_info())))
 }
 
-fn page() -> serde_json::Value {
+fn build_info() -> serde_json::Value {
     json!({
         "schema": 1,
         "version": env!("CARGO_PKG_VERSION"),
@@ -39,12 +39,12 @@ mod tests {
 
     #[test]
     fn json_version_needs_both_flags_and_no_others() {
-        let given = |words: &[&str]| asked(words.iter().map(OsString::from)).is_some();
-        assert!(given(&["--version", "--json"]) && given(&["--json", "-V"]));
-        assert!(!given(&["--version"]) && !given(&["--json"]) && !given(&[]));
-        assert!(!given(&["status", "--json", "--version"]));
-        let page = page();
-        assert_eq!(page["version"], env!("CARGO_PKG_VERSION"));
-        assert_eq!(page["store_format"], 1);
+        let is_handled = |words: &[&str]| handle(words.iter().map(OsString::from)).is_some();
+        assert!(is_handled(&["--version", "--json"]) && is_handled(&["--json", "-V"]));
+        assert!(!is_handled(&["--version"]) && !is_handled(&["--json"]) && !is_handled(&[]));
+        assert!(!is_handled(&["status", "--json", "--version"]));
+        let build_info = build_info();
+        assert_eq!(build_info["version"], env!("CARGO_PKG_VERSION"));
+        assert_eq!(build_info["store_format"], 1);
     }
 }

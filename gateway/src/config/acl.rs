@@ -8,7 +8,7 @@ use weida_bridge::report;
 use super::names::{check_reference, names};
 use super::passwd;
 
-const NAME_THE_LISTENER: &str =
+const ADD_LISTENER_HELP: &str =
     "add `listener = \"NAME\"` to this rule, and give the other listeners rules of their own";
 
 /// Reads `[[credential]]` and validates each password file.
@@ -21,7 +21,7 @@ pub(super) fn credentials(root: &Section, out: &mut Diagnostics) -> Vec<Credenti
                 help: "run `weida-gateway passwd --file {path} set NAME` to create it");
         } else if let Some(bytes) = files::read(&credential.file, &location, out) {
             files::check_private(&credential.file, &location, out);
-            if let Err(error) = passwd::File::parse(&bytes) {
+            if let Err(error) = passwd::PasswordFile::parse(&bytes) {
                 report!(out, error "E052" at location, "{path}: {error}";
                     help: "delete that line, and add the user with \
                            `weida-gateway passwd set NAME`");
@@ -119,7 +119,7 @@ fn check_patterns(
             if key.starts_with("deny_") && own.iter().any(|adapter| *adapter != own[0]) {
                 // Each protocol matches patterns differently, so one of them would not deny.
                 let message = format!("{pattern:?} cannot be denied for several protocols at once");
-                out.error("E051", location, message, NAME_THE_LISTENER);
+                out.error("E051", location, message, ADD_LISTENER_HELP);
             } else if let Some(error) = errors.into_iter().flatten().next() {
                 let help = error.help.as_deref().unwrap_or("correct the pattern");
                 out.error("E051", location, error.message, help);
@@ -127,7 +127,7 @@ fn check_patterns(
                 report!(out, error "E051" at location,
                     "{pattern:?} is not a valid {} filter, and this rule also applies to a \
                      listener of that protocol", adapter.title;
-                    help: "{NAME_THE_LISTENER}");
+                    help: "{ADD_LISTENER_HELP}");
             }
         }
     }
@@ -174,7 +174,7 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
         let help = match listeners.iter().find(enforces) {
             None => format!("remove `{key}`"),
             // These restrict every client, so ignoring them on one listener would be unsafe.
-            Some(_) if matches!(key, "client_id" | "rate") => NAME_THE_LISTENER.to_owned(),
+            Some(_) if matches!(key, "client_id" | "rate") => ADD_LISTENER_HELP.to_owned(),
             Some(_) => continue,
         };
         report!(out, error "E051" at rule.section.key(key),

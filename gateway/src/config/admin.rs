@@ -12,12 +12,12 @@ use weida_bridge::config::{
 use weida_bridge::report;
 
 use super::names::warn_unused;
-use super::{Role, tokens};
+use super::{Role, parse_tokens};
 
 const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 const MIN_TOKEN_BYTES: usize = 16;
-const ADD_TOKEN: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` beside this file, \
+const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` beside this file, \
     and add `token_file = \"admin.token\"` to `[admin]`";
 
 /// The HTTP server for the dashboard, the admin API, health checks and metrics.
@@ -54,10 +54,10 @@ pub(super) struct AdminTable {
 
 /// The settings of `[admin]`.
 #[derive(Debug, Clone)]
-pub struct Admin {
+pub struct AdminConfig {
     /// The address to listen on. Port 0 lets the system choose.
     pub bind: SocketAddr,
-    /// The contents of the token file. See [`tokens`].
+    /// The contents of the token file. See [`parse_tokens`].
     pub token: Option<Secret>,
     /// Whether `/metrics`, `/livez` and `/readyz` need the token.
     pub metrics_auth: bool,
@@ -71,10 +71,10 @@ pub struct Admin {
     pub client_role: Role,
 }
 
-impl Admin {
+impl AdminConfig {
     /// Returns whether the server asks for client certificates.
     #[must_use]
-    pub fn knows_certificates(&self) -> bool {
+    pub fn accepts_client_certificates(&self) -> bool {
         self.tls
             .as_ref()
             .is_some_and(|tls| tls.client_auth() != ClientAuth::None)
@@ -90,18 +90,23 @@ pub struct AdminSocket {
     pub required: bool,
 }
 
-pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> Admin {
+pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> AdminConfig {
     let section = root.section("admin");
     let table: AdminTable = section.parse(out).unwrap_or_default();
     let bind = address(&section, out).unwrap_or(DEFAULT_ADDRESS);
     if !section.has("token") && !section.has("client_ca_file") {
         if !bind.ip().is_loopback() {
             let message = "other machines can reach the admin API, but it has no token";
-            out.error("E060", section.value("bind"), message, ADD_TOKEN);
+            out.error("E060", section.value("bind"), message, ADD_TOKEN_HELP);
         }
         if table.metrics_auth {
             let message = "`metrics_auth` requires a token, but there is none";
-            out.error("E060", section.value("metrics_auth"), message, ADD_TOKEN);
+            out.error(
+                "E060",
+                section.value("metrics_auth"),
+                message,
+                ADD_TOKEN_HELP,
+            );
         }
     }
     if !section.has("client_ca_file") {
@@ -110,7 +115,7 @@ pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> Ad
     if let Some(token) = &table.token {
         check_token(token, &section, out);
     }
-    Admin {
+    AdminConfig {
         bind,
         tls: tls(&table, &section, out),
         token: table.token,
@@ -135,7 +140,7 @@ pub(super) fn address(section: &Section, out: &mut Diagnostics) -> Option<Socket
 }
 
 fn check_token(token: &Secret, section: &Section, out: &mut Diagnostics) {
-    if let Err(line) = tokens(token) {
+    if let Err(line) = parse_tokens(token) {
         report!(out, error "E060" at section.key("token"),
             "line {line} of the token file is not `ROLE:SHA-256`";
             help: "write `view:`, `operate:` or `admin:`, followed by the 64 digits that `printf \

@@ -1,4 +1,4 @@
-//! `[[broker]]` and `[[listener]]`: selects the adapter, and makes the checks that all share.
+//! `[[broker]]` and `[[listener]]`: selects the adapter and runs the protocol-independent checks.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -192,7 +192,7 @@ fn select_adapter<'a>(
         }
         if !section.has("protocol") {
             report!(out, error "E009" at section.key("protocol"),
-                "`protocol` is missing"; help: "add {}", offer(&available));
+                "`protocol` is missing"; help: "add {}", protocol_choices(&available));
         }
         return None;
     };
@@ -206,21 +206,25 @@ fn select_adapter<'a>(
             help: "use a `[[{}]]` table for it", other.role.as_str());
         return None;
     }
-    let wanted = protocol.to_ascii_lowercase();
+    let requested = protocol.to_ascii_lowercase();
     let mut similar = available.clone();
     similar.retain(|adapter| {
         let stem = adapter.protocol.get(..4);
-        adapter.schemes.contains(&wanted.as_str())
-            || adapter.title.eq_ignore_ascii_case(&wanted)
-            || stem.is_some_and(|stem| wanted.starts_with(stem))
+        adapter.schemes.contains(&requested.as_str())
+            || adapter.title.eq_ignore_ascii_case(&requested)
+            || stem.is_some_and(|stem| requested.starts_with(stem))
     });
     if similar.is_empty() {
-        let meant = nearest(&wanted, available.iter().map(|adapter| adapter.protocol));
-        similar.extend(available.iter().find(|other| Some(other.protocol) == meant));
+        let suggestion = nearest(&requested, available.iter().map(|adapter| adapter.protocol));
+        similar.extend(
+            available
+                .iter()
+                .find(|other| Some(other.protocol) == suggestion),
+        );
     }
     let help = match similar.is_empty() {
-        true => format!("write {}; {BUILD_HINT}", offer(&available)),
-        false => format!("write {}", offer(&similar)),
+        true => format!("write {}; {BUILD_HINT}", protocol_choices(&available)),
+        false => format!("write {}", protocol_choices(&similar)),
     };
     let message = format!("this build has no protocol {protocol:?}");
     out.error("E008", location, message, help);
@@ -228,9 +232,14 @@ fn select_adapter<'a>(
 }
 
 /// Lists the values of `protocol` that select these adapters.
-fn offer(adapters: &[&AnyAdapter]) -> String {
-    let offer = |one: &&AnyAdapter| format!("`protocol = \"{}\"` for {}", one.protocol, one.title);
-    adapters.iter().map(offer).collect::<Vec<_>>().join(", or ")
+fn protocol_choices(adapters: &[&AnyAdapter]) -> String {
+    let describe =
+        |one: &&AnyAdapter| format!("`protocol = \"{}\"` for {}", one.protocol, one.title);
+    adapters
+        .iter()
+        .map(describe)
+        .collect::<Vec<_>>()
+        .join(", or ")
 }
 
 fn adapter_for_url<'a>(
@@ -288,7 +297,7 @@ fn adapter_for_url<'a>(
         return None;
     };
     let help = match nearest(scheme, schemes) {
-        Some(meant) => format!("did you mean `{meant}://`?"),
+        Some(suggestion) => format!("did you mean `{suggestion}://`?"),
         None => format!("{help}; {BUILD_HINT}"),
     };
     let message = format!("this build has no protocol for `{scheme}://`");

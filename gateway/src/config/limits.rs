@@ -253,12 +253,12 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
     };
     let (sessions, routes) = worst_case_memory(config);
     let total = sessions.saturating_add(routes);
-    let held = settings.limits.max_held_bytes.as_u64();
+    let max_held = settings.limits.max_held_bytes.as_u64();
     let available = format!("but this machine has {}", rounded_size(memory));
     // Only a value from the file is an error. Defaults describe a large machine.
-    if sessions > 0 && held > memory && root.has("limits.max_held_bytes") {
+    if sessions > 0 && max_held > memory && root.has("limits.max_held_bytes") {
         report!(out, error "E071" at root.value("limits.max_held_bytes"),
-            "clients may hold {}, {available}", format_size(held);
+            "clients may hold {}, {available}", format_size(max_held);
             help: "lower `max_held_bytes`, or pass `--allow-overcommit`");
     } else if total > memory {
         report!(out, warning "W014" at root.value("limits.max_sessions"),
@@ -271,7 +271,7 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
 /// Returns the most memory that sessions, and that route buffers, can use.
 fn worst_case_memory(config: &Config) -> (u64, u64) {
     let sessions = config.components.iter().map(AnySpec::max_memory);
-    let routes = config.routes.iter().map(RouteConfig::waiting_bytes);
+    let routes = config.routes.iter().map(RouteConfig::max_buffered_bytes);
     let sessions = sessions.fold(0, u64::saturating_add);
     (sessions, routes.fold(0, u64::saturating_add))
 }

@@ -12,8 +12,8 @@ use weida_bridge::report;
 
 use super::settings::Settings;
 use super::{
-    Config, Engine, RouteConfig, SyncMode, acl, admin, instances, limits, machine, process, route,
-    schema, telemetry,
+    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, process,
+    route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -38,7 +38,7 @@ const ARRAYS: [&str; 6] = ["broker", "route", "listener", "acl", "credential", "
 
 /// The sources of a configuration.
 #[derive(Clone, Default)]
-pub struct Input {
+pub struct ConfigInput {
     /// The main file. The files `conf.d/*.toml` beside it are merged into it.
     pub file: PathBuf,
     /// Environment variables. Those that start with `WEIDA_GATEWAY__` override keys.
@@ -50,7 +50,7 @@ pub struct Input {
 }
 
 /// Omits the environment, which may contain secrets.
-impl std::fmt::Debug for Input {
+impl std::fmt::Debug for ConfigInput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Input")
             .field("file", &self.file)
@@ -58,7 +58,7 @@ impl std::fmt::Debug for Input {
     }
 }
 
-impl Input {
+impl ConfigInput {
     /// Combines a file with the environment of this process.
     #[must_use]
     pub fn from_process(file: PathBuf, adapters: Vec<AnyAdapter>) -> Self {
@@ -87,9 +87,9 @@ impl Input {
 
 /// The origin of a [`Config`].
 #[derive(Clone, Debug, Default)]
-pub struct Loaded {
+pub struct ConfigSource {
     /// The sources, for a reload.
-    pub input: Input,
+    pub input: ConfigInput,
     /// The values as they were written.
     pub settings: Settings,
     /// The top-level table as it was written.
@@ -101,7 +101,7 @@ pub struct Loaded {
 /// # Errors
 ///
 /// Returns all diagnostics if one of them is an error.
-pub fn load(input: &Input) -> Result<(Config, Diagnostics), Diagnostics> {
+pub fn load(input: &ConfigInput) -> Result<(Config, Diagnostics), Diagnostics> {
     load_from(input, None)
 }
 
@@ -110,11 +110,14 @@ pub fn load(input: &Input) -> Result<(Config, Diagnostics), Diagnostics> {
 /// # Errors
 ///
 /// Returns all diagnostics if one of them is an error.
-pub fn load_text(input: &Input, text: String) -> Result<(Config, Diagnostics), Diagnostics> {
+pub fn load_text(input: &ConfigInput, text: String) -> Result<(Config, Diagnostics), Diagnostics> {
     load_from(input, Some(text))
 }
 
-fn load_from(input: &Input, text: Option<String>) -> Result<(Config, Diagnostics), Diagnostics> {
+fn load_from(
+    input: &ConfigInput,
+    text: Option<String>,
+) -> Result<(Config, Diagnostics), Diagnostics> {
     let mut out = Diagnostics::default();
     let root = read(input, text, &mut out);
     // Checking an unreadable document would only report the lost keys as missing.
@@ -130,7 +133,7 @@ fn load_from(input: &Input, text: Option<String>) -> Result<(Config, Diagnostics
 }
 
 /// Builds the configuration, which is meaningful only if no error is reported.
-fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
+fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
     let gateway = process::gateway(&root, &input.context(false), out);
     let root = root.with_context(input.context(gateway.allow_inline_secrets));
@@ -143,7 +146,7 @@ fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
         drain_timeout: gateway.component_drain_timeout(),
         limits,
         machine_memory,
-        store_is_durable: store.engine != Engine::Memory,
+        store_is_durable: store.engine != StoreEngine::Memory,
         store_syncs: store.sync != SyncMode::Off,
         credentials: acl::credentials(&root, out),
         identity: process::identity(&root, &gateway.data_dir, out),
@@ -152,7 +155,7 @@ fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);
     let tenants = limits::tenants(&root, out);
     limits::fit_sessions(&mut instances, &settings.limits, &tenants, out);
-    let scope = route::Scope {
+    let scope = route::RouteScope {
         root: &root,
         adapters: &input.adapters,
         instances: &instances,
@@ -190,9 +193,9 @@ fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
         store,
         telemetry,
         audit,
-        loaded: Arc::new(Loaded {
+        loaded: Arc::new(ConfigSource {
             input: input.clone(),
-            settings: Settings::of(&root),
+            settings: Settings::from_root(&root),
             root,
         }),
     };
@@ -236,7 +239,7 @@ fn check_top_level(root: &Section, out: &mut Diagnostics) -> Section {
 }
 
 /// Merges the main file, `conf.d` and the environment. Inline secrets are allowed.
-fn read(input: &Input, text: Option<String>, out: &mut Diagnostics) -> Section {
+fn read(input: &ConfigInput, text: Option<String>, out: &mut Diagnostics) -> Section {
     let context = input.context(true);
     let mut document = Document::new(&input.file);
     let location = document.root().location();
@@ -269,7 +272,7 @@ fn read(input: &Input, text: Option<String>, out: &mut Diagnostics) -> Section {
     document.root().with_context(context)
 }
 
-/// Why a file or folder cannot be read, and how to fix that.
+/// The reason a file or directory cannot be read, and advice on fixing it.
 type ReadError = (String, &'static str);
 
 fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
@@ -314,7 +317,7 @@ fn included_files(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
 /// # Errors
 ///
 /// Fails if the configuration cannot be read or is not valid TOML.
-pub fn credential_files(input: &Input) -> Result<Vec<PathBuf>, Diagnostics> {
+pub fn credential_files(input: &ConfigInput) -> Result<Vec<PathBuf>, Diagnostics> {
     let mut out = Diagnostics::default();
     let root = read(input, None, &mut out);
     if out.has_errors() {
@@ -325,9 +328,9 @@ pub fn credential_files(input: &Input) -> Result<Vec<PathBuf>, Diagnostics> {
     Ok(sections.iter().filter_map(file).collect())
 }
 
-/// How to reach the admin API of a running gateway.
+/// The addresses and token of a running gateway's admin API.
 #[derive(Debug)]
-pub struct AdminPlace {
+pub struct AdminLocation {
     /// The Unix socket.
     pub socket: Option<PathBuf>,
     /// The TCP address, or why it is unknown.
@@ -335,28 +338,28 @@ pub struct AdminPlace {
     /// The token, if it is configured and readable.
     pub token: Option<Secret>,
     /// Whether the TCP address uses TLS.
-    pub speaks_tls: bool,
+    pub uses_tls: bool,
 }
 
 /// Reads only `[admin]` and `data_dir`. The rest of the configuration may be invalid.
 #[must_use]
-pub fn admin_place(input: &Input) -> AdminPlace {
+pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let mut out = Diagnostics::default();
     let root = read(input, None, &mut out);
     // The unreadable part may have set other values, so defaults would be a guess.
     let is_known = |key| !out.has_errors() || root.has(key);
-    let (knows_folder, knows_bind) = (is_known("gateway.data_dir"), is_known("admin.bind"));
+    let (is_data_dir_known, is_bind_known) = (is_known("gateway.data_dir"), is_known("admin.bind"));
     let gateway = process::gateway(&root, &input.context(true), &mut Diagnostics::default());
     let section = root.section("admin");
     let admin = admin::read(&root, &gateway.data_dir, &mut Diagnostics::default());
     let socket = admin
         .socket
-        .filter(|socket| socket.required || knows_folder);
-    let bind = admin::address(&section, &mut out).filter(|_| knows_bind);
-    AdminPlace {
+        .filter(|socket| socket.required || is_data_dir_known);
+    let bind = admin::address(&section, &mut out).filter(|_| is_bind_known);
+    AdminLocation {
         socket: socket.map(|socket| socket.path),
         bind: bind.ok_or(out),
         token: admin.token,
-        speaks_tls: section.has("cert_file"),
+        uses_tls: section.has("cert_file"),
     }
 }

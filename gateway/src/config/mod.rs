@@ -29,27 +29,28 @@ use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
 use weida_bridge::auth::AclRule;
 pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 
-pub use self::admin::{Admin, AdminSocket};
+pub use self::admin::{AdminConfig, AdminSocket};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
-    AdminPlace, DEFAULT_FILE, Input, Loaded, admin_place, credential_files, load, load_text,
+    AdminLocation, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location, credential_files, load,
+    load_text,
 };
-pub use self::process::{Engine, Gateway, StoreSettings, SyncMode};
-pub use self::reference::{DefaultKey, KeyPage, default_file, defaults, keys, reference};
+pub use self::process::{GatewayTable, StoreEngine, StoreSettings, SyncMode};
+pub use self::reference::{DefaultKey, KeyDoc, default_file, defaults, keys, reference};
 pub use self::route::*;
 pub use self::schema::json_schema;
-pub use self::settings::{CANNOT, needs_restart};
+pub use self::settings::{CANNOT_APPLY_CODE, needs_restart};
 pub use self::telemetry::{
-    AuditSettings, AuditTo, FilterError, LINES_PER_SECOND, LogFormat, Otlp, OtlpProtocol,
+    AuditDestination, AuditSettings, FilterError, LINES_PER_SECOND, LogFormat, Otlp, OtlpProtocol,
     Telemetry, parse_log_filter,
 };
-pub use self::tokens::{Role, TokenLine, token_digest, tokens};
+pub use self::tokens::{Role, TokenLine, parse_tokens, token_digest};
 
 /// A configuration that has passed every check, with all defaults filled in.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// `[gateway]`.
-    pub gateway: Gateway,
+    pub gateway: GatewayTable,
     /// The settings that adapters depend on, such as limits, identity and password files.
     pub settings: Arc<GatewaySettings>,
     /// The thresholds of memory pressure. `None` if the size of the memory is unknown.
@@ -71,13 +72,13 @@ pub struct Config {
     /// `[store]`.
     pub store: StoreSettings,
     /// `[admin]`.
-    pub admin: Admin,
+    pub admin: AdminConfig,
     /// `[telemetry]`, except the audit log.
     pub telemetry: Telemetry,
     /// `[telemetry.audit]`.
     pub audit: AuditSettings,
     /// Where the configuration came from.
-    pub loaded: Arc<Loaded>,
+    pub loaded: Arc<ConfigSource>,
 }
 
 impl Config {

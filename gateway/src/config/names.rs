@@ -22,7 +22,7 @@ pub(super) fn unique_name(
     taken: &mut HashSet<String>,
     out: &mut Diagnostics,
 ) -> Option<String> {
-    // The other keys are the caller's business, so the reader is not finished.
+    // The caller reads the other keys, so the reader is not finished.
     section.reader().read::<Named>(out)?;
     let name = section.text("name")?;
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
@@ -57,7 +57,7 @@ pub(super) fn check_reference(
         return;
     };
     let help = match nearest(name, known.iter().map(String::as_str)) {
-        Some(meant) => format!("did you mean `{meant}`?"),
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None if known.is_empty() => format!("add a `[[{key}]]` with `name = {name:?}`"),
         None => format!("use one of `{}`", known.join("`, `")),
     };

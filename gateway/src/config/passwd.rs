@@ -17,13 +17,13 @@ pub const MAX_PASSWORD_BYTES: usize = 512;
 
 /// The users of a password file with their hashes, in file order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct File {
+pub struct PasswordFile {
     users: Vec<(String, String)>,
 }
 
 /// The way a password is hashed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Scheme {
+pub enum HashScheme {
     /// Argon2id, for clients that send their password.
     #[default]
     Argon2id,
@@ -40,7 +40,7 @@ pub enum PasswdError {
     Line {
         /// The 1-based line number.
         line: usize,
-        /// What is wrong with the line.
+        /// The defect in the line.
         reason: &'static str,
     },
     /// A user name is invalid.
@@ -48,7 +48,7 @@ pub enum PasswdError {
     Name {
         /// The name.
         name: String,
-        /// What is wrong with it.
+        /// The defect in the name.
         reason: &'static str,
     },
     /// A password is empty or too long.
@@ -65,7 +65,7 @@ pub enum PasswdError {
     Io(#[from] io::Error),
 }
 
-impl File {
+impl PasswordFile {
     /// Parses a password file, which has no empty lines or comments.
     ///
     /// # Errors
@@ -104,7 +104,12 @@ impl File {
     /// # Errors
     ///
     /// Fails if the name or the password is invalid.
-    pub fn set(&mut self, name: &str, password: &str, scheme: Scheme) -> Result<(), PasswdError> {
+    pub fn set(
+        &mut self,
+        name: &str,
+        password: &str,
+        scheme: HashScheme,
+    ) -> Result<(), PasswdError> {
         check_name(name)?;
         let hash = hash(password, scheme)?;
         match self.users.iter_mut().find(|(known, _)| known == name) {
@@ -143,10 +148,10 @@ impl File {
     /// # Errors
     ///
     /// Fails if the folder cannot be opened.
-    pub fn lock(path: &Path) -> io::Result<Lock> {
+    pub fn lock(path: &Path) -> io::Result<PasswordFileLock> {
         let folder = std::fs::File::open(folder_of(path))?;
         folder.lock()?;
-        Ok(Lock { _folder: folder })
+        Ok(PasswordFileLock { _folder: folder })
     }
 
     /// Replaces the file atomically. It keeps its mode, and a new file gets mode 0600.
@@ -172,7 +177,7 @@ impl File {
 
 /// An exclusive lock on the password files of a folder, released on drop.
 #[derive(Debug)]
-pub struct Lock {
+pub struct PasswordFileLock {
     _folder: std::fs::File,
 }
 
@@ -219,11 +224,11 @@ fn check_hash(hash: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn hash(password: &str, scheme: Scheme) -> Result<String, PasswdError> {
+fn hash(password: &str, scheme: HashScheme) -> Result<String, PasswdError> {
     if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) {
         return Err(PasswdError::Length(password.len()));
     }
-    if scheme == Scheme::Scram {
+    if scheme == HashScheme::Scram {
         return scram::hash(password).ok_or(PasswdError::Characters);
     }
     // The default parameters are OWASP's: 19 MiB, two passes and one lane.

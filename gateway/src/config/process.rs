@@ -18,7 +18,7 @@ use super::names::warn_unused;
 /// Settings of the process.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
-pub struct Gateway {
+pub struct GatewayTable {
     /// The gateway's name in logs, metrics and default client IDs.
     #[default("weida-gateway")]
     pub name: String,
@@ -54,7 +54,7 @@ enum Readiness {
     Strict,
 }
 
-impl Gateway {
+impl GatewayTable {
     /// Returns whether the gateway is ready only while every broker is connected.
     #[must_use]
     pub fn strict_readiness(&self) -> bool {
@@ -72,9 +72,9 @@ impl Gateway {
     }
 }
 
-pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) -> Gateway {
+pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) -> GatewayTable {
     let section = root.section("gateway");
-    let mut table: Gateway = section.parse(out).unwrap_or_default();
+    let mut table: GatewayTable = section.parse(out).unwrap_or_default();
     if table.drain_delay.get() >= table.drain_timeout.get() {
         report!(out, error "E041" at section.value("drain_delay"),
             "`drain_delay` must be shorter than `drain_timeout`, which includes it";
@@ -185,7 +185,7 @@ enum EngineName {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreSettings {
     /// The storage engine.
-    pub engine: Engine,
+    pub engine: StoreEngine,
     /// The engine's file or folder.
     pub path: PathBuf,
     /// When writes are synced to disk.
@@ -202,7 +202,7 @@ pub struct StoreSettings {
 
 /// A storage engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Engine {
+pub enum StoreEngine {
     /// Memory, which is lost when the process exits.
     Memory,
     /// A redb file.
@@ -229,19 +229,19 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
     let section = root.section("store");
     let table: StoreTable = section.parse(out).unwrap_or_default();
     let (engine, default_path) = match table.engine {
-        EngineName::Redb => (Engine::Redb, "store.redb"),
+        EngineName::Redb => (StoreEngine::Redb, "store.redb"),
         EngineName::Memory => {
             warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
-            (Engine::Memory, "store.redb")
+            (StoreEngine::Memory, "store.redb")
         }
         #[cfg(feature = "store-fjall")]
-        EngineName::Fjall => (Engine::Fjall, "store.fjall"),
+        EngineName::Fjall => (StoreEngine::Fjall, "store.fjall"),
         #[cfg(not(feature = "store-fjall"))]
         EngineName::Fjall => {
             report!(out, error "E004" at section.value("engine"),
                 "this build does not include fjall";
                 help: "use `engine = \"redb\"`, or build with `--features store-fjall`");
-            (Engine::Redb, "store.redb")
+            (StoreEngine::Redb, "store.redb")
         }
     };
     StoreSettings {

@@ -137,28 +137,29 @@ pub fn reference(adapters: &[AnyAdapter]) -> String {
 
 /// One key as the manual page shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyPage {
+pub struct KeyDoc {
     /// The path, such as `limits.max_sessions`.
     pub path: String,
     /// The description, type and default as plain text.
-    pub about: String,
+    pub description: String,
 }
 
 /// Returns all keys in the order of the reference.
 #[must_use]
-pub fn keys(adapters: &[AnyAdapter]) -> Vec<KeyPage> {
-    let mut pages = Vec::new();
+pub fn keys(adapters: &[AnyAdapter]) -> Vec<KeyDoc> {
+    let mut docs = Vec::new();
     for table in tables(adapters) {
         let protocol = table.owner("", ": ");
         for key in flatten(&table.schema, &format!("{}.", table.path)) {
             let (meaning, value) = (schema::description(key.schema), value_type(key.schema));
             let default = key.default().map(|value| format!(" Default: {value}."));
             let (path, default) = (key.path, default.unwrap_or_default());
-            let about = format!("{protocol}{meaning} Value: {value}.{default}").replace('`', "");
-            pages.push(KeyPage { path, about });
+            let description =
+                format!("{protocol}{meaning} Value: {value}.{default}").replace('`', "");
+            docs.push(KeyDoc { path, description });
         }
     }
-    pages
+    docs
 }
 
 /// Returns a commented-out configuration file that shows every fixed default.

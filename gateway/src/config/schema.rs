@@ -10,7 +10,7 @@ use super::admin::AdminTable;
 use super::instances::{BrokerHead, ListenerHead};
 use super::limits::{MemoryTable, Tenant};
 use super::names::Named;
-use super::process::{Gateway, IdentityTable, StoreTable};
+use super::process::{GatewayTable, IdentityTable, StoreTable};
 use super::route::{EndTarget, RouteOptions};
 use super::telemetry::TelemetryTable;
 
@@ -40,13 +40,13 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         adapter: Some(adapter.clone()),
         ..table(path, true, schema())
     };
-    let instance = |role: RoleKind, mut common: Value| {
+    let instance = |role: RoleKind, mut shared: Value| {
         let own = || adapters.iter().filter(move |adapter| adapter.role == role);
-        common["properties"]["protocol"]["enum"] = own().map(|adapter| adapter.protocol).collect();
+        shared["properties"]["protocol"]["enum"] = own().map(|adapter| adapter.protocol).collect();
         let options =
             own().map(|adapter| of_adapter(role.as_str(), adapter, adapter.options_schema));
-        let common = table(role.as_str(), true, common);
-        [common].into_iter().chain(options).collect::<Vec<_>>()
+        let shared = table(role.as_str(), true, shared);
+        [shared].into_iter().chain(options).collect::<Vec<_>>()
     };
     let mut broker = merged(named(&ordered::<BrokerHead>()), &ordered::<BrokerConfig>());
     if let Some(order) = broker["x-order"].as_array_mut() {
@@ -67,7 +67,7 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
     tables.extend([
         table("acl", true, ordered::<AclRule>()),
         table("credential", true, ordered::<CredentialFile>()),
-        table("gateway", false, ordered::<Gateway>()),
+        table("gateway", false, ordered::<GatewayTable>()),
         table("admin", false, ordered::<AdminTable>()),
         table("store", false, ordered::<StoreTable>()),
         table("telemetry", false, ordered::<TelemetryTable>()),
@@ -137,8 +137,8 @@ pub(super) fn known_keys(adapters: &[AnyAdapter]) -> Vec<KnownKey> {
 
 /// Returns the JSON Schema of the configuration file, for editors and generators.
 ///
-/// It is less strict than `check`: it accepts the keys of every protocol in each table, and knows
-/// nothing of references and files.
+/// It is less strict than `check`: it accepts the keys of every protocol in each table, and does
+/// not validate references or files.
 #[must_use]
 pub fn json_schema(adapters: &[AnyAdapter]) -> Value {
     let mut root = json!({
@@ -156,21 +156,21 @@ pub fn json_schema(adapters: &[AnyAdapter]) -> Value {
             (Some(_), _, end) => add_keys(&mut slot["items"]["properties"][end], &table.schema),
         }
     }
-    close(&mut root);
+    forbid_unknown_keys(&mut root);
     root
 }
 
 /// Forbids unknown keys in every table, and removes the annotations for the reference.
-fn close(schema: &mut Value) {
+fn forbid_unknown_keys(schema: &mut Value) {
     match schema {
-        Value::Array(items) => items.iter_mut().for_each(close),
+        Value::Array(items) => items.iter_mut().for_each(forbid_unknown_keys),
         Value::Object(keywords) => {
             keywords.retain(|keyword, _| !keyword.starts_with("x-"));
             if keywords.contains_key("properties") {
                 let additional = keywords.entry("additionalProperties");
                 additional.or_insert(false.into());
             }
-            keywords.values_mut().for_each(close);
+            keywords.values_mut().for_each(forbid_unknown_keys);
         }
         _ => {}
     }

@@ -12,10 +12,10 @@ use weida_bridge::config::{Diagnostics, Location, Section, is_secret, mask_urls}
 /// The text that is shown in place of a secret.
 pub const REDACTED: &str = "<redacted>";
 
-/// The code of a valid configuration that the running process cannot apply.
-pub const CANNOT: &str = "E091";
+/// The diagnostic code for a valid configuration that the running process cannot apply.
+pub const CANNOT_APPLY_CODE: &str = "E091";
 
-/// The keys that only a restart changes. A trailing dot stands for a whole table.
+/// The keys that require a restart. A trailing dot matches a whole table.
 const RESTART_KEYS: &[&str] = &[
     "gateway.name",
     "gateway.data_dir",
@@ -72,7 +72,7 @@ pub struct Change {
 }
 
 impl Settings {
-    pub(super) fn of(root: &Section) -> Self {
+    pub(super) fn from_root(root: &Section) -> Self {
         let setting = |(location, written): (Location, Json)| {
             let path = location.path().to_owned();
             let value = match path.rsplit('.').next().is_some_and(is_secret) {
@@ -93,7 +93,7 @@ impl Settings {
 
     /// Rebuilds the settings of another process from triples of path, value and origin.
     #[must_use]
-    pub fn shown(settings: impl IntoIterator<Item = (String, Json, String)>) -> Self {
+    pub fn from_redacted(settings: impl IntoIterator<Item = (String, Json, String)>) -> Self {
         let setting = |(path, value, origin): (String, Json, String)| {
             let location = Location::described(&origin, &path);
             Setting {
@@ -107,7 +107,8 @@ impl Settings {
         Self(settings.into_iter().map(setting).collect())
     }
 
-    /// Returns a copy in which all secrets are equal, for comparison with [`Settings::shown`].
+    /// Returns a copy in which all secrets are equal, for comparison with
+    /// [`Settings::from_redacted`].
     #[must_use]
     pub fn without_secrets(&self) -> Self {
         let mut copy = self.clone();

@@ -124,7 +124,7 @@ pub enum OtlpProtocol {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditSettings {
     /// Where lines are written.
-    pub to: AuditTo,
+    pub to: AuditDestination,
     /// The size at which the file is rotated.
     pub rotate_bytes: u64,
     /// The number of rotated files to keep.
@@ -133,7 +133,7 @@ pub struct AuditSettings {
 
 /// The destination of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AuditTo {
+pub enum AuditDestination {
     /// A file.
     File(PathBuf),
     /// The log, with the code `AUD001`.
@@ -187,9 +187,9 @@ pub(super) fn read(
     let to = if audit.file == "stderr" {
         let keys = ["rotate_bytes", "keep"];
         warn_unused(&section.section("audit"), &keys, "on `stderr`", out);
-        AuditTo::Stderr
+        AuditDestination::Stderr
     } else {
-        AuditTo::File(data_dir.join(audit.file))
+        AuditDestination::File(data_dir.join(audit.file))
     };
     let telemetry = Telemetry {
         format: log.format,

@@ -42,7 +42,7 @@ pub type TokenLine = (Role, [u8; 32]);
 /// # Errors
 ///
 /// Returns the number of the first invalid line.
-pub fn tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
+pub fn parse_tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
     if let Some(digest) = token_digest(secret) {
         return Ok(vec![(Role::Admin, digest)]);
     }

@@ -1,42 +1,44 @@
-//! Times in rows: counted by the process, not read from the machine's clock, which is only asked how long the gateway was away.
+//! Converts between monotonic time and the Unix timestamps in stored rows.
+//!
+//! The wall clock is read once, at startup, so later adjustments do not affect stored times.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 
-/// Turns times of this process into milliseconds since 1970 and back.
+/// A mapping between [`Instant`]s and milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
-    begun: Instant,
-    /// `begun` in milliseconds since 1970.
+pub(crate) struct RowClock {
+    start: Instant,
+    /// `start` in milliseconds since the Unix epoch.
     millis: u64,
 }
 
-impl Clock {
+impl RowClock {
     pub(crate) fn new(now: Instant, wall: SystemTime) -> Self {
         let since = wall.duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
-            begun: now,
-            millis: whole(since),
+            start: now,
+            millis: to_millis(since),
         }
     }
 
     pub(crate) fn millis(&self, at: Instant) -> u64 {
-        match at.checked_duration_since(self.begun) {
-            Some(after) => self.millis.saturating_add(whole(after)),
-            None => self.millis.saturating_sub(whole(self.begun - at)),
+        match at.checked_duration_since(self.start) {
+            Some(after) => self.millis.saturating_add(to_millis(after)),
+            None => self.millis.saturating_sub(to_millis(self.start - at)),
         }
     }
 
-    /// The moment of these milliseconds; what was before this process began counts as its beginning, so that nothing outlives
-    /// itself for the time that the gateway was away.
+    /// Converts a stored timestamp. A time before this process started maps to its start, so a
+    /// message that expired during the downtime is expired at once.
     pub(crate) fn instant(&self, millis: u64) -> Instant {
         let after = Duration::from_millis(millis.saturating_sub(self.millis));
-        self.begun.checked_add(after).unwrap_or(self.begun)
+        self.start.checked_add(after).unwrap_or(self.start)
     }
 }
 
-fn whole(duration: Duration) -> u64 {
+fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -45,9 +47,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn times_map_both_ways_and_the_past_is_the_beginning() {
+    async fn converts_both_ways_and_clamps_times_before_startup() {
         let now = Instant::now();
-        let clock = Clock::new(now, UNIX_EPOCH + Duration::from_secs(1000));
+        let clock = RowClock::new(now, UNIX_EPOCH + Duration::from_secs(1000));
         let later = now + Duration::from_millis(2500);
         assert_eq!(clock.millis(later), 1_002_500);
         assert_eq!(clock.instant(1_002_500), later);

@@ -1,6 +1,7 @@
-//! What one route delivered lately, for `routes replay` (`store.replay_window`).
+//! The recently delivered messages of a route, for `routes replay` (`store.replay_window`).
 //!
-//! It is a help and no promise: what the store refuses is left out, and when the store is full the oldest of it goes.
+//! The history is best effort: messages that the store rejects are skipped, and the oldest are
+//! deleted when the store is full.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,149 +13,154 @@ use weida_bridge::store::Batch;
 use weida_bridge::{Envelope, StoreError};
 
 use super::keys::Table;
-use super::row::{MessageRow, open, seal};
-use super::shelf::Shelf;
+use super::route_store::ScopedStore;
+use super::row::{MessageRow, decode_row, encode_row};
 
-/// Rows of one look at the store. A row may be as large as a message.
-const PAGE: usize = 32;
-/// How often it is looked for what is too old.
-const LOOK: Duration = Duration::from_secs(1);
-/// Pause between two pages that make room for others.
-const PAGES_APART: Duration = Duration::from_millis(20);
-/// Messages that one replay sends again.
+/// Rows per scan. A row can be as large as a message.
+const PAGE_ROWS: usize = 32;
+/// Interval between checks for expired rows.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between two deletions that free space for other writers.
+const EVICTION_DELAY: Duration = Duration::from_millis(20);
+/// Maximum number of messages in one replay.
 const MAX_REPLAY: usize = 100_000;
 
 /// The delivered messages of one route.
 #[derive(Debug)]
-pub(crate) struct History {
-    shelf: Arc<Shelf>,
+pub(crate) struct ReplayHistory {
+    store: Arc<ScopedStore>,
     window: Duration,
-    /// Breaks ties between messages of one millisecond.
+    /// Counter that distinguishes messages within one millisecond.
     next: AtomicU64,
-    /// Bytes of its rows.
-    held: AtomicU64,
-    /// There was no room for the last message.
+    /// Total size of the stored rows, in bytes.
+    stored_bytes: AtomicU64,
+    /// Whether the store rejected the last write.
     is_full: AtomicBool,
 }
 
-impl History {
-    pub(crate) fn new(shelf: Arc<Shelf>, window: Duration) -> Arc<Self> {
+impl ReplayHistory {
+    pub(crate) fn new(store: Arc<ScopedStore>, window: Duration) -> Arc<Self> {
         Arc::new(Self {
-            shelf,
+            store,
             window,
             next: AtomicU64::new(0),
-            held: AtomicU64::new(0),
+            stored_bytes: AtomicU64::new(0),
             is_full: AtomicBool::new(false),
         })
     }
 
-    /// Bytes that it has on the disk.
-    pub(crate) fn held(&self) -> u64 {
-        self.held.load(Ordering::Relaxed)
+    /// Returns the total size of the stored rows, in bytes.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes.load(Ordering::Relaxed)
     }
 
-    /// Counts a row that an earlier run of the process left.
-    pub(crate) fn found(&self, key: &[u8], value: &[u8]) {
-        self.held.fetch_add(size(key, value), Ordering::Relaxed);
+    /// Accounts for a row written before the last restart.
+    pub(crate) fn add_recovered(&self, key: &[u8], value: &[u8]) {
+        self.stored_bytes
+            .fetch_add(row_size(key, value), Ordering::Relaxed);
     }
 
-    /// Number of a message that was delivered at `millis`: its time, and what tells it from others of that time.
+    /// Returns the row number for a message delivered at `millis`: the timestamp, followed by a
+    /// counter.
     fn number(&self, millis: u64) -> u64 {
         let tie = self.next.fetch_add(1, Ordering::Relaxed);
         (millis << TIE_BITS) | (tie & ((1 << TIE_BITS) - 1))
     }
 
-    /// Keeps delivered messages, unless the store is short of space.
-    pub(crate) async fn keep(&self, messages: &[Arc<Envelope>]) {
-        for chunk in messages.chunks(PAGE * 8) {
-            if self.shelf.is_short() {
+    /// Stores delivered messages, unless the store is short of space.
+    pub(crate) async fn append(&self, messages: &[Arc<Envelope>]) {
+        for chunk in messages.chunks(PAGE_ROWS * 8) {
+            if self.store.is_short_of_space() {
                 return;
             }
             let (mut batch, mut bytes) = (Batch::new(), 0);
-            let now = self.shelf.clock.millis(Instant::now());
+            let now = self.store.clock.millis(Instant::now());
             for envelope in chunk {
-                let key = Table::History.key(self.shelf.hash, self.number(now));
-                let value = seal(&key, &MessageRow::new(envelope, &self.shelf));
-                bytes += size(&key, &value);
+                let key = Table::History.key(self.store.hash, self.number(now));
+                let value = encode_row(&key, &MessageRow::new(envelope, &self.store));
+                bytes += row_size(&key, &value);
                 batch = batch.put(key, value);
             }
-            if self.shelf.help(batch).await.is_err() {
+            if self.store.write_best_effort(batch).await.is_err() {
                 return self.is_full.store(true, Ordering::Relaxed);
             }
-            self.held.fetch_add(bytes, Ordering::Relaxed);
+            self.stored_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    /// Removes what is older than the window, and the oldest of all while the store is full. Never ends.
+    /// Deletes expired rows, and the oldest rows while the store is full. Never returns.
     pub(crate) async fn clean(self: Arc<Self>) {
         loop {
-            sleep(LOOK).await;
-            let old = self.since(self.window);
-            while self.remove_below(old).await == PAGE {}
+            sleep(CLEANUP_INTERVAL).await;
+            let cutoff = self.first_number_within(self.window);
+            while self.remove_below(cutoff).await == PAGE_ROWS {}
             if self.is_full.swap(false, Ordering::Relaxed) {
                 self.remove_below(u64::MAX).await;
             }
-            // Whoever waits has seen the room before all of it is gone.
-            while self.shelf.is_short() && self.remove_below(u64::MAX).await > 0 {
-                sleep(PAGES_APART).await;
+            // Free one page at a time, so that a blocked writer can proceed before the whole
+            // history is deleted.
+            while self.store.is_short_of_space() && self.remove_below(u64::MAX).await > 0 {
+                sleep(EVICTION_DELAY).await;
             }
         }
     }
 
-    /// The first number of messages delivered in the last `time`.
-    fn since(&self, time: Duration) -> u64 {
-        let now = self.shelf.clock.millis(Instant::now());
-        let time = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        now.saturating_sub(time) << TIE_BITS
+    /// Returns the lowest row number within the last `period`.
+    fn first_number_within(&self, period: Duration) -> u64 {
+        let now = self.store.clock.millis(Instant::now());
+        let period = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
+        now.saturating_sub(period) << TIE_BITS
     }
 
-    /// Removes the oldest page of what is below `number`; says how many there were.
+    /// Deletes up to one page of the oldest rows below `number`, and returns how many.
     async fn remove_below(&self, number: u64) -> usize {
-        let range = Table::History.numbers(self.shelf.hash, 0, number);
-        let rows = self.shelf.read(range, PAGE).await.unwrap_or_default();
+        let range = Table::History.range(self.store.hash, 0, number);
+        let rows = self.store.read(range, PAGE_ROWS).await.unwrap_or_default();
         let count = rows.len();
         if count > 0 {
-            let bytes: u64 = rows.iter().map(|(key, value)| size(key, value)).sum();
-            self.shelf
+            let bytes: u64 = rows.iter().map(|(key, value)| row_size(key, value)).sum();
+            self.store
                 .remove(rows.into_iter().map(|(key, _)| key))
                 .await;
-            let less = |held: u64| Some(held.saturating_sub(bytes));
-            // It always has a next value.
+            let subtract = |total: u64| Some(total.saturating_sub(bytes));
+            // The closure never returns `None`.
             let _: Result<u64, u64> =
-                self.held
-                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+                self.stored_bytes
+                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
         }
         count
     }
 
-    /// Numbers of the messages delivered in the last `time`, oldest first, at most [`MAX_REPLAY`].
-    pub(crate) async fn numbers(&self, time: Duration) -> Vec<u64> {
-        let mut range = Table::History.numbers(self.shelf.hash, self.since(time), u64::MAX);
+    /// Returns the numbers of the messages delivered in the last `period`, oldest first, at most
+    /// [`MAX_REPLAY`].
+    pub(crate) async fn numbers(&self, period: Duration) -> Vec<u64> {
+        let mut range =
+            Table::History.range(self.store.hash, self.first_number_within(period), u64::MAX);
         let mut numbers = Vec::new();
         while numbers.len() < MAX_REPLAY {
-            let rows = self.shelf.read(range.clone(), PAGE).await;
+            let rows = self.store.read(range.clone(), PAGE_ROWS).await;
             let rows: Vec<(Bytes, Bytes)> = rows.unwrap_or_default();
             let Some((last, _)) = rows.last() else { break };
             range = range.after(last);
-            let found = rows.iter().filter_map(|(key, _)| Table::History.parse(key));
-            numbers.extend(found.map(|(_, number)| number));
+            let keys = rows.iter().filter_map(|(key, _)| Table::History.parse(key));
+            numbers.extend(keys.map(|(_, number)| number));
         }
         numbers
     }
 
-    /// One of them, if it is still there.
+    /// Reads one message, if it is still stored.
     pub(crate) async fn read(&self, number: u64) -> Result<Option<MessageRow>, StoreError> {
-        let key = Table::History.key(self.shelf.hash, number);
-        let Some(value) = self.shelf.get(key.clone()).await? else {
+        let key = Table::History.key(self.store.hash, number);
+        let Some(value) = self.store.get(key.clone()).await? else {
             return Ok(None);
         };
-        open(&key, &value).map(Some)
+        decode_row(&key, &value).map(Some)
     }
 }
 
-const fn size(key: &[u8], value: &[u8]) -> u64 {
+const fn row_size(key: &[u8], value: &[u8]) -> u64 {
     key.len() as u64 + value.len() as u64
 }
 
-/// Messages of one millisecond that are told apart.
+/// Low bits of a row number that distinguish messages within one millisecond.
 const TIE_BITS: u32 = 20;

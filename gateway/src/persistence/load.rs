@@ -1,4 +1,4 @@
-//! What an earlier run of the process left of its routes.
+//! Recovers route data from the store at startup, and hands each route its storage.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,100 +13,109 @@ use weida_bridge::engine::SpoolContents;
 use weida_bridge::store::{Batch, KeyRange, Write};
 use weida_bridge::{RouteId, Store, StoreError};
 
-use super::clock::Clock;
-use super::history::History;
-use super::keys::{RouteHash, Table, aside, hash};
-use super::letters::{Index, Letters};
-use super::quota::{Keeper, Needs, Quota};
-use super::row::{DeadRow, MessageRow, open};
-use super::shelf::Shelf;
+use super::clock::RowClock;
+use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
+use super::history::ReplayHistory;
+use super::keys::{RouteHash, Table, quarantine_key, route_hash};
+use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
+use super::route_store::ScopedStore;
+use super::row::{DeadLetterRow, MessageRow, decode_row};
 use super::spool::Spool;
 use super::storage::RouteStorage;
 
-/// Rows of one look at the store. A row may be as large as a message.
-const PAGE: usize = 32;
+/// Rows per scan. A row can be as large as a message.
+const PAGE_ROWS: usize = 32;
 
-/// Rows of routes that are gone, removed with one write.
-const REMOVED_AT_ONCE: usize = 4096;
+/// Maximum number of obsolete history rows deleted in one batch.
+const DELETE_BATCH_ROWS: usize = 4096;
 
-/// The store, with what is in it for routes.
+/// The store together with the spools, dead letters and histories of all routes.
 #[derive(Debug)]
-pub struct Kept {
+pub struct Persistence {
     store: Arc<dyn Store>,
-    clock: Clock,
+    clock: RowClock,
     is_durable: bool,
-    lost: CancellationToken,
-    /// Whether any route waits for room.
-    needs: Arc<Needs>,
-    /// How long delivered messages are kept; `None`: not at all.
-    window: Option<Duration>,
-    /// What tenants may keep, by name.
-    quotas: HashMap<Arc<str>, Arc<Quota>>,
-    routes: Mutex<Routes>,
+    failed: CancellationToken,
+    /// Records when the store last rejected a write of any route.
+    shortage: Arc<SpaceShortage>,
+    /// How long delivered messages are retained. `None` disables the history.
+    replay_window: Option<Duration>,
+    /// The quotas by tenant name.
+    quotas: HashMap<Arc<str>, Arc<TenantQuota>>,
+    routes: Mutex<RouteData>,
 }
 
 #[derive(Debug, Default)]
-struct Routes {
-    /// What is left from before; what no route has taken belongs to none.
-    left: HashMap<RouteHash, Left>,
-    /// What routes of this process have: one that comes back after a reload finds it again.
+struct RouteData {
+    /// Data recovered at startup that no route has opened yet.
+    recovered: HashMap<RouteHash, RecoveredRoute>,
+    /// The storage of the routes of this process. A route that a reload adds again finds it here.
     spools: HashMap<RouteHash, Arc<Spool>>,
-    letters: HashMap<RouteHash, Arc<Letters>>,
-    histories: HashMap<RouteHash, Arc<History>>,
-    /// One for all that a route keeps: what the store refuses of one is known to the others.
-    shelves: HashMap<RouteHash, Arc<Shelf>>,
-    quotas: HashMap<RouteHash, Arc<Quota>>,
+    dead_letters: HashMap<RouteHash, Arc<DeadLetterQueue>>,
+    histories: HashMap<RouteHash, Arc<ReplayHistory>>,
+    /// One handle per route, shared by its spool, dead letters and history, so that all see a
+    /// failed write.
+    stores: HashMap<RouteHash, Arc<ScopedStore>>,
+    quotas: HashMap<RouteHash, Arc<TenantQuota>>,
 }
 
-/// What is left of one route.
+/// The recovered data of one route.
 #[derive(Debug, Default)]
-struct Left {
+struct RecoveredRoute {
     route: String,
-    spool: Found,
-    letters: Index,
+    spool: RecoveredSpool,
+    dead_letters: DeadLetterIndex,
 }
 
 #[derive(Debug, Default)]
-struct Found {
-    /// The first number, and the one after the last.
+struct RecoveredSpool {
+    /// The first row number, and one past the last.
     numbers: Option<(u64, u64)>,
     messages: u64,
     bytes: u64,
 }
 
-impl Kept {
-    /// Reads what the routes of an earlier run left. It looks at every row of theirs, which takes about a second for each
-    /// gigabyte. `lost` ends the process when the store does.
+impl Persistence {
+    /// Scans the spools and dead letters in the store, which takes about a second per gigabyte.
+    /// `failed` is cancelled if the store later closes.
     ///
     /// # Errors
-    /// [`StoreError`] when the store cannot be read, or another release wrote a row that this one does not know.
-    pub async fn load(store: Arc<dyn Store>, lost: CancellationToken) -> Result<Self, StoreError> {
-        let begun = Instant::now();
-        let mut left: HashMap<RouteHash, Left> = HashMap::new();
+    /// Fails if the store cannot be read, or has a row with an unknown version.
+    pub async fn load(
+        store: Arc<dyn Store>,
+        failed: CancellationToken,
+    ) -> Result<Self, StoreError> {
+        let start = Instant::now();
+        let mut recovered: HashMap<RouteHash, RecoveredRoute> = HashMap::new();
         let mut damaged = 0;
-        let mut reader = Reader {
+        let mut scanner = TableScanner {
             store: &*store,
             damaged: &mut damaged,
         };
-        reader
-            .each(Table::Spool, |route, number, row: Option<MessageRow>| {
-                let of = left.entry(route).or_default();
-                let (first, end) = of.spool.numbers.unwrap_or((number, number));
-                of.spool.numbers = Some((first.min(number), end.max(number + 1)));
-                of.spool.messages += 1;
+        scanner
+            .for_each_row(Table::Spool, |route, number, row: Option<MessageRow>| {
+                let entry = recovered.entry(route).or_default();
+                let (first, end) = entry.spool.numbers.unwrap_or((number, number));
+                entry.spool.numbers = Some((first.min(number), end.max(number + 1)));
+                entry.spool.messages += 1;
                 let Some(row) = row else { return };
-                of.spool.bytes += row.payload.len() as u64;
-                of.route = row.route;
+                entry.spool.bytes += row.payload.len() as u64;
+                entry.route = row.route;
             })
             .await?;
-        reader
-            .each(Table::Dead, |route, number, row: Option<DeadRow>| {
-                let of = left.entry(route).or_default();
-                of.letters.next = of.letters.next.max(number + 1);
-                let Some(row) = row else { return };
-                of.letters.insert(number, of.letters.usage(&row));
-                of.route = row.message.route;
-            })
+        scanner
+            .for_each_row(
+                Table::DeadLetter,
+                |route, number, row: Option<DeadLetterRow>| {
+                    let entry = recovered.entry(route).or_default();
+                    entry.dead_letters.next = entry.dead_letters.next.max(number + 1);
+                    let Some(row) = row else { return };
+                    entry
+                        .dead_letters
+                        .insert(number, entry.dead_letters.usage(&row));
+                    entry.route = row.message.route;
+                },
+            )
             .await?;
         if damaged > 0 {
             warn!(
@@ -116,94 +125,97 @@ impl Kept {
             );
         }
         Ok(Self {
-            clock: Clock::new(begun, SystemTime::now()),
+            clock: RowClock::new(start, SystemTime::now()),
             store,
             is_durable: true,
-            lost,
-            needs: Arc::default(),
-            window: None,
+            failed,
+            shortage: Arc::default(),
+            replay_window: None,
             quotas: HashMap::new(),
-            routes: Mutex::new(Routes {
-                left,
-                ..Routes::default()
+            routes: Mutex::new(RouteData {
+                recovered,
+                ..RouteData::default()
             }),
         })
     }
 
-    /// Keeps delivered messages for so long; zero is not at all.
+    /// Sets how long delivered messages are retained. Zero disables the history.
     #[must_use]
-    pub fn remembering(mut self, window: Duration) -> Self {
-        self.window = (!window.is_zero()).then_some(window);
+    pub fn with_replay_window(mut self, replay_window: Duration) -> Self {
+        self.replay_window = (!replay_window.is_zero()).then_some(replay_window);
         self
     }
 
     /// Sets whether the store survives a restart, which is the default.
     #[must_use]
-    pub const fn durable(mut self, is_durable: bool) -> Self {
+    pub const fn with_durability(mut self, is_durable: bool) -> Self {
         self.is_durable = is_durable;
         self
     }
 
-    /// Gives some tenants a part of the store, in payload bytes.
+    /// Sets the quotas of tenants, in payload bytes.
     #[must_use]
-    pub fn shared_by(mut self, tenants: impl IntoIterator<Item = (Arc<str>, u64)>) -> Self {
-        let each = tenants.into_iter();
-        self.quotas = each.map(|(name, max)| (name, Quota::new(max))).collect();
+    pub fn with_quotas(mut self, tenants: impl IntoIterator<Item = (Arc<str>, u64)>) -> Self {
+        let tenants = tenants.into_iter();
+        self.quotas = tenants
+            .map(|(name, max)| (name, TenantQuota::new(max)))
+            .collect();
         self
     }
 
-    /// Says whose a route is from now on, with what it has.
-    pub(crate) fn belongs(&self, route: &RouteId, tenant: Option<&Arc<str>>) {
+    /// Assigns a route and its stored data to a tenant's quota.
+    pub(crate) fn set_tenant(&self, route: &RouteId, tenant: Option<&Arc<str>>) {
         let (key, quota) = (
-            hash(route.as_str()),
-            tenant.and_then(|it| self.quotas.get(it)),
+            route_hash(route.as_str()),
+            tenant.and_then(|name| self.quotas.get(name)),
         );
         let mut routes = self.routes();
-        let before = routes.quotas.get(&key);
-        if before.map(Arc::as_ptr) == quota.map(Arc::as_ptr) {
+        let previous = routes.quotas.get(&key);
+        if previous.map(Arc::as_ptr) == quota.map(Arc::as_ptr) {
             return;
         }
-        if let Some(before) = before {
-            before.leave(key);
+        if let Some(previous) = previous {
+            previous.leave(key);
         }
-        self.shelf(&mut routes, route).set_quota(quota.cloned());
+        self.route_store(&mut routes, route)
+            .set_quota(quota.cloned());
         let Some(quota) = quota else {
             routes.quotas.remove(&key);
             return;
         };
         if let Some(spool) = routes.spools.get(&key) {
-            quota.join(key, Keeper::Spool(Arc::downgrade(spool)));
+            quota.join(key, QuotaMember::Spool(Arc::downgrade(spool)));
         }
-        if let Some(letters) = routes.letters.get(&key) {
-            quota.join(key, Keeper::Letters(Arc::downgrade(letters)));
+        if let Some(dead_letters) = routes.dead_letters.get(&key) {
+            quota.join(key, QuotaMember::DeadLetters(Arc::downgrade(dead_letters)));
         }
         if let Some(history) = routes.histories.get(&key) {
-            quota.join(key, Keeper::History(Arc::downgrade(history)));
+            quota.join(key, QuotaMember::History(Arc::downgrade(history)));
         }
         routes.quotas.insert(key, Arc::clone(quota));
     }
 
-    fn routes(&self) -> MutexGuard<'_, Routes> {
+    fn routes(&self) -> MutexGuard<'_, RouteData> {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn shelf(&self, routes: &mut Routes, route: &RouteId) -> Arc<Shelf> {
-        let shelf = routes.shelves.entry(hash(route.as_str()));
-        let shelf = shelf.or_insert_with(|| {
+    fn route_store(&self, routes: &mut RouteData, route: &RouteId) -> Arc<ScopedStore> {
+        let entry = routes.stores.entry(route_hash(route.as_str()));
+        let store = entry.or_insert_with(|| {
             let store = Arc::clone(&self.store);
-            let (lost, needs) = (self.lost.clone(), Arc::clone(&self.needs));
-            Shelf::new(store, self.clock, route.clone(), lost, needs)
+            let (failed, shortage) = (self.failed.clone(), Arc::clone(&self.shortage));
+            ScopedStore::new(store, self.clock, route.clone(), failed, shortage)
         });
-        Arc::clone(shelf)
+        Arc::clone(store)
     }
 
     /// Returns the storage for a route's engine. Only one engine of a name may have the spool.
     pub(crate) fn route(&self, route: &RouteId, with_spool: bool) -> Arc<RouteStorage> {
-        let shelf = self.shelf(&mut self.routes(), route);
+        let shelf = self.route_store(&mut self.routes(), route);
         Arc::new(RouteStorage {
-            shelf,
+            store: shelf,
             spool: with_spool.then(|| self.spool(route)),
-            letters: self.letters(route),
+            dead_letters: self.dead_letters(route),
             history: self.history(route),
             is_durable: self.is_durable,
             settings: Default::default(),
@@ -211,91 +223,96 @@ impl Kept {
     }
 
     fn spool(&self, route: &RouteId) -> Arc<Spool> {
-        let key = hash(route.as_str());
+        let key = route_hash(route.as_str());
         let mut routes = self.routes();
-        let found = routes.left.get_mut(&key);
-        let found = found.map_or_else(Found::default, |left| std::mem::take(&mut left.spool));
-        if found.messages > 0 {
+        let spool = routes.recovered.get_mut(&key);
+        let spool = spool.map_or_else(RecoveredSpool::default, |recovered| {
+            std::mem::take(&mut recovered.spool)
+        });
+        if spool.messages > 0 {
             info!(
                 code = "RTE007",
                 %route,
-                messages = found.messages,
-                bytes = found.bytes,
+                messages = spool.messages,
+                bytes = spool.bytes,
                 "restored pending messages from the store"
             );
         }
-        let (first, end) = found.numbers.unwrap_or_default();
+        let (first, end) = spool.numbers.unwrap_or_default();
         let contents = SpoolContents {
             range: first..end,
-            messages: found.messages,
-            bytes: found.bytes,
+            messages: spool.messages,
+            bytes: spool.bytes,
         };
-        let spool = Spool::new(self.shelf(&mut routes, route), contents);
+        let spool = Spool::new(self.route_store(&mut routes, route), contents);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.join(key, Keeper::Spool(Arc::downgrade(&spool)));
+            quota.join(key, QuotaMember::Spool(Arc::downgrade(&spool)));
         }
         routes.spools.insert(key, Arc::clone(&spool));
         spool
     }
 
-    /// The dead letters of a route.
-    fn letters(&self, route: &RouteId) -> Arc<Letters> {
-        let key = hash(route.as_str());
+    /// Returns the dead-letter queue of a route.
+    fn dead_letters(&self, route: &RouteId) -> Arc<DeadLetterQueue> {
+        let key = route_hash(route.as_str());
         let mut routes = self.routes();
-        if let Some(letters) = routes.letters.get(&key) {
-            return Arc::clone(letters);
+        if let Some(dead_letters) = routes.dead_letters.get(&key) {
+            return Arc::clone(dead_letters);
         }
-        let found = routes.left.get_mut(&key);
-        let found = found.map_or_else(Index::default, |left| std::mem::take(&mut left.letters));
-        let letters = Letters::new(self.shelf(&mut routes, route), found);
+        let index = routes.recovered.get_mut(&key);
+        let index = index.map_or_else(DeadLetterIndex::default, |recovered| {
+            std::mem::take(&mut recovered.dead_letters)
+        });
+        let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.join(key, Keeper::Letters(Arc::downgrade(&letters)));
+            quota.join(key, QuotaMember::DeadLetters(Arc::downgrade(&dead_letters)));
         }
-        routes.letters.insert(key, Arc::clone(&letters));
-        letters
+        routes.dead_letters.insert(key, Arc::clone(&dead_letters));
+        dead_letters
     }
 
-    /// What a route delivered lately, where that is kept.
-    fn history(&self, route: &RouteId) -> Option<Arc<History>> {
-        let window = self.window?;
-        let key = hash(route.as_str());
+    /// Returns the replay history of a route, if histories are enabled.
+    fn history(&self, route: &RouteId) -> Option<Arc<ReplayHistory>> {
+        let replay_window = self.replay_window?;
+        let key = route_hash(route.as_str());
         let mut routes = self.routes();
         if let Some(history) = routes.histories.get(&key) {
             return Some(Arc::clone(history));
         }
-        let history = History::new(self.shelf(&mut routes, route), window);
+        let history = ReplayHistory::new(self.route_store(&mut routes, route), replay_window);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.join(key, Keeper::History(Arc::downgrade(&history)));
+            quota.join(key, QuotaMember::History(Arc::downgrade(&history)));
         }
         routes.histories.insert(key, Arc::clone(&history));
         Some(history)
     }
 
-    /// Removes what routes delivered that keep no history any more, and counts what the others have where tenants share the store.
+    /// Deletes the history rows of routes that no longer have a history. If there are tenant
+    /// quotas, also counts the size of the other rows.
     ///
     /// # Errors
-    /// What the store says; the rest stays until the next start.
-    pub async fn forget_histories(&self) -> Result<(), StoreError> {
+    /// Fails on a store error. The remaining rows are then deleted at the next start.
+    pub async fn prune_histories(&self) -> Result<(), StoreError> {
         let table = Table::History;
         let (mut range, mut batch) = (table.all(), Batch::new());
         loop {
-            let rows = self.store.scan(range.clone(), PAGE).await?;
+            let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
             let is_last = rows.is_empty();
             for (key, value) in rows {
                 range = range.after(&key);
                 let route = table.parse(&key).map(|(route, _)| route);
-                let kept = route.and_then(|it| self.routes().histories.get(&it).cloned());
-                match (route, kept) {
+                let history = route.and_then(|route| self.routes().histories.get(&route).cloned());
+                match (route, history) {
                     (Some(route), Some(_)) if self.quotas.is_empty() => {
-                        // All of that route is passed over.
+                        // Skip the rest of this route.
                         range = range.after(&table.key(route, u64::MAX));
                         break;
                     }
-                    (_, Some(history)) => history.found(&key, &value),
+                    (_, Some(history)) => history.add_recovered(&key, &value),
                     (_, None) => batch.push(Write::Delete(key)),
                 }
             }
-            if batch.len() >= REMOVED_AT_ONCE || (is_last && !batch.is_empty()) {
+            if batch.len() >= DELETE_BATCH_ROWS || (is_last && !batch.is_empty()) {
                 let removed = std::mem::take(&mut batch);
                 self.store.batch(removed).await?.await?;
             }
@@ -308,32 +325,33 @@ impl Kept {
     /// Returns the name and the number of spooled messages and dead letters of each route that is
     /// in the store and has not been opened.
     pub(crate) fn unopened_spools(&self) -> Vec<(String, u64)> {
-        let count = |left: &Left| left.spool.messages + left.letters.rows.len() as u64;
+        let count = |recovered: &RecoveredRoute| {
+            recovered.spool.messages + recovered.dead_letters.rows.len() as u64
+        };
         let routes = self.routes();
-        let stored = routes.left.values().filter(|left| count(left) > 0);
+        let stored = routes
+            .recovered
+            .values()
+            .filter(|recovered| count(recovered) > 0);
         stored
-            .map(|left| (left.route.clone(), count(left)))
+            .map(|recovered| (recovered.route.clone(), count(recovered)))
             .collect()
     }
 
     /// Logs the stored messages of each route that is not running. They stay in the store.
-    pub fn tell_orphans(&self, disabled: &[crate::config::RouteConfig]) {
-        for left in self.routes().left.values() {
-            let (messages, letters) = (left.spool.messages, left.letters.rows.len());
+    pub fn log_orphans(&self, disabled: &[crate::config::RouteConfig]) {
+        for recovered in self.routes().recovered.values() {
+            let (messages, dead_letter_count) =
+                (recovered.spool.messages, recovered.dead_letters.rows.len());
             let is_disabled = disabled
                 .iter()
-                .any(|config| config.route.id.as_str() == left.route);
-            Self::warn_of_orphans(&left.route, is_disabled, messages, letters);
+                .any(|config| config.route.id.as_str() == recovered.route);
+            Self::warn_orphans(&recovered.route, is_disabled, messages, dead_letter_count);
         }
     }
 
     /// Logs that a route that is not running has stored messages, if it has any.
-    pub(crate) fn warn_of_orphans(
-        route: &str,
-        is_disabled: bool,
-        messages: u64,
-        dead_letters: usize,
-    ) {
+    pub(crate) fn warn_orphans(route: &str, is_disabled: bool, messages: u64, dead_letters: usize) {
         if messages == 0 && dead_letters == 0 {
             return;
         }
@@ -357,48 +375,48 @@ impl Kept {
     }
 }
 
-struct Reader<'a> {
+struct TableScanner<'a> {
     store: &'a dyn Store,
     damaged: &'a mut u64,
 }
 
-impl Reader<'_> {
-    /// Every row of a table that can be read; the others are put aside. A store that is full must not keep the process from starting:
-    /// then they stay, and are found as `None`.
-    async fn each<T: DeserializeOwned>(
+impl TableScanner<'_> {
+    /// Visits every row of a table, and quarantines unreadable ones. If the store is too full for
+    /// that, they stay and are visited as `None`, so that the process can still start.
+    async fn for_each_row<T: DeserializeOwned>(
         &mut self,
         table: Table,
-        mut found: impl FnMut(RouteHash, u64, Option<T>),
+        mut visit: impl FnMut(RouteHash, u64, Option<T>),
     ) -> Result<(), StoreError> {
         let mut range: KeyRange = table.all();
         loop {
-            let rows = self.store.scan(range.clone(), PAGE).await?;
+            let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
             let Some((last, _)) = rows.last() else {
                 return Ok(());
             };
             range = range.after(last);
-            let (mut batch, mut unread) = (Batch::new(), Vec::new());
+            let (mut batch, mut unreadable) = (Batch::new(), Vec::new());
             for (key, value) in rows {
-                match (table.parse(&key), open(&key, &value)) {
-                    (Some((route, number)), Ok(row)) => found(route, number, Some(row)),
+                match (table.parse(&key), decode_row(&key, &value)) {
+                    (Some((route, number)), Ok(row)) => visit(route, number, Some(row)),
                     (_, Err(error @ StoreError::Version { .. })) => return Err(error),
-                    (place, Ok(_) | Err(_)) => {
+                    (row_id, Ok(_) | Err(_)) => {
                         *self.damaged += 1;
-                        unread.extend(place);
-                        put_aside(&mut batch, key, value);
+                        unreadable.extend(row_id);
+                        quarantine(&mut batch, key, value);
                     }
                 }
             }
             if !batch.is_empty() {
                 let written = match self.store.batch(batch).await {
                     Ok(token) => token.await,
-                    Err(refused) => Err(refused),
+                    Err(error) => Err(error),
                 };
                 match written {
                     Ok(()) => {}
                     Err(StoreError::Full { .. } | StoreError::DiskFull { .. }) => {
-                        for (route, number) in unread {
-                            found(route, number, None);
+                        for (route, number) in unreadable {
+                            visit(route, number, None);
                         }
                     }
                     Err(error) => return Err(error),
@@ -408,7 +426,7 @@ impl Reader<'_> {
     }
 }
 
-fn put_aside(batch: &mut Batch, key: Bytes, value: Bytes) {
-    batch.push(Write::Put(aside(&key), value));
+fn quarantine(batch: &mut Batch, key: Bytes, value: Bytes) {
+    batch.push(Write::Put(quarantine_key(&key), value));
     batch.push(Write::Delete(key));
 }

@@ -1,20 +1,20 @@
 //! The spools, dead letters and histories of routes, on the gateway's store.
 
 mod clock;
+mod dead_letter;
 mod history;
 mod keys;
-mod letters;
 mod load;
 mod quota;
+mod route_store;
 mod row;
-mod shelf;
 mod spool;
 mod storage;
 
-pub use self::letters::{Letter, Letters};
-pub use self::load::Kept;
+pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
+pub use self::load::Persistence;
 
-pub(crate) use self::letters::Usage;
+pub(crate) use self::dead_letter::DeadLetterUsage;
 pub(crate) use self::row::VERSION as ROW_VERSION;
 pub(crate) use self::storage::{RouteStorage, StorageSettings};
 

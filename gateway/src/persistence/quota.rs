@@ -1,4 +1,5 @@
-//! `[[tenant]].store_bytes`: what all routes of a tenant keep on the disk together. `[gateway.md 11]`
+//! Tenant quotas (`[[tenant]].store_bytes`), which limit the stored bytes of all of a tenant's
+//! routes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -8,116 +9,120 @@ use tokio::time::Instant;
 use weida_bridge::StoreError;
 use weida_bridge::store::Batch;
 
-use super::history::History;
+use super::dead_letter::DeadLetterQueue;
+use super::history::ReplayHistory;
 use super::keys::RouteHash;
-use super::letters::Letters;
 use super::spool::Spool;
 
-/// Whether a message that is promised, or may become so, waits for room. Whoever waits asks again within a second.
+/// Tracks whether a writer is blocked on store space. A blocked writer retries at least once a
+/// second, so a recent rejection implies one.
 #[derive(Debug)]
-pub(crate) struct Needs {
-    begun: Instant,
-    /// Milliseconds after `begun` in which it was refused last, and one; zero: never.
-    refused: AtomicU64,
+pub(crate) struct SpaceShortage {
+    start: Instant,
+    /// Time of the last rejected write, in milliseconds after `start` plus one. Zero means never.
+    last_rejection: AtomicU64,
 }
 
-impl Needs {
-    pub(crate) fn note(&self) {
-        let now = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
-        self.refused.store(now + 1, Ordering::Relaxed);
+impl SpaceShortage {
+    pub(crate) fn record(&self) {
+        let now = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
+        self.last_rejection.store(now + 1, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_there(&self) -> bool {
-        let refused = self.refused.load(Ordering::Relaxed);
-        let since = self.begun.elapsed().as_millis();
-        refused > 0 && since < u128::from(refused) + WAITS.as_millis()
+    pub(crate) fn is_active(&self) -> bool {
+        let last_rejection = self.last_rejection.load(Ordering::Relaxed);
+        let since = self.start.elapsed().as_millis();
+        last_rejection > 0 && since < u128::from(last_rejection) + SHORTAGE_DURATION.as_millis()
     }
 }
 
-impl Default for Needs {
+impl Default for SpaceShortage {
     fn default() -> Self {
         Self {
-            begun: Instant::now(),
-            refused: AtomicU64::new(0),
+            start: Instant::now(),
+            last_rejection: AtomicU64::new(0),
         }
     }
 }
 
-/// Longer than the longest pause between two questions.
-const WAITS: Duration = Duration::from_secs(2);
+/// How long a rejection counts as a shortage. Longer than the maximum retry delay.
+const SHORTAGE_DURATION: Duration = Duration::from_secs(2);
 
-/// The part of the store that one tenant has.
+/// The store quota of one tenant.
 #[derive(Debug)]
-pub(crate) struct Quota {
+pub(crate) struct TenantQuota {
     max_bytes: u64,
-    needs: Needs,
-    keepers: Mutex<Vec<(RouteHash, Keeper)>>,
+    shortage: SpaceShortage,
+    members: Mutex<Vec<(RouteHash, QuotaMember)>>,
 }
 
-/// What keeps something for one of its routes.
+/// A spool, dead-letter queue or history that counts toward a quota.
 #[derive(Debug)]
-pub(crate) enum Keeper {
+pub(crate) enum QuotaMember {
     Spool(Weak<Spool>),
-    Letters(Weak<Letters>),
-    History(Weak<History>),
+    DeadLetters(Weak<DeadLetterQueue>),
+    History(Weak<ReplayHistory>),
 }
 
-impl Keeper {
-    /// Payload bytes; `None` when it is gone.
-    fn held(&self) -> Option<u64> {
+impl QuotaMember {
+    /// Returns the stored payload bytes, or `None` if the storage has been dropped.
+    fn stored_bytes(&self) -> Option<u64> {
         Some(match self {
-            Self::Spool(spool) => spool.upgrade()?.held(),
-            Self::Letters(letters) => letters.upgrade()?.held().1,
-            Self::History(history) => history.upgrade()?.held(),
+            Self::Spool(spool) => spool.upgrade()?.stored_bytes(),
+            Self::DeadLetters(queue) => queue.upgrade()?.size().1,
+            Self::History(history) => history.upgrade()?.stored_bytes(),
         })
     }
 }
 
-impl Quota {
+impl TenantQuota {
     pub(crate) fn new(max_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             max_bytes,
-            needs: Needs::default(),
-            keepers: Mutex::default(),
+            shortage: SpaceShortage::default(),
+            members: Mutex::default(),
         })
     }
 
-    pub(crate) fn join(&self, route: RouteHash, keeper: Keeper) {
-        let mut keepers = self.keepers();
-        keepers.retain(|(_, it)| it.held().is_some());
-        keepers.push((route, keeper));
+    pub(crate) fn join(&self, route: RouteHash, member: QuotaMember) {
+        let mut members = self.members();
+        members.retain(|(_, member)| member.stored_bytes().is_some());
+        members.push((route, member));
     }
 
-    /// The route is of another tenant, or of none.
+    /// Stops counting a route toward this quota.
     pub(crate) fn leave(&self, route: RouteHash) {
-        self.keepers().retain(|(it, _)| *it != route);
+        self.members().retain(|(hash, _)| *hash != route);
     }
 
-    /// Whether somebody waits for room in it.
-    pub(crate) const fn needs(&self) -> &Needs {
-        &self.needs
+    /// Returns the tracker of writes that this quota rejected.
+    pub(crate) const fn shortage(&self) -> &SpaceShortage {
+        &self.shortage
     }
 
-    fn keepers(&self) -> MutexGuard<'_, Vec<(RouteHash, Keeper)>> {
-        self.keepers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn members(&self) -> MutexGuard<'_, Vec<(RouteHash, QuotaMember)>> {
+        self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether so much more fits.
+    /// Checks that `batch` fits, and records a shortage if it does not.
     ///
     /// # Errors
-    /// [`StoreError::Full`], as the store itself would say it.
+    /// [`StoreError::Full`] if the quota would be exceeded.
     pub(crate) fn admit(&self, batch: &Batch) -> Result<(), StoreError> {
-        self.fits(batch).inspect_err(|_full| self.needs.note())
+        self.fits(batch).inspect_err(|_full| self.shortage.record())
     }
 
-    /// The same for somebody who does not wait for room.
+    /// Checks that `batch` fits, for a writer that does not retry.
     ///
     /// # Errors
-    /// As [`Self::admit`].
+    /// Same as [`Self::admit`].
     pub(crate) fn fits(&self, batch: &Batch) -> Result<(), StoreError> {
-        let keepers = self.keepers();
-        let held: u64 = keepers.iter().filter_map(|(_, it)| it.held()).sum();
-        let needed = held.saturating_add(batch.bytes() as u64);
+        let members = self.members();
+        let used: u64 = members
+            .iter()
+            .filter_map(|(_, member)| member.stored_bytes())
+            .sum();
+        let needed = used.saturating_add(batch.bytes() as u64);
         let bound = batch.bound(self.max_bytes);
         match needed <= bound {
             true => Ok(()),

@@ -1,5 +1,7 @@
-//! Values of the tables that routes have: CBOR maps with short names, so that a later release may add a field; what cannot be
-//! read any more gets a new [`VERSION`].
+//! The encoding of stored messages and dead letters.
+//!
+//! Rows are CBOR maps with short keys, so a later release can add fields. An incompatible change
+//! needs a new [`VERSION`].
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,27 +13,28 @@ use weida_bridge::envelope::{SessionRef, Trace};
 use weida_bridge::names::syntax::{STORED, STORED_ADAPTERS};
 use weida_bridge::store::record;
 use weida_bridge::{
-    Envelope, GatewayId, HeaderType, MessageId, Meta, Principal, StoreError, Topic, Via, WEIDA,
+    Envelope, GatewayId, HeaderType, Headers, MessageId, Principal, StoreError, Topic, Via, WEIDA,
 };
 
-use super::clock::Clock;
-use super::shelf::Shelf;
+use super::clock::RowClock;
+use super::route_store::ScopedStore;
 
-/// Version of every value here.
+/// The format version of all rows.
 pub(crate) const VERSION: u8 = 1;
 
-pub(crate) fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
+pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     record::seal(key, VERSION, row)
 }
 
-pub(crate) fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
+pub(crate) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
     record::open(key, VERSION, value)
 }
 
-/// A message as a file can hold it. Whoever proved a key is text here: nothing that is read back is an identity.
+/// A stored message. The peer's identity is stored as plain text, and is not trusted when read
+/// back.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) struct MessageRow {
-    /// Name of its route, for whoever reads the file without the configuration.
+    /// The route's name, so that the store can be read without the configuration.
     #[serde(rename = "r")]
     pub(crate) route: String,
     #[serde(rename = "t")]
@@ -83,19 +86,19 @@ struct SessionRow {
     address: Option<String>,
 }
 
-/// A dead letter.
+/// A stored dead letter.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(crate) struct DeadRow {
+pub(crate) struct DeadLetterRow {
     #[serde(rename = "m")]
     pub(crate) message: MessageRow,
-    /// A word of the closed list of causes.
+    /// The name of the `DropCause`.
     #[serde(rename = "c")]
     pub(crate) cause: String,
     #[serde(rename = "n")]
     pub(crate) attempts: u32,
     #[serde(rename = "e")]
     pub(crate) error: String,
-    /// When it was given up, in milliseconds since 1970.
+    /// When it was dead-lettered, in milliseconds since the Unix epoch.
     #[serde(rename = "d")]
     pub(crate) at: u64,
 }
@@ -109,12 +112,17 @@ const fn is_false(value: &bool) -> bool {
 }
 
 impl MessageRow {
-    pub(crate) fn new(envelope: &Envelope, shelf: &Shelf) -> Self {
-        let clock = &shelf.clock;
+    pub(crate) fn new(envelope: &Envelope, store: &ScopedStore) -> Self {
+        let clock = &store.clock;
         let (syntax, topic) = stored_topic(&envelope.topic);
-        let types = || envelope.meta.iter_typed().map(|(_, _, kind)| kind.code());
+        let types = || {
+            envelope
+                .headers
+                .iter_typed()
+                .map(|(_, _, kind)| kind.code())
+        };
         Self {
-            route: shelf.route.as_str().to_owned(),
+            route: store.route.as_str().to_owned(),
             syntax: syntax.map(Into::into),
             header_types: match types().any(|code| code != 0) {
                 true => types().collect(),
@@ -131,7 +139,7 @@ impl MessageRow {
             expires_at: envelope.expires_at.map(|at| clock.millis(at)),
             ordering_key: envelope.ordering_key.clone(),
             meta: envelope
-                .meta
+                .headers
                 .iter()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
@@ -143,8 +151,9 @@ impl MessageRow {
         }
     }
 
-    /// The message again; `None` when a field is nothing that this release could have written.
-    pub(crate) fn envelope(self, clock: &Clock, to_weida: bool) -> Option<Envelope> {
+    /// Rebuilds the message. Returns `None` if a field has a value that this release does not
+    /// write.
+    pub(crate) fn envelope(self, clock: &RowClock, to_weida: bool) -> Option<Envelope> {
         let topic = match self.syntax {
             Some(syntax) => {
                 let (_, syntax) = STORED.iter().find(|(name, _)| *name == syntax)?;
@@ -153,7 +162,7 @@ impl MessageRow {
             None if to_weida => Topic::mapped(self.topic),
             None => Topic::new(&WEIDA, self.topic),
         };
-        let mut meta = Meta::new();
+        let mut meta = Headers::new();
         let types = self
             .header_types
             .iter()
@@ -170,16 +179,16 @@ impl MessageRow {
                 .map(|(parent, state)| Box::new(Trace { parent, state })),
             expires_at: self.expires_at.map(|at| clock.instant(at)),
             ordering_key: self.ordering_key,
-            meta,
-            session: self.session.map(|session| Arc::new(session.shown())),
-            peer_was: self.peer,
+            headers: meta,
+            session: self.session.map(|session| Arc::new(session.into_session())),
+            stored_peer_id: self.peer,
             id: match self.id {
                 Some((process, number)) => MessageId::from_parts(process, number),
                 None => MessageId::next(),
             },
-            via: Via::claimed(self.via.into_iter().map(GatewayId)),
+            via: Via::from_received(self.via.into_iter().map(GatewayId)),
             at_most_once: self.at_most_once,
-            // Its row stays until it has arrived, and is the source that would send it again.
+            // The row remains until the message is delivered, so the store can redeliver it.
             redeliverable: true,
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         })
@@ -205,13 +214,13 @@ impl SessionRow {
             adapter: session.adapter.to_owned(),
             listener: session.listener.to_string(),
             principal: session.principal.as_ref().map(ToString::to_string),
-            foreign: session.foreign.to_string(),
+            foreign: session.client_id.to_string(),
             address: session.address.clone(),
         }
     }
 
-    /// A claim to display and log, as before.
-    fn shown(self) -> SessionRef {
+    /// Rebuilds the session reference, for display and logging only.
+    fn into_session(self) -> SessionRef {
         let adapter = STORED_ADAPTERS
             .into_iter()
             .find(|name| *name == self.adapter);
@@ -219,7 +228,7 @@ impl SessionRow {
             adapter: adapter.unwrap_or("store"),
             listener: self.listener.into(),
             principal: self.principal.as_deref().and_then(principal),
-            foreign: self.foreign.into(),
+            client_id: self.foreign.into(),
             address: self.address,
         }
     }
@@ -244,16 +253,16 @@ mod tests {
 
     #[test]
     fn a_topic_of_another_syntax_is_stored_as_a_weida_topic() {
-        const PIPES: weida_bridge::Space = weida_bridge::Space::new('|');
+        const PIPES: weida_bridge::TopicSyntax = weida_bridge::TopicSyntax::new('|');
         let stored = stored_topic(&Topic::new(&PIPES, "a|b.c"));
         assert_eq!(stored, (Some("weida"), "a.b%2Ec".to_owned()));
     }
 
-    /// Everything that crosses a route comes back, and who proved a key comes back as text.
+    /// All fields survive, and the verified peer identity is restored as text only.
     #[tokio::test(start_paused = true)]
-    async fn reconciled_5_a_message_comes_back_from_its_row() {
+    async fn message_round_trips_through_its_row() {
         let now = Instant::now();
-        let clock = Clock::new(now, SystemTime::now());
+        let clock = RowClock::new(now, SystemTime::now());
         let mut before = Envelope::new(
             Topic::new(STORED[1].1, "a/b"),
             Bytes::from_static(b"\x00payload"),
@@ -266,29 +275,32 @@ mod tests {
         }));
         before.expires_at = Some(now + Duration::from_secs(60));
         before.ordering_key = Some(Bytes::from_static(b"key"));
-        before.meta.push("site", "1").unwrap();
+        before.headers.push("site", "1").unwrap();
         let number = HeaderType::from_code(b'i');
-        before.meta.push_typed("site", "2", number).unwrap();
+        before.headers.push_typed("site", "2", number).unwrap();
         before.via.push(GatewayId([3; 8])).unwrap();
-        before.peer_was = Some("sha256:00".into());
+        before.stored_peer_id = Some("sha256:00".into());
         before.session = Some(Arc::new(SessionRef {
             adapter: STORED_ADAPTERS[0],
             listener: "edge".into(),
             principal: Some(Principal::user("ann")),
-            foreign: "id".into(),
+            client_id: "id".into(),
             address: None,
         }));
-        let store = crate::persistence::tests::Disk::new().store();
-        let shelf = Shelf::new(store, clock, "r".into(), Default::default(), Arc::default());
-        let row = MessageRow::new(&before, &shelf);
-        let value = seal(b"key", &row);
-        let read: MessageRow = open(b"key", &value).unwrap();
+        let store = crate::persistence::tests::FaultyStore::new().store();
+        let store = ScopedStore::new(store, clock, "r".into(), Default::default(), Arc::default());
+        let row = MessageRow::new(&before, &store);
+        let value = encode_row(b"key", &row);
+        let read: MessageRow = decode_row(b"key", &value).unwrap();
         let after = read.envelope(&clock, true).unwrap();
         assert_eq!(
             (&after.payload, &after.topic, &after.content_type),
             (&before.payload, &before.topic, &before.content_type)
         );
-        assert_eq!((&after.trace, &after.meta), (&before.trace, &before.meta));
+        assert_eq!(
+            (&after.trace, &after.headers),
+            (&before.trace, &before.headers)
+        );
         assert_eq!(
             (after.expires_at, after.received_at, &after.ordering_key),
             (before.expires_at, before.received_at, &before.ordering_key)

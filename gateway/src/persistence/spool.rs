@@ -1,4 +1,4 @@
-//! The rows of one route's spool. The route's engine decides what to write and read.
+//! The stored rows of a route's spool. The route's engine decides which to write and read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,33 +9,33 @@ use weida_bridge::engine::{Rows, SpoolContents, StoreUnavailable};
 use weida_bridge::store::Batch;
 
 use super::keys::Table;
-use super::row::{MessageRow, open, seal};
-use super::shelf::Shelf;
+use super::route_store::ScopedStore;
+use super::row::{MessageRow, decode_row, encode_row};
 
 #[derive(Debug)]
 pub(crate) struct Spool {
-    shelf: Arc<Shelf>,
-    /// What was in the spool at startup.
+    store: Arc<ScopedStore>,
+    /// The contents of the spool at startup.
     pub(super) recovered: SpoolContents,
     /// The payload bytes that count toward the tenant's quota.
     pub(super) bytes: AtomicU64,
 }
 
 impl Spool {
-    pub(super) fn new(shelf: Arc<Shelf>, recovered: SpoolContents) -> Arc<Self> {
+    pub(super) fn new(store: Arc<ScopedStore>, recovered: SpoolContents) -> Arc<Self> {
         Arc::new(Self {
-            shelf,
+            store,
             bytes: AtomicU64::new(recovered.bytes),
             recovered,
         })
     }
 
-    pub(super) fn held(&self) -> u64 {
+    pub(super) fn stored_bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
 
     pub(super) fn key(&self, seq: u64) -> Bytes {
-        Table::Spool.key(self.shelf.hash, seq)
+        Table::Spool.key(self.store.hash, seq)
     }
 
     pub(super) async fn append(
@@ -45,10 +45,10 @@ impl Spool {
         let mut batch = Batch::new();
         for (seq, envelope) in rows {
             let key = self.key(seq);
-            let value = seal(&key, &MessageRow::new(&envelope, &self.shelf));
+            let value = encode_row(&key, &MessageRow::new(&envelope, &self.store));
             batch = batch.put(key, value);
         }
-        self.shelf.write(batch).await.map_err(|_| StoreUnavailable)
+        self.store.write(batch).await.map_err(|_| StoreUnavailable)
     }
 
     /// Reads rows. A damaged one is quarantined and returned as `None`.
@@ -62,11 +62,11 @@ impl Spool {
                 .map(|run| (run[0]..run[0] + run.len() as u64, run.len()))
                 .collect(),
         };
-        let mut found = Vec::new();
+        let mut decoded = Vec::new();
         for (range, limit) in ranges {
-            let range = Table::Spool.numbers(self.shelf.hash, range.start, range.end);
+            let range = Table::Spool.range(self.store.hash, range.start, range.end);
             for (key, value) in self
-                .shelf
+                .store
                 .read(range, limit)
                 .await
                 .ok_or(StoreUnavailable)?
@@ -74,18 +74,18 @@ impl Spool {
                 let Some((_, seq)) = Table::Spool.parse(&key) else {
                     continue;
                 };
-                let row = open(&key, &value).ok();
+                let row = decode_row(&key, &value).ok();
                 if row.is_none() {
-                    self.shelf.put_aside(key, value).await;
+                    self.store.quarantine(key, value).await;
                 }
-                found.push((seq, row));
+                decoded.push((seq, row));
             }
         }
-        Ok(found)
+        Ok(decoded)
     }
 
     pub(super) async fn remove(&self, seqs: Vec<u64>) {
         let keys = seqs.into_iter().map(|seq| self.key(seq));
-        self.shelf.remove(keys).await;
+        self.store.remove(keys).await;
     }
 }

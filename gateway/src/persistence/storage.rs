@@ -7,36 +7,36 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 use weida_bridge::engine::{
-    DeadLetter, Ends, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-use weida_bridge::{BoxFuture, Envelope, GivenUp, Outcome};
+use weida_bridge::{BoxFuture, DeadLetterInfo, Envelope, Outcome};
 
-use super::history::History;
-use super::letters::Letters;
+use super::dead_letter::DeadLetterQueue;
+use super::history::ReplayHistory;
+use super::route_store::ScopedStore;
 use super::row::MessageRow;
-use super::shelf::Shelf;
 use super::spool::Spool;
 use crate::config::DeadLetterBounds;
 
 /// The spool, dead letters and history of one route.
 #[derive(Debug)]
 pub(crate) struct RouteStorage {
-    pub(super) shelf: Arc<Shelf>,
+    pub(super) store: Arc<ScopedStore>,
     /// `None` on a request route.
     pub(super) spool: Option<Arc<Spool>>,
-    pub(super) letters: Arc<Letters>,
-    pub(super) history: Option<Arc<History>>,
+    pub(super) dead_letters: Arc<DeadLetterQueue>,
+    pub(super) history: Option<Arc<ReplayHistory>>,
     pub(super) is_durable: bool,
     pub(super) settings: ArcSwap<StorageSettings>,
 }
 
-/// What a route's storage needs to know of its configuration.
+/// The settings of a route's storage that a reload can change.
 #[derive(Debug, Default)]
 pub(crate) struct StorageSettings {
     pub(crate) bounds: DeadLetterBounds,
     /// The route that carries dead letters to another destination. Those that it does not deliver
     /// are stored.
-    pub(crate) forward: Option<Ends>,
+    pub(crate) forward: Option<RouteEnds>,
     /// Whether the destination is weida, for rows that version 0.2 wrote.
     pub(crate) to_weida: bool,
 }
@@ -46,8 +46,8 @@ impl RouteStorage {
         self.settings.store(Arc::new(settings));
     }
 
-    pub(crate) const fn letters(&self) -> &Arc<Letters> {
-        &self.letters
+    pub(crate) const fn dead_letters(&self) -> &Arc<DeadLetterQueue> {
+        &self.dead_letters
     }
 
     /// Returns whether the store survives a restart.
@@ -61,12 +61,12 @@ impl RouteStorage {
 
     /// Returns whether the store refused the route's last write.
     pub(crate) fn is_full(&self) -> bool {
-        self.shelf.refuses()
+        self.store.last_write_failed()
     }
 
     /// Reads a dead letter's message.
-    pub(crate) async fn letter(&self, number: u64) -> Option<Envelope> {
-        let row = self.letters.read(number).await.ok()??;
+    pub(crate) async fn read_dead_letter(&self, number: u64) -> Option<Envelope> {
+        let row = self.dead_letters.read(number).await.ok()??;
         self.envelope(row.message)
     }
 
@@ -91,7 +91,7 @@ impl RouteStorage {
     }
 
     fn envelope(&self, row: MessageRow) -> Option<Envelope> {
-        row.envelope(&self.shelf.clock, self.settings.load().to_weida)
+        row.envelope(&self.store.clock, self.settings.load().to_weida)
     }
 
     fn spool(&self) -> Result<&Spool, StoreUnavailable> {
@@ -99,27 +99,27 @@ impl RouteStorage {
     }
 
     /// Sends a dead letter through `route`, and returns whether that route took responsibility.
-    async fn forward(&self, route: &Ends, letter: &DeadLetter) -> bool {
+    async fn forward(&self, route: &RouteEnds, dead_letter: &DeadLetter) -> bool {
         let envelope = Envelope {
-            given_up: Some(Box::new(GivenUp {
-                reason: letter.cause,
-                attempts: letter.attempts,
-                route: self.shelf.route.clone(),
+            dead_letter: Some(Box::new(DeadLetterInfo {
+                reason: dead_letter.cause,
+                attempts: dead_letter.attempts,
+                route: self.store.route.clone(),
             })),
             expires_at: None,
             redeliverable: true,
             received_at: Instant::now(),
-            ..Envelope::clone(&letter.envelope)
+            ..Envelope::clone(&dead_letter.envelope)
         };
         let (mut source, mut acks) = (route.source(), Vec::new());
         source.push(Some(0), envelope);
         while source.outstanding() > 0 {
             source.acks(&mut acks).await;
         }
-        let is_kept = |outcome: &Outcome| {
+        let is_handled = |outcome: &Outcome| {
             outcome.reached().is_some() || matches!(outcome, Outcome::DeadLettered(_))
         };
-        acks.iter().any(|ack| is_kept(&ack.outcome))
+        acks.iter().any(|ack| is_handled(&ack.outcome))
     }
 }
 
@@ -157,24 +157,26 @@ impl RouteStore for RouteStorage {
         })
     }
 
-    fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
+    fn dead_letter(&self, dead_letter: DeadLetter) -> StoreFuture<'_, ()> {
         Box::pin(async move {
             let settings = self.settings.load_full();
             if let Some(route) = &settings.forward
-                && self.forward(route, &letter).await
+                && self.forward(route, &dead_letter).await
             {
                 return Ok(());
             }
-            let row = self.spool.as_ref().zip(letter.row);
+            let row = self.spool.as_ref().zip(dead_letter.row);
             let row = row.map(|(spool, seq)| spool.key(seq));
-            self.letters.keep(&letter, row, &settings.bounds).await
+            self.dead_letters
+                .push(&dead_letter, row, &settings.bounds)
+                .await
         })
     }
 
-    fn remember(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
+    fn append_history(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(history) = &self.history {
-                history.keep(&messages).await;
+                history.append(&messages).await;
             }
         })
     }

@@ -1,24 +1,26 @@
-//! A store that fails on request.
+//! A test store that can simulate a full disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Swap, Write};
+use weida_bridge::store::{
+    Batch, CommitToken, KeyRange, MemoryStore, StoreStats, SwapResult, Write,
+};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
-/// A store in memory whose disk can be full. Clones are one store.
+/// An in-memory store whose disk can be made full. Clones share their contents.
 #[derive(Clone, Debug)]
-pub(crate) struct Disk(Arc<(MemoryStore, AtomicBool)>);
+pub(crate) struct FaultyStore(Arc<(MemoryStore, AtomicBool)>);
 
-impl Disk {
+impl FaultyStore {
     pub(crate) fn new() -> Self {
         let store = MemoryStore::new(u64::MAX, u64::MAX);
         Self(Arc::new((store, AtomicBool::new(false))))
     }
 
-    /// From now on it takes what makes it smaller, and with `false` everything again.
-    pub(crate) fn full(&self, full: bool) {
+    /// Sets whether the disk is full. A full disk still accepts deletions.
+    pub(crate) fn set_full(&self, full: bool) {
         self.0.1.store(full, Ordering::SeqCst);
     }
 
@@ -26,7 +28,7 @@ impl Disk {
         Arc::new(self.clone())
     }
 
-    /// Rows of a table.
+    /// Returns the number of rows in a table.
     pub(crate) async fn rows(&self, table: u8) -> usize {
         let rows = self.0.0.scan(KeyRange::prefix(vec![table]), usize::MAX);
         rows.await.unwrap().len()
@@ -49,7 +51,7 @@ impl Disk {
     }
 }
 
-impl Store for Disk {
+impl Store for FaultyStore {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
         self.0.0.get(key)
     }
@@ -59,7 +61,7 @@ impl Store for Disk {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<Swap, StoreError>> {
+    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
         self.0.0.compare_and_set(key, expected, new)
     }
 
@@ -72,7 +74,10 @@ impl Store for Disk {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        let puts = batch.writes().iter().any(|it| matches!(it, Write::Put(..)));
+        let puts = batch
+            .writes()
+            .iter()
+            .any(|write| matches!(write, Write::Put(..)));
         if puts && batch.grace() == 0 && self.0.1.load(Ordering::SeqCst) {
             let full = StoreError::DiskFull {
                 free_bytes: 0,
@@ -81,7 +86,7 @@ impl Store for Disk {
             return Box::pin(async { Err(full) });
         }
         Box::pin(async move {
-            // A disk takes its time, and others go on meanwhile.
+            // Yield like a real disk would, so that other tasks interleave.
             tokio::task::yield_now().await;
             self.0.0.batch(batch).await
         })

@@ -15,24 +15,24 @@ use super::host::{SignalAction, Signals};
 use super::reload::{Gateway, Preparation, Trigger, status_line};
 use super::watch::CounterWatch;
 use crate::telemetry::logging;
-use crate::topology::state::{Order, Reloaded};
+use crate::topology::state::{Command, ReloadResult};
 
 /// The drain timeout after a panic, when the process may be unable to finish anything.
 const DRAIN_AFTER_PANIC: Duration = Duration::from_secs(2);
 /// How long brokers have for their first connection with `strict_start`.
 const STRICT_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How the process must shut down.
+/// The requested kind of shutdown.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Stop {
-    /// It drains, within this time or else within `drain_timeout`.
+pub(super) enum ShutdownRequest {
+    /// Drain with this timeout, or else with `drain_timeout`.
     Drain(Option<Duration>),
-    /// It logs its state and does not drain.
+    /// Log the state and exit without draining.
     Quit,
 }
 
 /// The callers that wait for the result of a reload.
-type Waiters = Vec<oneshot::Sender<Reloaded>>;
+type Waiters = Vec<oneshot::Sender<ReloadResult>>;
 
 /// A reload in its first phase.
 struct PendingReload {
@@ -57,13 +57,13 @@ pub(super) async fn run(
     signals: &mut Signals,
     stop: &CancellationToken,
     failed: &CancellationToken,
-) -> Stop {
+) -> ShutdownRequest {
     let start = Instant::now();
     let mut ticks = interval(TICK);
     let mut file_checks = interval_at(start + CHECK_INTERVAL, CHECK_INTERVAL);
     file_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut counters = CounterWatch::default();
-    let mut orders = gateway.state.orders().take();
+    let mut commands = gateway.state.commands().take_receiver();
     let mut reload: Option<PendingReload> = None;
     // A request during a reload gets one of its own, because the files may have changed since.
     let mut requested: Option<Waiters> = None;
@@ -76,25 +76,26 @@ pub(super) async fn run(
         }
         tokio::select! {
             biased;
-            () = stop.cancelled() => return Stop::Drain(None),
-            () = failed.cancelled() => return Stop::Drain(None),
-            // The process would look idle and be dead, so it exits and lets its supervisor restart it.
+            () = stop.cancelled() => return ShutdownRequest::Drain(None),
+            () = failed.cancelled() => return ShutdownRequest::Drain(None),
+            // After a panic the process could appear idle while doing no work, so exit and let the
+            // supervisor restart it.
             error = gateway.topology.panicked() => {
                 error!(code = "LIF011", %error, "task panicked");
                 failed.cancel();
                 let timeout = gateway.config.gateway.drain_timeout.get();
-                return Stop::Drain(Some(timeout.min(DRAIN_AFTER_PANIC)));
+                return ShutdownRequest::Drain(Some(timeout.min(DRAIN_AFTER_PANIC)));
             }
             action = signals.next() => match action {
                 SignalAction::Reload => {
                     requested.get_or_insert_default();
                 }
-                SignalAction::Drain(signal) => return requested_by(signal, Stop::Drain(None)),
-                SignalAction::Quit => return requested_by("SIGQUIT", Stop::Quit),
+                SignalAction::Drain(signal) => return requested_by(signal, ShutdownRequest::Drain(None)),
+                SignalAction::Quit => return requested_by("SIGQUIT", ShutdownRequest::Quit),
             },
-            Some(order) = next_order(&mut orders) => match order {
-                Order::Reload(waiter) => requested.get_or_insert_default().push(waiter),
-                Order::Drain { within } => return requested_by("drain", Stop::Drain(within)),
+            Some(command) = next_command(&mut commands) => match command {
+                Command::Reload(waiter) => requested.get_or_insert_default().push(waiter),
+                Command::Drain { timeout } => return requested_by("drain", ShutdownRequest::Drain(timeout)),
             },
             preparation = prepared(&mut reload) => {
                 let Some(reload) = reload.take() else { continue };
@@ -110,12 +111,12 @@ pub(super) async fn run(
             now = ticks.tick() => {
                 let state = &gateway.state;
                 state.tick();
-                gateway.manager.alive();
-                gateway.manager.look(state.is_ready(), || status_line(state));
-                state.look(now);
+                gateway.manager.ping_watchdog();
+                gateway.manager.tick(state.is_ready(), || status_line(state));
+                state.sample(now);
                 logging::tick(now);
                 counters.check(state, &gateway.config, now);
-                if let Some(broker) = state.unreached().filter(|_| now >= start + STRICT_START_TIMEOUT) {
+                if let Some(broker) = state.pending_broker().filter(|_| now >= start + STRICT_START_TIMEOUT) {
                     let err = broker.reason.as_deref();
                     error!(code = "LIF013", broker = &*broker.name, err, "broker unreachable at startup");
                     failed.cancel();
@@ -125,13 +126,13 @@ pub(super) async fn run(
     }
 }
 
-fn requested_by(signal: &str, stop: Stop) -> Stop {
+fn requested_by(signal: &str, stop: ShutdownRequest) -> ShutdownRequest {
     info!(code = "LIF006", signal, "shutdown requested");
     stop
 }
 
-async fn next_order(orders: &mut Option<mpsc::Receiver<Order>>) -> Option<Order> {
-    orders.as_mut()?.recv().await
+async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Option<Command> {
+    commands.as_mut()?.recv().await
 }
 
 async fn prepared(reload: &mut Option<PendingReload>) -> Preparation {

@@ -8,7 +8,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::warn;
 
 use crate::config::Config;
-use crate::store::make_folder;
+use crate::store::create_private_dir;
 
 /// The file descriptors for everything but sessions, such as listening sockets and logs.
 const SPARE_FILES: u64 = 64;
@@ -42,21 +42,21 @@ pub(super) struct DataDir {
 /// The data folder cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DataDirError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is locked by another process: another weida-gateway is using this `gateway.data_dir`", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
     },
-    /// It cannot be made or written.
-    #[error("{} is not writable for uid {uid}: {owned}", path.display())]
+    /// The directory cannot be created or written.
+    #[error("{} is not writable for uid {uid}: {ownership}", path.display())]
     Unusable {
         /// The folder.
         path: PathBuf,
         /// The user that runs the gateway.
         uid: u32,
         /// The folder's owner and mode.
-        owned: String,
+        ownership: String,
         /// The cause.
         source: io::Error,
     },
@@ -68,10 +68,10 @@ impl DataDir {
         let unusable = |source| DataDirError::Unusable {
             path: folder.to_owned(),
             uid: rustix::process::getuid().as_raw(),
-            owned: owned(folder),
+            ownership: describe_ownership(folder),
             source,
         };
-        make_folder(folder).map_err(unusable)?;
+        create_private_dir(folder).map_err(unusable)?;
         let path = folder.join("lock");
         let lock = File::options()
             .create(true)
@@ -88,7 +88,7 @@ impl DataDir {
 }
 
 /// Describes the owner and mode of the folder, or of its nearest existing ancestor.
-fn owned(folder: &Path) -> String {
+fn describe_ownership(folder: &Path) -> String {
     use std::os::unix::fs::MetadataExt as _;
     let found = folder
         .ancestors()
@@ -112,7 +112,7 @@ pub(super) struct Signals {
     hangup: Signal,
 }
 
-/// What a signal asks for.
+/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum SignalAction {
     /// Drain, or abort a running drain. It has the name of the signal.

@@ -9,7 +9,7 @@ use weida_bridge::GatewayId;
 use weida_bridge::config::IdentitySettings;
 use zeroize::Zeroizing;
 
-use crate::store::make_folder;
+use crate::store::create_private_dir;
 
 /// An error while creating or loading the identity.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum IdentityError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The file holds no usable key and certificate, or none can be made.
+    /// The file contains no usable key and certificate, or generating them failed.
     #[error("{} does not contain a valid key and certificate", path.display())]
     Key {
         /// The file.
@@ -59,27 +59,27 @@ pub enum IdentityError {
     },
 }
 
-/// A key that replaces the active one at the first start after it is due.
+/// A key that replaces the active one at the first start after its activation time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Next {
+pub struct NextKey {
     /// The fingerprint that peers must trust in addition to the active one.
     pub fingerprint: Fingerprint,
-    /// When it is due.
+    /// The activation time.
     pub due: SystemTime,
 }
 
-/// The start of the first line of a next key's file. The time follows.
-const DUE: &str = "due ";
+/// The prefix of the activation time on the first line of a next key's file.
+const DUE_PREFIX: &str = "due ";
 
 /// Creates the next key as `identity.key.next`.
 ///
 /// # Errors
 ///
 /// [`IdentityError::Exists`] if there already is a next key.
-pub fn rotate(path: &Path, due: SystemTime) -> Result<Next, IdentityError> {
-    let words = format!("{DUE}{}\n", humantime::format_rfc3339_seconds(due));
-    let fingerprint = write(&beside(path, "next"), &words)?;
-    Ok(Next { fingerprint, due })
+pub fn rotate(path: &Path, due: SystemTime) -> Result<NextKey, IdentityError> {
+    let preamble = format!("{DUE_PREFIX}{}\n", humantime::format_rfc3339_seconds(due));
+    let fingerprint = write(&with_suffix(path, "next"), &preamble)?;
+    Ok(NextKey { fingerprint, due })
 }
 
 /// Returns the next key, if there is one.
@@ -87,46 +87,49 @@ pub fn rotate(path: &Path, due: SystemTime) -> Result<Next, IdentityError> {
 /// # Errors
 ///
 /// Fails if its file cannot be read or contains no key.
-pub fn next(path: &Path) -> Result<Option<Next>, IdentityError> {
-    let path = beside(path, "next");
+pub fn next_key(path: &Path) -> Result<Option<NextKey>, IdentityError> {
+    let path = with_suffix(path, "next");
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => Zeroizing::new(text),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Io { path, source }),
     };
-    let due = text.lines().next().and_then(|line| line.strip_prefix(DUE));
+    let due = text
+        .lines()
+        .next()
+        .and_then(|line| line.strip_prefix(DUE_PREFIX));
     let due = due.and_then(|time| humantime::parse_rfc3339(time).ok());
     let fingerprint = weida::Identity::from_pem_file(&path).fingerprint();
     let fingerprint = fingerprint.map_err(|source| IdentityError::Key { path, source })?;
-    Ok(Some(Next {
+    Ok(Some(NextKey {
         fingerprint,
-        // Without a time it is due.
+        // A key without an activation time is due immediately.
         due: due.unwrap_or(SystemTime::UNIX_EPOCH),
     }))
 }
 
 /// Activates the next key if it is due, and keeps the previous one as `identity.key.old`.
-fn take_over(path: &Path) -> Result<(), IdentityError> {
-    if next(path)?.is_none_or(|next| next.due > SystemTime::now()) {
+fn activate_next_key(path: &Path) -> Result<(), IdentityError> {
+    if next_key(path)?.is_none_or(|next| next.due > SystemTime::now()) {
         return Ok(());
     }
     let io = |source| IdentityError::Io {
         path: path.to_owned(),
         source,
     };
-    let old = beside(path, "old");
-    let _: std::io::Result<()> = std::fs::remove_file(&old); // or there was none
+    let old = with_suffix(path, "old");
+    let _: std::io::Result<()> = std::fs::remove_file(&old); // The file may not exist.
     // A key exists at every moment, even if the process is killed here.
     std::fs::hard_link(path, &old).map_err(io)?;
-    std::fs::rename(beside(path, "next"), path).map_err(io)?;
+    std::fs::rename(with_suffix(path, "next"), path).map_err(io)?;
     let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
     info!(code = "LIF032", key = ?fingerprint.ok(), "switched to the rotated key");
     Ok(())
 }
 
-fn beside(path: &Path, word: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{word}"));
+    name.push(format!(".{suffix}"));
     name.into()
 }
 
@@ -139,8 +142,8 @@ pub fn create(path: &Path) -> Result<Fingerprint, IdentityError> {
     write(path, "")
 }
 
-/// Writes a new identity after `words`, which PEM readers skip.
-fn write(path: &Path, words: &str) -> Result<Fingerprint, IdentityError> {
+/// Writes a new identity after `preamble`, which PEM readers skip.
+fn write(path: &Path, preamble: &str) -> Result<Fingerprint, IdentityError> {
     let io = |source| IdentityError::Io {
         path: path.to_owned(),
         source,
@@ -158,13 +161,13 @@ fn write(path: &Path, words: &str) -> Result<Fingerprint, IdentityError> {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         _ => Path::new("."),
     };
-    make_folder(folder).map_err(io)?;
+    create_private_dir(folder).map_err(io)?;
     let names = ["localhost", "127.0.0.1", "::1"];
     let identity = weida::Identity::generate_for(names).map_err(key)?;
     let pem = Zeroizing::new(identity.to_pem().map_err(key)?);
-    // A temporary file has mode 0600 from its first moment, and only a complete one gets the name.
+    // The temporary file is created with mode 0600, and is renamed only when complete.
     let mut file = tempfile::NamedTempFile::new_in(folder).map_err(io)?;
-    std::io::Write::write_all(&mut file, words.as_bytes()).map_err(io)?;
+    std::io::Write::write_all(&mut file, preamble.as_bytes()).map_err(io)?;
     std::io::Write::write_all(&mut file, pem.as_bytes()).map_err(io)?;
     file.as_file().sync_all().map_err(io)?;
     file.persist_noclobber(path)
@@ -188,7 +191,7 @@ fn write(path: &Path, words: &str) -> Result<Fingerprint, IdentityError> {
 pub fn load_or_create(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
     match create(&config.key_file) {
         Ok(_) => {}
-        Err(IdentityError::Exists { .. }) => take_over(&config.key_file)?,
+        Err(IdentityError::Exists { .. }) => activate_next_key(&config.key_file)?,
         Err(error) => return Err(error),
     }
     load(config)
@@ -200,7 +203,7 @@ pub fn load_or_create(config: &IdentitySettings) -> Result<weida::Identity, Iden
 ///
 /// Fails if a file is missing, or contains no key and certificate.
 pub fn load(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
-    readable(&config.key_file)?;
+    check_readable(&config.key_file)?;
     let identity = match &config.cert_file {
         Some(chain) => weida::Identity::from_pem_files(chain, &config.key_file),
         None => weida::Identity::from_pem_file(&config.key_file),
@@ -214,7 +217,7 @@ pub fn load(config: &IdentitySettings) -> Result<weida::Identity, IdentityError>
 }
 
 /// Checks that the key file exists, can be opened, and is private.
-fn readable(path: &Path) -> Result<(), IdentityError> {
+fn check_readable(path: &Path) -> Result<(), IdentityError> {
     let path_buf = || path.to_owned();
     let file = std::fs::File::open(path).map_err(|source| match source.kind() {
         std::io::ErrorKind::NotFound => IdentityError::Missing { path: path_buf() },

@@ -14,11 +14,11 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::Pressure;
-use weida_bridge::pressure::Level;
+use weida_bridge::pressure::PressureLevel;
 
 use crate::config::MemoryLimits;
 use crate::telemetry::process_metrics::resident_bytes;
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// The longest and the shortest time between two samples.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,19 +27,19 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const BYTES_PER_MILLI: u64 = 1_250_000;
 
 /// Returns the time in which a fast network can fill half of the remaining memory.
-fn pause(used: u64, limits: MemoryLimits) -> Duration {
+fn sample_interval(used: u64, limits: MemoryLimits) -> Duration {
     let left = limits.max.saturating_sub(used) / 2;
     Duration::from_millis(left / BYTES_PER_MILLI).clamp(MIN_INTERVAL, MAX_INTERVAL)
 }
 
 /// Returns the level that follows `before` with `used` bytes in use.
-const fn next(before: Level, used: u64, limits: MemoryLimits) -> Level {
+const fn next_level(before: PressureLevel, used: u64, limits: MemoryLimits) -> PressureLevel {
     match before {
-        _ if used >= limits.max => Level::Full,
+        _ if used >= limits.max => PressureLevel::Full,
         // Hysteresis keeps the level from flapping at the maximum.
-        Level::Full if used >= limits.high => Level::Full,
-        _ if used >= limits.high => Level::High,
-        _ => Level::None,
+        PressureLevel::Full if used >= limits.high => PressureLevel::Full,
+        _ if used >= limits.high => PressureLevel::High,
+        _ => PressureLevel::None,
     }
 }
 
@@ -48,7 +48,7 @@ const fn next(before: Level, used: u64, limits: MemoryLimits) -> Level {
 /// It uses its own thread, because a flood that fills the memory also delays the runtime's timers.
 pub(super) async fn watch(
     limits: Arc<ArcSwap<MemoryLimits>>,
-    state: Arc<State>,
+    state: Arc<GatewayState>,
     pressure: Pressure,
     stop: CancellationToken,
 ) {
@@ -61,7 +61,7 @@ pub(super) async fn watch(
 
 fn sample(
     limits: &ArcSwap<MemoryLimits>,
-    state: &State,
+    state: &GatewayState,
     pressure: &Pressure,
     stopped: &Receiver<()>,
 ) {
@@ -78,27 +78,27 @@ fn sample(
             continue;
         };
         let limits = **limits.load();
-        until_next = pause(used, limits);
+        until_next = sample_interval(used, limits);
         let before = pressure.level();
-        let level = next(before, used, limits);
+        let level = next_level(before, used, limits);
         if level != before {
             pressure.set(level);
             log_level(level, used, limits);
         }
         // Set again at every check, because a reload may have added routes.
-        if level.max(before) > Level::None {
+        if level.max(before) > PressureLevel::None {
             set_routes(level);
         }
     }
-    // Whatever waits in routes goes out during the drain.
-    pressure.set(Level::None);
-    set_routes(Level::None);
+    // Lift the pressure, so that buffered messages can be delivered during the drain.
+    pressure.set(PressureLevel::None);
+    set_routes(PressureLevel::None);
 }
 
-fn log_level(level: Level, used: u64, limits: MemoryLimits) {
+fn log_level(level: PressureLevel, used: u64, limits: MemoryLimits) {
     match level {
-        Level::None => info!(code = "MEM001", used, "memory pressure cleared"),
-        Level::High | Level::Full => warn!(
+        PressureLevel::None => info!(code = "MEM001", used, "memory pressure cleared"),
+        PressureLevel::High | PressureLevel::Full => warn!(
             code = "MEM001",
             used,
             high = limits.high,
@@ -116,32 +116,32 @@ mod tests {
     #[test]
     fn level_rises_at_each_limit_and_falls_below_the_lower_one() {
         let limits = MemoryLimits { high: 75, max: 90 };
-        let walk = [
-            (10, Level::None),
-            (75, Level::High),
-            (89, Level::High),
-            (90, Level::Full),
-            (80, Level::Full),
-            (74, Level::None),
-            (95, Level::Full),
-            (75, Level::Full),
-            (0, Level::None),
+        let steps = [
+            (10, PressureLevel::None),
+            (75, PressureLevel::High),
+            (89, PressureLevel::High),
+            (90, PressureLevel::Full),
+            (80, PressureLevel::Full),
+            (74, PressureLevel::None),
+            (95, PressureLevel::Full),
+            (75, PressureLevel::Full),
+            (0, PressureLevel::None),
         ];
-        let mut level = Level::None;
-        for (used, expected) in walk {
-            level = next(level, used, limits);
+        let mut level = PressureLevel::None;
+        for (used, expected) in steps {
+            level = next_level(level, used, limits);
             assert_eq!(level, expected, "{used}");
         }
         assert!(resident_bytes().is_some_and(|bytes| bytes > 1 << 20));
         const GIB: u64 = 1 << 30;
-        let roomy = MemoryLimits {
+        let large = MemoryLimits {
             high: 12 * GIB,
             max: 16 * GIB,
         };
-        assert_eq!(pause(GIB, roomy), MAX_INTERVAL);
-        assert_eq!(pause(16 * GIB, roomy), MIN_INTERVAL);
+        assert_eq!(sample_interval(GIB, large), MAX_INTERVAL);
+        assert_eq!(sample_interval(16 * GIB, large), MIN_INTERVAL);
         assert_eq!(
-            pause(16 * GIB - 250_000_000, roomy),
+            sample_interval(16 * GIB - 250_000_000, large),
             Duration::from_millis(100)
         );
     }

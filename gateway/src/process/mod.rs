@@ -1,8 +1,8 @@
-//! The life of the process: startup, signals, reloads, shutdown and the exit code.
+//! The process lifecycle: startup, signals, reloads, shutdown and the exit code.
 //!
-//! Startup locks the data folder, opens the store, loads the identity, starts the admin API (live,
-//! but not ready), and then starts the routes and components. A broker that is unreachable does not
-//! delay it. A listener that cannot bind its address ends it.
+//! Startup locks the data directory, opens the store, loads the identity, starts the admin API
+//! (live, but not ready), and then starts the routes and components. An unreachable broker does not
+//! delay startup. A listener that cannot bind its address aborts it.
 
 mod event_loop;
 mod files;
@@ -30,27 +30,27 @@ use tracing::{error, info, warn};
 use weida::Identity;
 use weida_bridge::adapter::Process;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{GatewayId, Scope};
+use weida_bridge::{GatewayId, TaskScope};
 use weida_core::Fingerprint;
 
-use self::event_loop::Stop;
+use self::event_loop::ShutdownRequest;
 use self::files::FileDigests;
 use self::host::{DataDir, SignalAction, Signals};
 use self::reload::Gateway;
 use self::sockets::Sockets;
-pub use self::systemd::Manager;
-use crate::admin::{Access, Admin, Status};
+pub use self::systemd::ServiceManager;
+use crate::admin::{AccessControl, AdminServer, Status};
 use crate::config::Config;
-use crate::persistence::Kept;
-use crate::telemetry::audit::Audit;
+use crate::persistence::Persistence;
+use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
 use crate::topology::drain::DrainReport;
-pub use crate::topology::state::Bound;
-use crate::topology::state::State;
+pub use crate::topology::state::BoundAddress;
+use crate::topology::state::GatewayState;
 use crate::topology::{PrepareError, Topology, TopologyContext};
 
-/// How often the event loop shows that it is alive.
+/// Interval of the event loop's liveness tick.
 const TICK: Duration = Duration::from_secs(1);
 /// How long the last spans may take to reach the collector.
 const LAST_SPANS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -63,21 +63,21 @@ pub struct Started {
     /// The fingerprint of its weida identity.
     pub fingerprint: Fingerprint,
     /// Its listeners, with the ports that the system chose.
-    pub listeners: Vec<Bound>,
+    pub listeners: Vec<BoundAddress>,
     /// The address of the admin API.
     pub admin: SocketAddr,
     /// Its routes, components and metrics.
-    pub state: Arc<State>,
+    pub state: Arc<GatewayState>,
     /// The access control of the admin API.
-    pub access: Arc<Access>,
+    pub access: Arc<AccessControl>,
 }
 
-/// How a run ended.
+/// The result of running a gateway.
 #[derive(Debug)]
 pub struct ExitReport {
     /// The exit code.
-    pub exit: Exit,
-    /// Why the gateway failed, in one line.
+    pub exit: ExitStatus,
+    /// A one-line description of the failure, if any.
     pub reason: Option<String>,
     /// The result of the shutdown, unless the gateway failed.
     pub drain: Option<DrainReport>,
@@ -85,7 +85,7 @@ pub struct ExitReport {
 
 /// The exit codes of `run`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Exit {
+pub enum ExitStatus {
     /// The gateway shut down without losing a message.
     Drained,
     /// The gateway failed to start or to keep running.
@@ -98,7 +98,7 @@ pub enum Exit {
     Storage,
 }
 
-impl Exit {
+impl ExitStatus {
     /// Returns the numeric exit code.
     #[must_use]
     pub const fn code(self) -> u8 {
@@ -112,13 +112,13 @@ impl Exit {
     }
 }
 
-/// What the process inherits from its service manager.
+/// The resources that the process inherits from its service manager.
 #[derive(Debug, Default)]
-pub struct Given {
+pub struct Inherited {
     /// The sockets that already listen.
     pub sockets: Sockets,
     /// The receiver of status notifications.
-    pub manager: Manager,
+    pub manager: ServiceManager,
 }
 
 /// Runs a gateway until `stop` is cancelled or the process gets SIGTERM or SIGINT, and then drains
@@ -133,22 +133,22 @@ pub async fn start(
     stop: CancellationToken,
     ready: impl FnOnce(Started) + Send,
 ) -> ExitReport {
-    start_given(config, Given::default(), stop, ready).await
+    start_with(config, Inherited::default(), stop, ready).await
 }
 
-/// Like [`start`], with what the process has inherited.
+/// Like [`start`], with inherited sockets and a service manager.
 ///
 /// # Cancel safety
 /// See [`start`].
-pub async fn start_given(
+pub async fn start_with(
     config: Config,
-    given: Given,
+    inherited: Inherited,
     stop: CancellationToken,
     ready: impl FnOnce(Started) + Send,
 ) -> ExitReport {
-    let drain = match Box::pin(run(Arc::new(config), given, stop, ready)).await {
+    let drain = match Box::pin(run(Arc::new(config), inherited, stop, ready)).await {
         Ok(drain) => drain,
-        Err(Failure { exit, reason }) => {
+        Err(RunError { exit, reason }) => {
             error!(code = "LIF005", err = %reason, "failed to start");
             return ExitReport {
                 exit,
@@ -170,8 +170,8 @@ pub async fn start_given(
     );
     ExitReport {
         exit: match drain.is_complete() {
-            true => Exit::Drained,
-            false => Exit::DrainExpired,
+            true => ExitStatus::Drained,
+            false => ExitStatus::DrainExpired,
         },
         reason: None,
         drain: Some(drain),
@@ -180,12 +180,12 @@ pub async fn start_given(
 
 /// The reason why the gateway could not start or keep running.
 #[derive(Debug)]
-struct Failure {
-    exit: Exit,
+struct RunError {
+    exit: ExitStatus,
     reason: String,
 }
 
-impl Failure {
+impl RunError {
     fn fatal(mut reason: String) -> Self {
         // Components report their errors as text.
         let in_use = io::Error::from(rustix::io::Errno::ADDRINUSE).to_string();
@@ -193,51 +193,52 @@ impl Failure {
             reason.push_str(ADDRESS_IN_USE_HELP);
         }
         Self {
-            exit: Exit::Fatal,
+            exit: ExitStatus::Fatal,
             reason,
         }
     }
 }
 
-impl From<PrepareError> for Failure {
+impl From<PrepareError> for RunError {
     fn from(error: PrepareError) -> Self {
         Self::fatal(error.to_string())
     }
 }
 
-fn fatal(error: impl Error) -> Failure {
-    Failure::fatal(logging::line(&error))
+fn fatal(error: impl Error) -> RunError {
+    RunError::fatal(logging::error_chain(&error))
 }
 
-fn storage_failure(error: impl Error) -> Failure {
-    Failure {
-        exit: Exit::Storage,
-        reason: logging::line(&error),
+fn storage_failure(error: impl Error) -> RunError {
+    RunError {
+        exit: ExitStatus::Storage,
+        reason: logging::error_chain(&error),
     }
 }
 
 async fn run(
     config: Arc<Config>,
-    given: Given,
+    inherited: Inherited,
     stop: CancellationToken,
     ready: impl FnOnce(Started) + Send,
-) -> Result<DrainReport, Failure> {
+) -> Result<DrainReport, RunError> {
     // From here on, a signal waits for the event loop instead of killing the process.
     let mut signals = Signals::new().map_err(fatal)?;
     host::raise_open_files(&config);
-    // Before any component reads the files, so that the next check sees a change in between.
+    // Hash the files before any component reads them, so that the next check detects a change in
+    // between.
     let files = FileDigests::read(&config);
     let _lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
     let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
     let storage = storage::open(&config, &metrics, failed.clone()).await;
     let storage = storage.map_err(storage_failure)?;
     let (state, gateway_id, identity) = create_state(&config, metrics)?;
-    let admin = Admin::start(&config.admin, Arc::clone(&state)).map_err(fatal)?;
+    let admin = AdminServer::start(&config.admin, Arc::clone(&state)).map_err(fatal)?;
 
     let tracer = Arc::<Tracer>::default();
     tracer.configure(config.telemetry.otlp.as_ref());
     state.set_tracer(Arc::clone(&tracer));
-    let mut exporter = Scope::new(&CancellationToken::new(), LAST_SPANS_TIMEOUT);
+    let mut exporter = TaskScope::new(&CancellationToken::new(), LAST_SPANS_TIMEOUT);
     let name = Arc::clone(&config.settings.name);
     exporter.spawn(Arc::clone(&tracer).export(name, exporter.token().clone()));
 
@@ -253,9 +254,9 @@ async fn run(
     let cx = TopologyContext {
         process: Arc::clone(&process),
         state: Arc::clone(&state),
-        kept: Some(Arc::clone(&storage.routes)),
+        persistence: Some(Arc::clone(&storage.routes)),
         tracer: Arc::clone(&tracer),
-        inherited: given.sockets.0,
+        inherited: inherited.sockets.0,
         failed: failed.clone(),
     };
     let mut topology = start_topology(&config, cx, &storage.routes).await?;
@@ -266,7 +267,7 @@ async fn run(
         let (state, pressure) = (Arc::clone(&state), process.pressure.clone());
         topology.spawn_until_drain(|stop| memory::watch(limits, state, pressure, stop));
     }
-    ready(announce_ready(&state, &admin, &given.manager));
+    ready(announce_ready(&state, &admin, &inherited.manager));
 
     let mut gateway = Gateway {
         state: Arc::clone(&state),
@@ -276,7 +277,7 @@ async fn run(
         memory,
         tracer,
         access: Arc::clone(admin.access()),
-        manager: given.manager,
+        manager: inherited.manager,
         preparing: Arc::new(Semaphore::new(1)),
     };
     let stop = event_loop::run(&mut gateway, &mut signals, &stop, &failed).await;
@@ -284,10 +285,10 @@ async fn run(
     let report = shut_down(gateway, stop, &mut signals, &abort).await;
     abort.run_until_cancelled(exporter.finish()).await;
     drop(admin);
-    state.note_life("stop");
+    state.record_lifecycle("stop");
     state.audit().close();
     match failed.is_cancelled() {
-        true => Err(Failure::fatal(
+        true => Err(RunError::fatal(
             "a listener stopped, a task panicked or a broker was unreachable; see the log for details".into(),
         )),
         false => Ok(report),
@@ -298,7 +299,7 @@ async fn run(
 fn create_state(
     config: &Config,
     metrics: MetricsScope,
-) -> Result<(Arc<State>, GatewayId, Identity), Failure> {
+) -> Result<(Arc<GatewayState>, GatewayId, Identity), RunError> {
     let settings = &config.settings.identity;
     let previous = identity::load(settings).ok();
     let previous = previous.and_then(|identity| identity.fingerprint().ok());
@@ -307,16 +308,16 @@ fn create_state(
     let (data_dir, first) = (&config.gateway.data_dir, previous.unwrap_or(fingerprint));
     let id = identity::gateway_id(data_dir, first, previous.is_none()).map_err(storage_failure)?;
 
-    let state = State::new(Arc::clone(&config.settings.name), fingerprint, metrics);
-    state.set_audit(Audit::open(&config.audit).map_err(storage_failure)?);
+    let state = GatewayState::new(Arc::clone(&config.settings.name), fingerprint, metrics);
+    state.set_audit(AuditLog::open(&config.audit).map_err(storage_failure)?);
     if let Some(previous) = previous.filter(|previous| *previous != fingerprint) {
         let keys =
             serde_json::json!({ "from": previous.to_string(), "to": fingerprint.to_string() });
-        state.audit().note("identity", "gateway", keys);
+        state.audit().record("identity", "gateway", keys);
     }
     let key_file = settings.key_file.clone();
     state.set_next_key(move || {
-        let next = identity::next(&key_file).ok()??;
+        let next = identity::next_key(&key_file).ok()??;
         Some((next.fingerprint, next.due))
     });
     state.configure(config);
@@ -328,14 +329,14 @@ fn create_state(
 async fn start_topology(
     config: &Arc<Config>,
     cx: TopologyContext,
-    kept: &Kept,
-) -> Result<Topology, Failure> {
+    persistence: &Persistence,
+) -> Result<Topology, RunError> {
     let mut topology = Topology::new(config, cx);
     let (planner, planned) = (topology.planner(), Arc::clone(config));
     let prepared = spawn_blocking(move || planner.prepare(&planned)).await;
     let mut prepared = prepared.map_err(fatal)??;
-    kept.tell_orphans(&config.disabled_routes);
-    if let Err(error) = kept.forget_histories().await {
+    persistence.log_orphans(&config.disabled_routes);
+    if let Err(error) = persistence.prune_histories().await {
         warn!(code = "RTE013", err = %error, "failed to delete the replay history of removed routes");
     }
     prepared.open().await?;
@@ -349,10 +350,14 @@ async fn start_topology(
     Ok(topology)
 }
 
-fn announce_ready(state: &Arc<State>, admin: &Admin, manager: &Manager) -> Started {
+fn announce_ready(
+    state: &Arc<GatewayState>,
+    admin: &AdminServer,
+    manager: &ServiceManager,
+) -> Started {
     state.set_ready();
-    state.note_life("start");
-    let (fingerprint, listeners) = (state.fingerprint(), state.bound());
+    state.record_lifecycle("start");
+    let (fingerprint, listeners) = (state.fingerprint(), state.bound_addresses());
     info!(
         code = "LIF001",
         version = env!("CARGO_PKG_VERSION"),
@@ -376,25 +381,25 @@ fn announce_ready(state: &Arc<State>, admin: &Admin, manager: &Manager) -> Start
 /// Drains the gateway. SIGQUIT or a second signal cancels `abort`.
 async fn shut_down(
     gateway: Gateway,
-    stop: Stop,
+    stop: ShutdownRequest,
     signals: &mut Signals,
     abort: &CancellationToken,
 ) -> DrainReport {
     let (state, manager, settings) = (gateway.state, gateway.manager, &gateway.config.gateway);
-    let within = match stop {
-        Stop::Drain(within) => within,
-        Stop::Quit => {
+    let requested_timeout = match stop {
+        ShutdownRequest::Drain(requested_timeout) => requested_timeout,
+        ShutdownRequest::Quit => {
             log_state(&state);
             abort.cancel();
             None
         }
     };
-    let timeout = within.unwrap_or_else(|| settings.drain_timeout.get());
+    let timeout = requested_timeout.unwrap_or_else(|| settings.drain_timeout.get());
     manager.stopping();
     info!(code = "LIF002", ?timeout, "draining");
-    let delay = drain_delay(settings.drain_delay.get(), within);
+    let delay = drain_delay(settings.drain_delay.get(), requested_timeout);
     let mut drain = pin!(gateway.topology.into_shutdown().run(timeout, delay, abort));
-    // `/livez` and the watchdog must not take a drain for a dead process.
+    // Keep ticking, so that `/livez` and the watchdog do not report a draining process as dead.
     let mut ticks = tokio::time::interval(TICK);
     loop {
         tokio::select! {
@@ -402,7 +407,7 @@ async fn shut_down(
             report = &mut drain => return report,
             _ = ticks.tick() => {
                 state.tick();
-                manager.alive();
+                manager.ping_watchdog();
             }
             signal = signals.next() => {
                 match signal {
@@ -418,13 +423,15 @@ async fn shut_down(
 }
 
 /// Returns the configured delay, but at most half of a timeout that an operator has chosen.
-fn drain_delay(configured: Duration, within: Option<Duration>) -> Duration {
-    within.map_or(configured, |within| configured.min(within / 2))
+fn drain_delay(configured: Duration, requested_timeout: Option<Duration>) -> Duration {
+    requested_timeout.map_or(configured, |requested_timeout| {
+        configured.min(requested_timeout / 2)
+    })
 }
 
 /// Logs one line for the process and one for each route, without payloads or topics.
-fn log_state(state: &State) {
-    let mut process = serde_json::to_value(Status::of(state)).unwrap_or_default();
+fn log_state(state: &GatewayState) {
+    let mut process = serde_json::to_value(Status::new(state)).unwrap_or_default();
     let routes = process
         .as_object_mut()
         .and_then(|fields| fields.remove("routes"));

@@ -1,7 +1,7 @@
 //! Reloads the configuration while the process runs.
 //!
 //! The first phase loads the files and prepares the topology on a blocking thread, while the event
-//! loop goes on. If it fails, nothing has changed. The second phase applies the result.
+//! loop keeps running. If it fails, nothing has changed. The second phase applies the result.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use tracing::{info, warn};
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_net::tls::PreparedTls;
 
-use super::Manager;
+use super::ServiceManager;
 use super::files::FileDigests;
-use crate::admin::Access;
+use crate::admin::AccessControl;
 use crate::config::settings::Change;
-use crate::config::{CANNOT, Config, MemoryLimits, load, needs_restart};
+use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, load, needs_restart};
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
-use crate::topology::state::{Reloaded, State};
-use crate::topology::{Planner, Prepared, Topology};
+use crate::topology::state::{GatewayState, ReloadResult};
+use crate::topology::{PreparedTopology, ReloadPlanner, Topology};
 
 /// How long the first phase may take, in case a file system hangs.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,15 +33,15 @@ const MAX_LOGGED: usize = 20;
 /// The parts of the running process that a reload changes.
 #[derive(Debug)]
 pub(super) struct Gateway {
-    pub(super) state: Arc<State>,
+    pub(super) state: Arc<GatewayState>,
     pub(super) config: Arc<Config>,
     pub(super) files: FileDigests,
     pub(super) topology: Topology,
     /// `None` if the size of the machine's memory is unknown.
     pub(super) memory: Option<Arc<ArcSwap<MemoryLimits>>>,
     pub(super) tracer: Arc<Tracer>,
-    pub(super) access: Arc<Access>,
-    pub(super) manager: Manager,
+    pub(super) access: Arc<AccessControl>,
+    pub(super) manager: ServiceManager,
     /// Held by the thread that prepares a reload.
     pub(super) preparing: Arc<Semaphore>,
 }
@@ -66,16 +66,16 @@ pub(super) struct NextConfig {
     /// Whether it only starts components that had failed.
     is_retry: bool,
     files: FileDigests,
-    topology: Prepared,
+    topology: PreparedTopology,
     admin_tls: Option<PreparedTls>,
 }
 
-/// What the first phase needs of the running process.
+/// The state of the running process that the first phase needs.
 struct Preparer {
     config: Arc<Config>,
     files: FileDigests,
-    planner: Planner,
-    access: Arc<Access>,
+    planner: ReloadPlanner,
+    access: Arc<AccessControl>,
 }
 
 impl Preparer {
@@ -99,15 +99,15 @@ impl Preparer {
         if is_same && !self.planner.has_failed_components() {
             return Ok(None);
         }
-        let fixed = needs_restart(&changes);
-        if fixed.has_errors() {
-            return Err(fixed.entries().to_vec());
+        let restart_errors = needs_restart(&changes);
+        if restart_errors.has_errors() {
+            return Err(restart_errors.entries().to_vec());
         }
         let admin_tls = self.access.certificates().zip(config.admin.tls.as_ref());
         let admin_tls = admin_tls.map(|(server, tls)| server.prepare_reload(tls));
         let admin_tls = admin_tls
             .transpose()
-            .map_err(|error| failure(logging::line(&error)))?;
+            .map_err(|error| failure(logging::error_chain(&error)))?;
         let topology = self.planner.prepare(&config);
         let topology = topology.map_err(|error| error.diagnostics(&config))?;
         if is_same && !topology.starts_components() {
@@ -141,7 +141,7 @@ impl Gateway {
                 ));
             };
             let thread = spawn_blocking(move || {
-                // A thread that hangs keeps the permit, so that no second one joins it.
+                // A hung thread keeps the permit, so that no second thread is started.
                 let _permit = permit;
                 preparer.run(trigger)
             });
@@ -161,7 +161,7 @@ impl Gateway {
         &mut self,
         trigger: Trigger,
         preparation: Preparation,
-    ) -> Reloaded {
+    ) -> ReloadResult {
         let result = match preparation {
             Ok(Some(next)) if next.is_retry && trigger == Trigger::Timer => {
                 self.apply(*next).await;
@@ -184,16 +184,16 @@ impl Gateway {
         if let Some((active, limits)) = self.memory.as_ref().zip(config.memory) {
             active.store(Arc::new(limits));
         }
-        self.access.renew(&config.admin);
+        self.access.reload(&config.admin);
         next.admin_tls.into_iter().for_each(PreparedTls::commit);
-        logging::configured(&config.telemetry.level);
-        logging::limit(config.telemetry.lines_per_second);
+        logging::set_configured_filter(&config.telemetry.level);
+        logging::set_rate_limit(config.telemetry.lines_per_second);
         self.tracer.configure(config.telemetry.otlp.as_ref());
         (self.config, self.files) = (config, next.files);
         next.changes
     }
 
-    fn applied(&self, trigger: Trigger, changes: Vec<Change>) -> Reloaded {
+    fn applied(&self, trigger: Trigger, changes: Vec<Change>) -> ReloadResult {
         let reloads = self.state.reloads();
         match trigger {
             Trigger::Timer => info!(code = "LIF023", "certificates and password files reloaded"),
@@ -209,55 +209,57 @@ impl Gateway {
                 );
             }
         }
-        Reloaded::Applied {
+        ReloadResult::Applied {
             generation: reloads.generation(),
             changes,
         }
     }
 
-    fn unchanged(&self, trigger: Trigger) -> Reloaded {
+    fn unchanged(&self, trigger: Trigger) -> ReloadResult {
         let generation = self.state.reloads().generation();
         if trigger == Trigger::Request {
             self.state.reloads().unchanged();
             info!(code = "LIF021", generation, "configuration unchanged");
         }
-        Reloaded::Unchanged { generation }
+        ReloadResult::Unchanged { generation }
     }
 
-    fn rejected(&self, trigger: Trigger, findings: Vec<Diagnostic>) -> Reloaded {
+    fn rejected(&self, trigger: Trigger, diagnostics: Vec<Diagnostic>) -> ReloadResult {
         if trigger == Trigger::Request {
             self.state.reloads().rejected();
         }
-        for finding in findings.iter().take(MAX_LOGGED) {
+        for diagnostic in diagnostics.iter().take(MAX_LOGGED) {
             warn!(
                 code = "LIF022",
-                finding = finding.code,
-                at = %format_args!("{}:{}", finding.file, finding.line),
-                path = %finding.path,
+                diagnostic = diagnostic.code,
+                at = %format_args!("{}:{}", diagnostic.file, diagnostic.line),
+                path = %diagnostic.path,
                 "reload rejected: {}",
-                finding.message
+                diagnostic.message
             );
         }
-        Reloaded::Rejected {
+        ReloadResult::Rejected {
             generation: self.state.reloads().generation(),
-            findings,
+            findings: diagnostics,
         }
     }
 
     /// Sends the result to the audit log, the event stream and the service manager.
-    fn announce(&self, trigger: Trigger, result: &Reloaded) {
-        let is_rejected = matches!(result, Reloaded::Rejected { .. });
+    fn announce(&self, trigger: Trigger, result: &ReloadResult) {
+        let is_rejected = matches!(result, ReloadResult::Rejected { .. });
         let event = match trigger {
             Trigger::Request => "reload",
             Trigger::Timer => {
-                let is_repeat = self.state.reloads().looked(!is_rejected);
-                if is_repeat && !matches!(result, Reloaded::Applied { .. }) {
+                let is_repeat = self.state.reloads().record_file_check(!is_rejected);
+                if is_repeat && !matches!(result, ReloadResult::Applied { .. }) {
                     return;
                 }
                 "files"
             }
         };
-        self.state.audit().note(event, "gateway", result.summary());
+        self.state
+            .audit()
+            .record(event, "gateway", result.summary());
         self.state.events().push("reload", result.summary());
         match (trigger, is_rejected) {
             (Trigger::Request, true) => {
@@ -271,8 +273,8 @@ impl Gateway {
 }
 
 /// Returns the status for the service manager.
-pub(super) fn status_line(state: &State) -> String {
-    let (routes, listeners) = (state.routes().len(), state.bound().len());
+pub(super) fn status_line(state: &GatewayState) -> String {
+    let (routes, listeners) = (state.routes().len(), state.bound_addresses().len());
     let generation = state.reloads().generation();
     format!("{routes} routes, {listeners} listeners, configuration {generation}")
 }
@@ -280,6 +282,6 @@ pub(super) fn status_line(state: &State) -> String {
 fn failure(message: impl Into<String>) -> Vec<Diagnostic> {
     let help = "fix this and reload again; the previous configuration remains active";
     let mut out = Diagnostics::default();
-    out.error(CANNOT, Location::default(), message, help);
+    out.error(CANNOT_APPLY_CODE, Location::default(), message, help);
     out.entries().to_vec()
 }

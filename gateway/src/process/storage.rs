@@ -7,15 +7,15 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Store, StoreError};
 
-use crate::config::{Config, Engine};
-use crate::persistence::Kept;
-use crate::store::{self, Meter, OpenError};
+use crate::config::{Config, StoreEngine};
+use crate::persistence::Persistence;
+use crate::store::{self, OpenError, StoreMetrics};
 
 /// The open store.
 #[derive(Debug)]
 pub(super) struct Storage {
     /// The spools, dead letters and histories of routes.
-    pub(super) routes: Arc<Kept>,
+    pub(super) routes: Arc<Persistence>,
     /// The store for the sessions of components, unless it ends with the process.
     pub(super) durable: Option<Arc<dyn Store>>,
 }
@@ -29,21 +29,21 @@ pub(super) async fn open(
     metrics: &MetricsScope,
     failed: CancellationToken,
 ) -> Result<Storage, OpenError> {
-    let is_durable = config.store.engine != Engine::Memory;
-    let to_error = |error| store::failed(&config.store, error);
-    let (settings, meter) = (config.store.clone(), Meter::new(metrics));
+    let is_durable = config.store.engine != StoreEngine::Memory;
+    let to_error = |error| store::open_error(&config.store, error);
+    let (settings, meter) = (config.store.clone(), StoreMetrics::new(metrics));
     let opened = spawn_blocking(move || store::open_metered(&settings, meter)).await;
     let store = opened.unwrap_or_else(|panic| Err(to_error(StoreError::Io(panic.into()))))?;
-    let routes = Kept::load(Arc::clone(&store), failed)
+    let routes = Persistence::load(Arc::clone(&store), failed)
         .await
         .map_err(to_error)?;
     let tenants = config.tenants.iter();
     let quotas =
         tenants.filter_map(|tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.as_u64())));
     let routes = routes
-        .durable(is_durable)
-        .remembering(config.store.replay_window)
-        .shared_by(quotas);
+        .with_durability(is_durable)
+        .with_replay_window(config.store.replay_window)
+        .with_quotas(quotas);
     Ok(Storage {
         routes: Arc::new(routes),
         durable: is_durable.then_some(store),

@@ -19,14 +19,14 @@ const START_EXTENSION_MICROS: u32 = 30_000_000;
 
 /// The service manager. Without one, all methods do nothing.
 #[derive(Debug, Default)]
-pub struct Manager {
+pub struct ServiceManager {
     socket: Option<UnixDatagram>,
     has_watchdog: bool,
     /// Whether `READY=1` has yet to be sent.
     is_starting: AtomicBool,
 }
 
-impl Manager {
+impl ServiceManager {
     /// Connects to the manager that `NOTIFY_SOCKET` names, if any.
     #[must_use]
     pub fn from_environment() -> Self {
@@ -59,7 +59,7 @@ impl Manager {
     }
 
     /// Reports readiness once, and extends the start timeout until then. Call it on every tick.
-    pub(super) fn look(&self, is_ready: bool, status: impl FnOnce() -> String) {
+    pub(super) fn tick(&self, is_ready: bool, status: impl FnOnce() -> String) {
         match (self.is_starting(), is_ready) {
             (true, true) => self.ready(&status()),
             (true, false) => self.notify(&[NotifyState::ExtendTimeoutUsec(START_EXTENSION_MICROS)]),
@@ -92,7 +92,7 @@ impl Manager {
     }
 
     /// Resets the watchdog, if there is one.
-    pub(super) fn alive(&self) {
+    pub(super) fn ping_watchdog(&self) {
         if self.has_watchdog {
             self.notify(&[NotifyState::Watchdog]);
         }
@@ -140,25 +140,25 @@ mod tests {
             let count = socket.recv(&mut bytes).unwrap();
             String::from_utf8(bytes[..count].to_vec()).unwrap()
         };
-        let manager = Manager::new(path.as_os_str(), true);
+        let manager = ServiceManager::new(path.as_os_str(), true);
         let status = || "running".to_owned();
         manager.started(false, "");
         assert_eq!(receive(), "STATUS=started, not ready yet");
-        manager.look(false, status);
+        manager.tick(false, status);
         assert_eq!(receive(), "EXTEND_TIMEOUT_USEC=30000000");
-        manager.look(true, status);
+        manager.tick(true, status);
         assert_eq!(receive(), "READY=1\nSTATUS=running");
-        manager.look(true, status);
+        manager.tick(true, status);
         manager.reloading();
         assert!(receive().starts_with("RELOADING=1\nMONOTONIC_USEC="));
         manager.reloaded("unchanged");
         assert_eq!(receive(), "READY=1\nSTATUS=unchanged");
-        manager.alive();
+        manager.ping_watchdog();
         assert_eq!(receive(), "WATCHDOG=1");
         manager.stopping();
         assert_eq!(receive(), "STOPPING=1\nSTATUS=draining");
         for _ in 0..10_000 {
-            manager.alive();
+            manager.ping_watchdog();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Logs losses and refusals that are too frequent to log one by one.
+//! Logs drops and rejections that are too frequent to log one by one.
 //!
 //! The event loop compares their counters once a second. It logs the first increase at once, and
 //! later ones at most once a minute. The metrics have the exact numbers.
@@ -15,7 +15,7 @@ use weida_bridge::metrics::{CopyDropCause, ReportLossCause, label};
 use crate::config::Config;
 use crate::telemetry::logging;
 use crate::topology::route::RouteHandle;
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// The shortest time between two lines about one counter.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
@@ -24,12 +24,12 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The value of a counter when it was last logged.
 #[derive(Debug, Default)]
-struct Logged {
+struct LoggedCount {
     count: u64,
     at: Option<Instant>,
 }
 
-impl Logged {
+impl LoggedCount {
     /// Returns the increase since the last line, if another line is due.
     fn increase(&mut self, count: u64, now: Instant) -> Option<u64> {
         let increase = count.saturating_sub(self.count);
@@ -45,15 +45,15 @@ impl Logged {
 #[derive(Debug, Default)]
 pub(super) struct CounterWatch {
     /// The dropped copies and the dropped reports of each route.
-    routes: HashMap<RouteId, (Logged, Logged)>,
+    routes: HashMap<RouteId, (LoggedCount, LoggedCount)>,
     /// By listener, and position among the counters that its adapter watches.
-    listeners: HashMap<(Arc<str>, usize), Logged>,
+    listeners: HashMap<(Arc<str>, usize), LoggedCount>,
     summarized_at: Option<Instant>,
 }
 
 impl CounterWatch {
     /// Logs the counters that have increased.
-    pub(super) fn check(&mut self, state: &State, config: &Config, now: Instant) {
+    pub(super) fn check(&mut self, state: &GatewayState, config: &Config, now: Instant) {
         let mut previous = std::mem::take(&mut self.routes);
         for route in state.routes().iter() {
             let mut logged = previous.remove(route.id()).unwrap_or_default();
@@ -65,7 +65,7 @@ impl CounterWatch {
             .summarized_at
             .is_none_or(|at| now >= at + SUMMARY_INTERVAL)
         {
-            for (site, lines) in logging::left_out() {
+            for (site, lines) in logging::take_suppressed() {
                 self.summarized_at = Some(now);
                 warn!(
                     code = "LOG001",
@@ -75,7 +75,7 @@ impl CounterWatch {
         }
     }
 
-    fn check_listeners(&mut self, state: &State, config: &Config, now: Instant) {
+    fn check_listeners(&mut self, state: &GatewayState, config: &Config, now: Instant) {
         state.refresh_metrics();
         let mut previous = std::mem::take(&mut self.listeners);
         for listener in config.listeners() {
@@ -95,7 +95,7 @@ impl CounterWatch {
     }
 }
 
-fn check_route(route: &RouteHandle, logged: &mut (Logged, Logged), now: Instant) {
+fn check_route(route: &RouteHandle, logged: &mut (LoggedCount, LoggedCount), now: Instant) {
     let topics = route.topic_drops();
     // A denied subscriber is not slow, and was logged when it subscribed.
     let causes = CopyDropCause::ALL
@@ -133,7 +133,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn first_increase_is_logged_at_once_and_the_next_after_a_minute() {
-        let (mut logged, start) = (Logged::default(), Instant::now());
+        let (mut logged, start) = (LoggedCount::default(), Instant::now());
         assert_eq!(logged.increase(0, start), None);
         assert_eq!(logged.increase(3, start), Some(3));
         assert_eq!(logged.increase(5, start + LOG_INTERVAL / 2), None);

@@ -1,4 +1,5 @@
-//! The [`Store`] in front of an embedded engine: requests go to the writer thread, reads to blocking threads.
+//! A [`Store`] on an embedded engine. Writes go to the writer thread, and reads run on blocking
+//! threads.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
@@ -8,71 +9,74 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Swap, Write};
+use weida_bridge::store::{
+    Batch, CommitToken, KeyRange, MemoryStore, StoreStats, SwapResult, Write,
+};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
-use super::Meter;
+use super::StoreMetrics;
 use super::engine::Engine;
-use super::writer::{self, Answer, Request, Rules, Work};
+use super::writer::{self, Operation, Request, WriteResult, WriterConfig};
 
-/// Bytes that may wait for the writer thread; who comes then waits until some were written.
-const INBOX_BYTES: usize = 64 << 20;
+/// Maximum bytes queued for the writer thread. Further writers wait.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
 
-/// What a request costs beside its keys and values.
-const REQUEST_BYTES: usize = 256;
+/// Bytes charged per request in addition to its keys and values.
+const REQUEST_OVERHEAD_BYTES: usize = 256;
 
-/// A store on an engine. Writes are visible and safe at the same moment, so their tokens are resolved already.
+/// A store backed by an [`Engine`]. A write becomes visible and durable at the same time, so its
+/// commit token is already resolved.
 ///
-/// Dropping it waits for the writes that are on their way.
+/// Dropping the store blocks until the queued writes have finished.
 #[derive(Debug)]
 pub(super) struct DiskStore<E: Engine> {
     engine: Arc<E>,
-    meter: Arc<Meter>,
-    room: Arc<Semaphore>,
-    /// `None` only while it is dropped.
-    inbox: Option<Sender<Request>>,
+    meter: Arc<StoreMetrics>,
+    capacity: Arc<Semaphore>,
+    /// `None` only during drop.
+    queue: Option<Sender<Request>>,
     writer: Option<JoinHandle<()>>,
 }
 
 impl<E: Engine> DiskStore<E> {
     /// Starts the writer thread.
-    pub(super) fn start(engine: E, rules: Rules) -> Result<Self, StoreError> {
+    pub(super) fn start(engine: E, config: WriterConfig) -> Result<Self, StoreError> {
         let engine = Arc::new(engine);
-        let meter = Arc::clone(&rules.meter);
-        // Before the first write there is something to show already.
-        if let (Ok(held), Ok(free)) = (engine.stats(), engine.free_bytes()) {
-            rules.meter.record_usage(held, free);
+        let meter = Arc::clone(&config.meter);
+        // Report the usage before the first write.
+        if let (Ok(usage), Ok(free)) = (engine.stats(), engine.free_bytes()) {
+            config.meter.record_usage(usage, free);
         }
-        // Not bounded by itself: the permits of `room` bound what is in it.
-        let (inbox, requests) = channel();
+        // The channel is unbounded, but `capacity` limits the bytes in it.
+        let (queue, requests) = channel();
         let writer = std::thread::Builder::new().name("store".into()).spawn({
             let engine = Arc::clone(&engine);
-            move || writer::run(&engine, &rules, &requests)
+            move || writer::run(&engine, &config, &requests)
         });
         Ok(Self {
             engine,
             meter,
-            room: Arc::new(Semaphore::new(INBOX_BYTES)),
-            inbox: Some(inbox),
+            capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+            queue: Some(queue),
             writer: Some(writer.map_err(StoreError::Io)?),
         })
     }
 
-    async fn ask(&self, work: Work, bytes: usize) -> Result<Answer, StoreError> {
-        let cost = (bytes + REQUEST_BYTES).min(INBOX_BYTES);
+    async fn submit(&self, operation: Operation, bytes: usize) -> Result<WriteResult, StoreError> {
+        let cost = (bytes + REQUEST_OVERHEAD_BYTES).min(MAX_QUEUED_BYTES);
         let cost = u32::try_from(cost).expect("the queue is smaller than 4 GiB");
-        let room = Arc::clone(&self.room).acquire_many_owned(cost).await;
-        let room = room.map_err(|_| StoreError::Closed)?;
-        let (answer, answered) = oneshot::channel();
+        let permit = Arc::clone(&self.capacity).acquire_many_owned(cost).await;
+        let permit = permit.map_err(|_| StoreError::Closed)?;
+        let (reply, result) = oneshot::channel();
         let request = Request {
-            work,
-            answer,
+            operation,
+            reply,
             arrived: Instant::now(),
-            room,
+            permit,
         };
-        let inbox = self.inbox.as_ref().ok_or(StoreError::Closed)?;
-        inbox.send(request).map_err(|_| StoreError::Closed)?;
-        answered.await.map_err(|_| StoreError::Closed)?
+        let queue = self.queue.as_ref().ok_or(StoreError::Closed)?;
+        queue.send(request).map_err(|_| StoreError::Closed)?;
+        result.await.map_err(|_| StoreError::Closed)?
     }
 
     async fn read<T: Send + 'static>(
@@ -80,10 +84,10 @@ impl<E: Engine> DiskStore<E> {
         read: impl FnOnce(&E) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let engine = Arc::clone(&self.engine);
-        let ended = spawn_blocking(move || read(&engine)).await;
-        ended.unwrap_or_else(|error| {
+        let joined = spawn_blocking(move || read(&engine)).await;
+        joined.unwrap_or_else(|error| {
             if error.is_panic() {
-                self.engine.distrust();
+                self.engine.invalidate();
             }
             Err(StoreError::Io(std::io::Error::other(error)))
         })
@@ -100,18 +104,18 @@ impl<E: Engine> Store for DiskStore<E> {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<Swap, StoreError>> {
+    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
         Box::pin(async move {
-            bounded(&key)?;
+            check_key_length(&key)?;
             let bytes = [&expected, &new]
                 .into_iter()
                 .flatten()
                 .map(Bytes::len)
                 .sum::<usize>();
-            let work = Work::Swap { key, expected, new };
-            Ok(match self.ask(work, bytes).await? {
-                Answer::Written => Swap::Done(CommitToken::ready()),
-                Answer::Differs(found) => Swap::Differs(found),
+            let operation = Operation::Swap { key, expected, new };
+            Ok(match self.submit(operation, bytes).await? {
+                WriteResult::Written => SwapResult::Done(CommitToken::ready()),
+                WriteResult::Differs(found) => SwapResult::Mismatch(found),
             })
         })
     }
@@ -135,17 +139,17 @@ impl<E: Engine> Store for DiskStore<E> {
         Box::pin(async move {
             for write in batch.writes() {
                 let (Write::Put(key, _) | Write::Delete(key)) = write;
-                bounded(key)?;
+                check_key_length(key)?;
             }
             let bytes = batch.bytes();
-            self.ask(Work::Batch(batch), bytes).await?;
+            self.submit(Operation::Batch(batch), bytes).await?;
             Ok(CommitToken::ready())
         })
     }
 
     fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
         Box::pin(async move {
-            self.ask(Work::Sync, 0).await?;
+            self.submit(Operation::Sync, 0).await?;
             Ok(CommitToken::ready())
         })
     }
@@ -157,18 +161,18 @@ impl<E: Engine> Store for DiskStore<E> {
 
 impl<E: Engine> Drop for DiskStore<E> {
     fn drop(&mut self) {
-        self.inbox = None;
+        self.queue = None;
         if let Some(writer) = self.writer.take() {
-            let _: Result<(), _> = writer.join(); // it catches what an engine does
+            let _: Result<(), _> = writer.join(); // The writer catches engine panics itself.
         }
     }
 }
 
-/// Every engine takes the keys that the others take.
-const fn bounded(key: &Bytes) -> Result<(), StoreError> {
+/// Enforces the same maximum key length for every engine.
+const fn check_key_length(key: &Bytes) -> Result<(), StoreError> {
     if key.len() > MemoryStore::MAX_KEY_BYTES {
         return Err(StoreError::TooLarge {
-            what: "key",
+            part: "key",
             got_bytes: key.len(),
             max_bytes: MemoryStore::MAX_KEY_BYTES,
         });

@@ -1,4 +1,4 @@
-//! What an embedded engine does for the writer thread and for readers. Every call blocks.
+//! The interface of an embedded storage engine. All calls block.
 
 use std::fmt::Debug;
 use std::io;
@@ -7,48 +7,49 @@ use bytes::Bytes;
 use weida_bridge::StoreError;
 use weida_bridge::store::{KeyRange, StoreStats};
 
-/// An ordered map in a file or folder, with one writer.
+/// An ordered key-value map on disk, with a single writer.
 pub(super) trait Engine: Debug + Send + Sync + 'static {
-    /// Runs `change` on the rows; when it says true, all of it is made as safe as the engine was told to, else nothing is
-    /// written.
+    /// Runs `change` in a transaction. Commits and syncs it if `change` returns `true`, and rolls
+    /// it back otherwise.
     ///
-    /// [`StoreError::Closed`] means that it will never write again: whoever promises to keep something has to stop.
-    ///
-    /// Any other error that is not `change`'s own means that nothing may be assumed about this change: it may be there later.
-    fn write(&self, change: &mut Change<'_>) -> Result<(), StoreError>;
+    /// # Errors
+    /// [`StoreError::Closed`] means that the engine will never write again. After any other engine
+    /// error the outcome is unknown: the change may still appear later.
+    fn write(&self, change: &mut TransactionFn<'_>) -> Result<(), StoreError>;
 
-    /// A value of the last commit.
+    /// Reads a value from the last commit.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Rows of the last commit.
+    /// Reads up to `limit` rows from the last commit.
     fn scan(&self, range: &KeyRange, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// What the last commit holds.
+    /// Returns the number and size of the rows in the last commit.
     fn stats(&self) -> Result<StoreStats, StoreError>;
 
-    /// Bytes that the disk has left.
+    /// Returns the free space on the disk, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// A call panicked: whatever is in memory is not to be trusted.
-    fn distrust(&self);
+    /// Discards the engine's in-memory state after a call has panicked.
+    fn invalidate(&self);
 }
 
-/// A change of several rows; says whether there is anything to commit.
-pub(super) type Change<'a> = dyn FnMut(&mut dyn Rows) -> Result<bool, StoreError> + 'a;
+/// The body of a write transaction. Returns whether there is anything to commit.
+pub(super) type TransactionFn<'a> =
+    dyn FnMut(&mut dyn Transaction) -> Result<bool, StoreError> + 'a;
 
-/// The rows inside one change, with what the change did so far.
-pub(super) trait Rows {
-    /// A value.
+/// An open write transaction. Reads see its earlier writes.
+pub(super) trait Transaction {
+    /// Reads a value.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
-    /// Sets a value and gives the length of the one before.
+    /// Sets a value, and returns the length of the previous one.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<Option<u64>, StoreError>;
-    /// Removes a value and gives its length.
+    /// Removes a value, and returns its length.
     fn delete(&mut self, key: &[u8]) -> Result<Option<u64>, StoreError>;
-    /// Remembers beside the rows what they are together.
-    fn count(&mut self, stats: StoreStats) -> Result<(), StoreError>;
+    /// Stores the number and total size of the rows.
+    fn set_stats(&mut self, stats: StoreStats) -> Result<(), StoreError>;
 }
 
-/// Free bytes of the disk that a path is on.
+/// Returns the free space on the disk that contains `path`, in bytes.
 pub(super) fn free_bytes(path: &std::path::Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))

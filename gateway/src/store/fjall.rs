@@ -1,7 +1,7 @@
-//! A folder with fjall: a journal and sorted tables, for disks that must take more rows per second than one tree does.
+//! The fjall storage engine, an LSM tree that sustains higher write rates than redb.
 //!
-//! It gives up earlier than redb: after a write that failed it takes no more until the process starts again, and a journal
-//! that was damaged at rest keeps the store closed.
+//! It is less tolerant of faults than redb. After a failed write it rejects all writes until the
+//! process restarts, and a damaged journal prevents the store from opening.
 
 use std::fmt::Debug;
 use std::io;
@@ -17,22 +17,22 @@ use weida_bridge::StoreError;
 use weida_bridge::store::{KeyRange, StoreStats};
 
 use super::SyncMode;
-use super::engine::{Change, Engine, Rows, free_bytes};
-use crate::store::make_folder;
+use super::engine::{Engine, Transaction, TransactionFn, free_bytes};
+use crate::store::create_private_dir;
 
 const CACHE_BYTES: u64 = 16 << 20;
 
-/// What makes a commit safe; tests look at the disk at this moment.
-pub(super) trait Disk: Debug + Send + Sync + 'static {
-    /// Returns when everything committed so far is on the disk.
+/// The sync step of a commit, which tests replace to observe the files.
+pub(super) trait JournalSync: Debug + Send + Sync + 'static {
+    /// Returns once all commits so far are on disk.
     fn sync(&self, database: &SingleWriterTxDatabase) -> Result<(), ::fjall::Error>;
 }
 
-/// The disk as it is.
+/// Syncs according to the configured mode.
 #[derive(Debug)]
-pub(super) struct RealDisk(pub(super) SyncMode);
+pub(super) struct DiskSync(pub(super) SyncMode);
 
-impl Disk for RealDisk {
+impl JournalSync for DiskSync {
     fn sync(&self, database: &SingleWriterTxDatabase) -> Result<(), ::fjall::Error> {
         database.persist(match self.0 {
             SyncMode::Group | SyncMode::Each => PersistMode::SyncData,
@@ -41,46 +41,46 @@ impl Disk for RealDisk {
     }
 }
 
-/// A store in one folder.
-pub(super) struct Fjall<D = RealDisk> {
+/// A fjall database in one directory.
+pub(super) struct Fjall<D = DiskSync> {
     folder: PathBuf,
-    disk: D,
+    syncer: D,
     database: SingleWriterTxDatabase,
     rows: SingleWriterTxKeyspace,
     counts: SingleWriterTxKeyspace,
 }
 
 impl Fjall {
-    /// Opens the folder, or makes it.
+    /// Opens or creates the database.
     pub(super) fn open(folder: &Path, sync: SyncMode) -> Result<Self, StoreError> {
-        Self::open_on(folder, RealDisk(sync))
+        Self::open_with(folder, DiskSync(sync))
     }
 }
 
-impl<D: Disk> Fjall<D> {
-    pub(super) fn open_on(folder: &Path, disk: D) -> Result<Self, StoreError> {
-        make_folder(folder).map_err(StoreError::Io)?;
+impl<D: JournalSync> Fjall<D> {
+    pub(super) fn open_with(folder: &Path, syncer: D) -> Result<Self, StoreError> {
+        create_private_dir(folder).map_err(StoreError::Io)?;
         let open = || {
             SingleWriterTxDatabase::builder(folder)
                 .cache_size(CACHE_BYTES)
                 .worker_threads(1)
                 .open()
         };
-        // It panics at some torn journals.
+        // fjall panics on some torn journals.
         let opened = catch_unwind(AssertUnwindSafe(open));
         let damaged = "the fjall journal is damaged: restore a backup, or move the directory away to start with an empty store";
         let database = opened
             .map_err(|_panic| StoreError::Io(io::Error::new(io::ErrorKind::InvalidData, damaged)))?
-            .map_err(failed)?;
+            .map_err(store_error)?;
         let table = |name| {
             database
                 .keyspace(name, KeyspaceCreateOptions::default)
-                .map_err(failed)
+                .map_err(store_error)
         };
         let (rows, counts) = (table("rows")?, table("counts")?);
         Ok(Self {
             folder: folder.to_owned(),
-            disk,
+            syncer,
             database,
             rows,
             counts,
@@ -88,7 +88,7 @@ impl<D: Disk> Fjall<D> {
     }
 }
 
-impl<D: Disk> Debug for Fjall<D> {
+impl<D: JournalSync> Debug for Fjall<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fjall")
             .field("folder", &self.folder)
@@ -96,9 +96,9 @@ impl<D: Disk> Debug for Fjall<D> {
     }
 }
 
-impl<D: Disk> Engine for Fjall<D> {
-    fn write(&self, change: &mut Change<'_>) -> Result<(), StoreError> {
-        let mut rows = OpenRows {
+impl<D: JournalSync> Engine for Fjall<D> {
+    fn write(&self, change: &mut TransactionFn<'_>) -> Result<(), StoreError> {
+        let mut rows = FjallTransaction {
             transaction: self.database.write_tx(),
             rows: &self.rows,
             counts: &self.counts,
@@ -107,12 +107,12 @@ impl<D: Disk> Engine for Fjall<D> {
             rows.transaction.rollback();
             return Ok(());
         }
-        rows.transaction.commit().map_err(failed)?;
-        self.disk.sync(&self.database).map_err(failed)
+        rows.transaction.commit().map_err(store_error)?;
+        self.syncer.sync(&self.database).map_err(store_error)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let value = self.rows.get(key).map_err(failed)?;
+        let value = self.rows.get(key).map_err(store_error)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -125,16 +125,18 @@ impl<D: Disk> Engine for Fjall<D> {
         found
             .take(limit)
             .map(|row| {
-                let (key, value) = row.into_inner().map_err(failed)?;
+                let (key, value) = row.into_inner().map_err(store_error)?;
                 Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
             })
             .collect()
     }
 
     fn stats(&self) -> Result<StoreStats, StoreError> {
-        let counted = self.counts.get("stats").map_err(failed)?;
-        let number = |at: usize| -> u64 {
-            let bytes = counted.as_ref().and_then(|it| it.get(at..at + 8));
+        let stored = self.counts.get("stats").map_err(store_error)?;
+        let number = |offset: usize| -> u64 {
+            let bytes = stored
+                .as_ref()
+                .and_then(|value| value.get(offset..offset + 8));
             bytes.map_or(0, |bytes| {
                 u64::from_be_bytes(bytes.try_into().expect("eight bytes"))
             })
@@ -149,26 +151,29 @@ impl<D: Disk> Engine for Fjall<D> {
         free_bytes(&self.folder)
     }
 
-    // It poisons itself.
-    fn distrust(&self) {}
+    // fjall poisons itself after a panic.
+    fn invalidate(&self) {}
 }
 
-struct OpenRows<'a> {
+struct FjallTransaction<'a> {
     transaction: SingleWriterWriteTx<'a>,
     rows: &'a SingleWriterTxKeyspace,
     counts: &'a SingleWriterTxKeyspace,
 }
 
-impl OpenRows<'_> {
+impl FjallTransaction<'_> {
     fn length(&self, key: &[u8]) -> Result<Option<u64>, StoreError> {
-        let length = self.transaction.size_of(self.rows, key).map_err(failed)?;
+        let length = self
+            .transaction
+            .size_of(self.rows, key)
+            .map_err(store_error)?;
         Ok(length.map(u64::from))
     }
 }
 
-impl Rows for OpenRows<'_> {
+impl Transaction for FjallTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let value = self.transaction.get(self.rows, key).map_err(failed)?;
+        let value = self.transaction.get(self.rows, key).map_err(store_error)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -186,7 +191,7 @@ impl Rows for OpenRows<'_> {
         Ok(before)
     }
 
-    fn count(&mut self, stats: StoreStats) -> Result<(), StoreError> {
+    fn set_stats(&mut self, stats: StoreStats) -> Result<(), StoreError> {
         let mut value = [0; 16];
         value[..8].copy_from_slice(&stats.entries.to_be_bytes());
         value[8..].copy_from_slice(&stats.bytes.to_be_bytes());
@@ -195,9 +200,9 @@ impl Rows for OpenRows<'_> {
     }
 }
 
-fn failed(error: ::fjall::Error) -> StoreError {
+fn store_error(error: ::fjall::Error) -> StoreError {
     match error {
-        // It takes nothing more after a failed journal write or sync.
+        // fjall rejects all writes after a failed journal write or sync.
         ::fjall::Error::Poisoned => StoreError::Closed,
         ::fjall::Error::Io(error) => StoreError::Io(error),
         error => StoreError::Io(io::Error::other(error)),

@@ -14,7 +14,7 @@ const QUARANTINE: &[u8] = b"X";
 
 /// The metrics of one store. They stay 0 with the `memory` engine.
 #[derive(Debug)]
-pub struct Meter {
+pub struct StoreMetrics {
     write_time: Histogram,
     sync_time: Histogram,
     batch_size: Histogram,
@@ -24,7 +24,7 @@ pub struct Meter {
     errors: [Counter; ERROR_KINDS.len()],
 }
 
-impl Meter {
+impl StoreMetrics {
     /// Creates the `store_*` series in `scope`.
     #[must_use]
     pub fn new(scope: &MetricsScope) -> Arc<Self> {
@@ -68,7 +68,8 @@ impl Meter {
         self.errors("corrupt").map(Counter::inc);
     }
 
-    /// Counts the rows that `batch` quarantines. Only a row's owner can tell that it is damaged.
+    /// Counts the rows that `batch` quarantines. Only the code that decodes a row can detect that
+    /// it is damaged.
     pub(super) fn record_quarantined(&self, batch: &Batch) {
         for write in batch.writes() {
             if matches!(write, Write::Put(key, _) if key.starts_with(QUARANTINE)) {

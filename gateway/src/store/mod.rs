@@ -1,17 +1,17 @@
-//! What outlives the process: engines behind [`weida_bridge::Store`] (`gateway.md` 12).
+//! The persistent storage engines behind [`weida_bridge::Store`].
 //!
 //! ```text
-//! adapters ──batch──> inbox (bounded) ──group──> writer thread ──one commit, one sync──> engine
-//!          <──answers after the sync────────────┘
-//!          ──get, scan──> the engine's last commit, on a blocking thread
+//! callers ──batch──> queue (bounded) ──group──> writer thread ──one commit, one sync──> engine
+//!         <──results, after the sync────────────┘
+//!         ──get, scan──> the engine's last commit, on a blocking thread
 //! ```
 //!
-//! | Question | File |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | When does a group close, and who is told what? | `writer` |
-//! | What does an engine have to do? | `engine` |
-//! | One file, pages with checksums | `redb`; what is read out of a damaged one: `redb/salvage` |
-//! | A journal and sorted tables, for disks that must take more rows per second | `fjall`, behind the feature `store-fjall` |
+//! | `writer` | Group commit and size limits |
+//! | `engine` | The interface that an engine implements |
+//! | `redb` | The default engine: one file with checksummed pages. `redb/salvage` recovers a damaged file |
+//! | `fjall` | An LSM tree for high write rates, behind the feature `store-fjall` |
 //!
 //! The engine `memory` is [`weida_bridge::MemoryStore`].
 
@@ -22,8 +22,8 @@ use std::sync::Arc;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{MemoryStore, Store, StoreError};
 
-pub use crate::config::{Engine, StoreSettings as Settings, SyncMode};
-pub use meter::Meter;
+pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};
+pub use meter::StoreMetrics;
 
 mod disk;
 mod engine;
@@ -36,20 +36,20 @@ mod tests;
 mod writer;
 
 /// Creates a folder and its parents, accessible only to the owner.
-pub(crate) fn make_folder(folder: &Path) -> std::io::Result<()> {
+pub(crate) fn create_private_dir(folder: &Path) -> std::io::Result<()> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(folder)
 }
 
-/// This store cannot be used.
-pub(crate) fn failed(settings: &Settings, source: StoreError) -> OpenError {
+/// Wraps an error with the path of the store.
+pub(crate) fn open_error(settings: &Settings, source: StoreError) -> OpenError {
     OpenError {
         path: settings.path.clone(),
         source,
     }
 }
 
-/// A store that cannot be used.
+/// An error while opening the store.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open the store at {}", path.display())]
 pub struct OpenError {
@@ -58,40 +58,44 @@ pub struct OpenError {
     source: StoreError,
 }
 
-/// Opens the store of these settings; a damaged one is repaired, and what cannot be read is put aside.
+/// Opens the configured store. A damaged redb file is moved aside, and its readable rows are copied
+/// to a new one.
 ///
-/// It reads the whole file to check it: about a second for each gigabyte.
+/// This verifies the whole file, which takes about a second per gigabyte.
 ///
 /// # Errors
-/// [`OpenError`] when the path cannot be used or another release wrote the store.
+/// Fails if the path cannot be used or the store has an incompatible format.
 pub fn open(settings: &Settings) -> Result<Arc<dyn Store>, OpenError> {
-    open_metered(settings, Meter::new(&MetricsScope::default()))
+    open_metered(settings, StoreMetrics::new(&MetricsScope::default()))
 }
 
-/// As [`open`], counted by `meter`.
+/// Like [`open`], and records metrics in `meter`.
 ///
 /// # Errors
-/// As [`open`].
-pub fn open_metered(settings: &Settings, meter: Arc<Meter>) -> Result<Arc<dyn Store>, OpenError> {
-    let failed = |source| failed(settings, source);
-    let rules = writer::Rules {
+/// Same as [`open`].
+pub fn open_metered(
+    settings: &Settings,
+    meter: Arc<StoreMetrics>,
+) -> Result<Arc<dyn Store>, OpenError> {
+    let to_error = |source| open_error(settings, source);
+    let config = writer::WriterConfig {
         meter,
-        ..writer::Rules::new(settings)
+        ..writer::WriterConfig::new(settings)
     };
     Ok(match settings.engine {
-        Engine::Memory => Arc::new(MemoryStore::new(u64::MAX, settings.max_bytes)),
-        Engine::Redb => {
+        StoreEngine::Memory => Arc::new(MemoryStore::new(u64::MAX, settings.max_bytes)),
+        StoreEngine::Redb => {
             let media = redb::FileMedia::new(settings.path.clone());
-            let engine = redb::Redb::open(media, settings.sync).map_err(failed)?;
+            let engine = redb::Redb::open(media, settings.sync).map_err(to_error)?;
             if engine.is_repaired {
-                rules.meter.record_damage();
+                config.meter.record_damage();
             }
-            Arc::new(disk::DiskStore::start(engine, rules).map_err(failed)?)
+            Arc::new(disk::DiskStore::start(engine, config).map_err(to_error)?)
         }
         #[cfg(any(test, feature = "store-fjall"))]
-        Engine::Fjall => {
-            let engine = fjall::Fjall::open(&settings.path, settings.sync).map_err(failed)?;
-            Arc::new(disk::DiskStore::start(engine, rules).map_err(failed)?)
+        StoreEngine::Fjall => {
+            let engine = fjall::Fjall::open(&settings.path, settings.sync).map_err(to_error)?;
+            Arc::new(disk::DiskStore::start(engine, config).map_err(to_error)?)
         }
     })
 }

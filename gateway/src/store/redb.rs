@@ -1,4 +1,5 @@
-//! One file with redb: a copy-on-write tree whose pages carry checksums. Nothing runs in the background.
+//! The redb storage engine: a copy-on-write B-tree with checksummed pages in one file, without
+//! background work.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,40 +18,41 @@ use weida_bridge::StoreError;
 use weida_bridge::store::{KeyRange, StoreStats};
 
 use super::SyncMode;
-use super::engine::{Change, Engine, Rows};
+use super::engine::{Engine, Transaction, TransactionFn};
 
 mod media;
 mod salvage;
 
-pub(super) use media::{FileMedia, Guarded, Media};
+pub(super) use media::{FileMedia, Media, SyncGuard};
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const COUNTS: TableDefinition<'_, &str, u64> = TableDefinition::new("counts");
 
-/// Pages kept in memory. The rest is the system's cache's.
+/// Size of redb's page cache. The operating system caches the rest.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// How long a file that failed is left alone before it is opened again.
+/// Delay before the file is reopened after an I/O error.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// A store in one file.
+/// A redb database in one file.
 #[derive(Debug)]
 pub(super) struct Redb<M> {
     media: M,
     sync: SyncMode,
-    /// The file that was found is aside, and this one has what could be read of it.
+    /// Whether the file was damaged and has been rebuilt from its readable rows.
     pub(super) is_repaired: bool,
     database: RwLock<Option<Database>>,
-    /// A write failed, so redb takes no more: the file has to be opened again.
+    /// Set after an I/O error. redb then rejects writes until the file is reopened.
     broken: AtomicBool,
     failed_at: Mutex<Option<Instant>>,
-    /// A sync failed. The system may have forgotten pages that it showed us as written, so nothing said from now on
-    /// would be true: this store is over until somebody looks at the disk and starts the process again.
+    /// Set after a failed sync. The kernel may have dropped pages that it reported as written, so
+    /// the store stays closed until the process restarts.
     sync_failed: Arc<AtomicBool>,
 }
 
 impl<M: Media> Redb<M> {
-    /// Opens the file, or makes it. Every page is checked; what a damaged file still gives is moved to a new one.
+    /// Opens or creates the file, and verifies every page. A damaged file is rebuilt from its
+    /// readable rows.
     pub(super) fn open(media: M, sync: SyncMode) -> Result<Self, StoreError> {
         let mut store = Self {
             media,
@@ -62,11 +64,11 @@ impl<M: Media> Redb<M> {
             sync_failed: Arc::default(),
         };
         let database = match store.open_database(true) {
-            Err(Opening::Damaged(what)) => {
+            Err(OpenFailure::Damaged(reason)) => {
                 store.is_repaired = true;
-                store.repair(&what)?
+                store.repair(&reason)?
             }
-            Err(Opening::Failed(error)) => return Err(error),
+            Err(OpenFailure::Failed(error)) => return Err(error),
             Ok(database) => database,
         };
         *store
@@ -76,51 +78,55 @@ impl<M: Media> Redb<M> {
         Ok(store)
     }
 
-    fn open_database(&self, check: bool) -> Result<Database, Opening> {
+    fn open_database(&self, check: bool) -> Result<Database, OpenFailure> {
         let file = self.media.open().map_err(StoreError::Io)?;
-        let file = Guarded {
+        let file = SyncGuard {
             file,
             syncs: self.sync != SyncMode::Off,
             sync_failed: Arc::clone(&self.sync_failed),
         };
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES);
-        // Without this, damage at rest is met later, in the middle of something.
+        // Detect corruption now instead of in the middle of an operation.
         builder.set_check_integrity_on_open(check);
-        // It is meant to answer `Corrupted`; some damage makes it panic.
+        // redb should return `Corrupted`, but some damage makes it panic.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.create_with_backend(file)));
         let database = match opened {
-            Err(_) => return Err(Opening::Damaged("the storage engine panicked".to_owned())),
-            Ok(Err(DatabaseError::Storage(StorageError::Corrupted(what)))) => {
-                return Err(Opening::Damaged(what));
+            Err(_) => {
+                return Err(OpenFailure::Damaged(
+                    "the storage engine panicked".to_owned(),
+                ));
             }
-            Ok(Err(error)) => return Err(Opening::Failed(failed(error))),
+            Ok(Err(DatabaseError::Storage(StorageError::Corrupted(reason)))) => {
+                return Err(OpenFailure::Damaged(reason));
+            }
+            Ok(Err(error)) => return Err(OpenFailure::Failed(store_error(error))),
             Ok(Ok(database)) => database,
         };
-        make_tables(&database)?;
+        create_tables(&database)?;
         Ok(database)
     }
 
-    /// Puts the damaged file aside and begins a new one with every row that can still be read.
-    fn repair(&self, what: &str) -> Result<Database, StoreError> {
-        let (aside, name) = self.media.set_aside().map_err(StoreError::Io)?;
+    /// Moves the damaged file aside, and copies its readable rows to a new one.
+    fn repair(&self, reason: &str) -> Result<Database, StoreError> {
+        let (damaged, name) = self.media.set_aside().map_err(StoreError::Io)?;
         let database = self.open_database(false).map_err(|error| match error {
-            Opening::Failed(error) => error,
-            Opening::Damaged(what) => StoreError::Io(io::Error::other(what)),
+            OpenFailure::Failed(error) => error,
+            OpenFailure::Damaged(reason) => StoreError::Io(io::Error::other(reason)),
         })?;
-        let saved = salvage::copy(aside, &database)?;
+        let salvaged = salvage::copy(damaged, &database)?;
         warn!(
             code = "STO004",
-            damage = what,
-            rows = saved.rows,
-            gaps = saved.gaps,
-            aside = name,
+            damage = reason,
+            rows = salvaged.rows,
+            gaps = salvaged.gaps,
+            damaged = name,
             "store was damaged, copied the readable records to a new file"
         );
         Ok(database)
     }
 
-    /// The open file; opens it again if it failed some time ago.
+    /// Returns the open database, after reopening it if an earlier operation failed.
     fn database(&self) -> Result<OpenDatabase<'_>, StoreError> {
         if self.sync_failed.load(Ordering::Acquire) {
             return Err(StoreError::Closed);
@@ -141,7 +147,7 @@ impl<M: Media> Redb<M> {
             .write()
             .unwrap_or_else(PoisonError::into_inner);
         if !self.broken.load(Ordering::Acquire) {
-            return Ok(()); // another thread did it while we waited
+            return Ok(()); // Another thread reopened it while this one waited.
         }
         let now = Instant::now();
         let mut failed_at = self
@@ -156,10 +162,10 @@ impl<M: Media> Redb<M> {
             )));
         }
         *failed_at = Some(now);
-        *slot = None; // one at a time has the file
+        *slot = None; // Close the old handle first.
         let database = self.open_database(false).map_err(|error| match error {
-            Opening::Failed(error) => error,
-            Opening::Damaged(what) => StoreError::Io(io::Error::other(what)),
+            OpenFailure::Failed(error) => error,
+            OpenFailure::Damaged(reason) => StoreError::Io(io::Error::other(reason)),
         })?;
         *slot = Some(database);
         self.broken.store(false, Ordering::Release);
@@ -168,57 +174,57 @@ impl<M: Media> Redb<M> {
         Ok(())
     }
 
-    fn noted<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    fn invalidate_on_io_error<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         if matches!(result, Err(StoreError::Io(_))) {
-            self.distrust();
+            self.invalidate();
         }
         result
     }
 }
 
 impl<M: Media> Engine for Redb<M> {
-    fn write(&self, change: &mut Change<'_>) -> Result<(), StoreError> {
+    fn write(&self, change: &mut TransactionFn<'_>) -> Result<(), StoreError> {
         let database = self.database()?;
         let mut write = || {
-            let transaction = database.get().begin_write().map_err(failed)?;
-            let mut rows = OpenRows {
-                rows: transaction.open_table(ROWS).map_err(failed)?,
-                counts: transaction.open_table(COUNTS).map_err(failed)?,
+            let transaction = database.get().begin_write().map_err(store_error)?;
+            let mut rows = RedbTransaction {
+                rows: transaction.open_table(ROWS).map_err(store_error)?,
+                counts: transaction.open_table(COUNTS).map_err(store_error)?,
             };
             let commits = change(&mut rows)?;
             drop(rows);
             if commits {
-                transaction.commit().map_err(failed)
+                transaction.commit().map_err(store_error)
             } else {
-                transaction.abort().map_err(failed)
+                transaction.abort().map_err(store_error)
             }
         };
-        self.noted(write())
+        self.invalidate_on_io_error(write())
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let database = self.database()?;
         let read = || {
-            let transaction = database.get().begin_read().map_err(failed)?;
-            let rows = transaction.open_table(ROWS).map_err(failed)?;
-            let value = rows.get(key).map_err(failed)?;
+            let transaction = database.get().begin_read().map_err(store_error)?;
+            let rows = transaction.open_table(ROWS).map_err(store_error)?;
+            let value = rows.get(key).map_err(store_error)?;
             Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
         };
-        self.noted(read())
+        self.invalidate_on_io_error(read())
     }
 
     fn scan(&self, range: &KeyRange, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let database = self.database()?;
         let read = || {
-            let transaction = database.get().begin_read().map_err(failed)?;
-            let rows = transaction.open_table(ROWS).map_err(failed)?;
+            let transaction = database.get().begin_read().map_err(store_error)?;
+            let rows = transaction.open_table(ROWS).map_err(store_error)?;
             let found = match &range.end {
                 Some(end) => rows.range::<&[u8]>(&*range.start..&**end),
                 None => rows.range::<&[u8]>(&*range.start..),
             };
             let mut out = Vec::new();
-            for row in found.map_err(failed)?.take(limit) {
-                let (key, value) = row.map_err(failed)?;
+            for row in found.map_err(store_error)?.take(limit) {
+                let (key, value) = row.map_err(store_error)?;
                 out.push((
                     Bytes::copy_from_slice(key.value()),
                     Bytes::copy_from_slice(value.value()),
@@ -226,16 +232,16 @@ impl<M: Media> Engine for Redb<M> {
             }
             Ok(out)
         };
-        self.noted(read())
+        self.invalidate_on_io_error(read())
     }
 
     fn stats(&self) -> Result<StoreStats, StoreError> {
         let database = self.database()?;
         let read = || {
-            let transaction = database.get().begin_read().map_err(failed)?;
-            let counts = transaction.open_table(COUNTS).map_err(failed)?;
+            let transaction = database.get().begin_read().map_err(store_error)?;
+            let counts = transaction.open_table(COUNTS).map_err(store_error)?;
             let count = |name| -> Result<u64, StoreError> {
-                let count = counts.get(name).map_err(failed)?;
+                let count = counts.get(name).map_err(store_error)?;
                 Ok(count.map_or(0, |count| count.value()))
             };
             Ok(StoreStats {
@@ -243,14 +249,14 @@ impl<M: Media> Engine for Redb<M> {
                 bytes: count("bytes")?,
             })
         };
-        self.noted(read())
+        self.invalidate_on_io_error(read())
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
         self.media.free_bytes()
     }
 
-    fn distrust(&self) {
+    fn invalidate(&self) {
         let mut failed_at = self
             .failed_at
             .lock()
@@ -269,67 +275,67 @@ impl OpenDatabase<'_> {
     }
 }
 
-struct OpenRows<'txn> {
+struct RedbTransaction<'txn> {
     rows: Table<'txn, &'static [u8], &'static [u8]>,
     counts: Table<'txn, &'static str, u64>,
 }
 
-impl Rows for OpenRows<'_> {
+impl Transaction for RedbTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let value = self.rows.get(key).map_err(failed)?;
+        let value = self.rows.get(key).map_err(store_error)?;
         Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<Option<u64>, StoreError> {
-        let before = self.rows.insert(key, value).map_err(failed)?;
+        let before = self.rows.insert(key, value).map_err(store_error)?;
         Ok(before.map(|before| before.value().len() as u64))
     }
 
     fn delete(&mut self, key: &[u8]) -> Result<Option<u64>, StoreError> {
-        let before = self.rows.remove(key).map_err(failed)?;
+        let before = self.rows.remove(key).map_err(store_error)?;
         Ok(before.map(|before| before.value().len() as u64))
     }
 
-    fn count(&mut self, stats: StoreStats) -> Result<(), StoreError> {
+    fn set_stats(&mut self, stats: StoreStats) -> Result<(), StoreError> {
         for (name, count) in [("entries", stats.entries), ("bytes", stats.bytes)] {
-            self.counts.insert(name, count).map_err(failed)?;
+            self.counts.insert(name, count).map_err(store_error)?;
         }
         Ok(())
     }
 }
 
-/// Why a file did not open.
-enum Opening {
+/// An error while opening the database file.
+enum OpenFailure {
     Damaged(String),
     Failed(StoreError),
 }
 
-impl From<StoreError> for Opening {
+impl From<StoreError> for OpenFailure {
     fn from(error: StoreError) -> Self {
         Self::Failed(error)
     }
 }
 
-/// Readers need the tables to be there.
-fn make_tables(database: &Database) -> Result<(), StoreError> {
-    let there = database.begin_read().map_err(failed)?;
+/// Creates the tables, which read transactions require.
+fn create_tables(database: &Database) -> Result<(), StoreError> {
+    let transaction = database.begin_read().map_err(store_error)?;
     if !matches!(
-        there.open_table(COUNTS),
+        transaction.open_table(COUNTS),
         Err(TableError::TableDoesNotExist(_))
     ) {
         return Ok(());
     }
-    let transaction = database.begin_write().map_err(failed)?;
-    transaction.open_table(ROWS).map_err(failed)?;
-    transaction.open_table(COUNTS).map_err(failed)?;
-    transaction.commit().map_err(failed)
+    let transaction = database.begin_write().map_err(store_error)?;
+    transaction.open_table(ROWS).map_err(store_error)?;
+    transaction.open_table(COUNTS).map_err(store_error)?;
+    transaction.commit().map_err(store_error)
 }
 
-/// redb's errors, as far as a caller can do something about them: all of them are the medium's.
-fn failed(error: impl Into<::redb::Error>) -> StoreError {
+/// Maps a redb error. Callers handle all of them as I/O errors.
+fn store_error(error: impl Into<::redb::Error>) -> StoreError {
     StoreError::Io(match error.into() {
         ::redb::Error::Io(error) => error,
-        ::redb::Error::Corrupted(what) => io::Error::new(io::ErrorKind::InvalidData, what),
+        ::redb::Error::Corrupted(reason) => io::Error::new(io::ErrorKind::InvalidData, reason),
         error => io::Error::other(error),
     })
 }

@@ -1,4 +1,4 @@
-//! The writer thread: gathers what waits into groups, and gives each group one commit.
+//! The writer thread, which groups queued requests and commits each group with one sync.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,24 +13,24 @@ use tracing::{error, info, warn};
 use weida_bridge::StoreError;
 use weida_bridge::store::{Batch, StoreStats, Write};
 
-use super::engine::{Engine, Rows};
-use super::{Meter, Settings, SyncMode};
+use super::engine::{Engine, Transaction};
+use super::{Settings, StoreMetrics, SyncMode};
 use weida_bridge::metrics::MetricsScope;
 
-/// The most operations in one commit.
+/// Maximum number of operations in one commit.
 const GROUP_OPERATIONS: usize = 1024;
 
-/// Bounds and habits of the writer.
+/// The limits and metrics of the writer thread.
 #[derive(Debug, Clone)]
-pub(super) struct Rules {
+pub(super) struct WriterConfig {
     pub(super) group_operations: usize,
     pub(super) group_max_delay: Duration,
     pub(super) max_bytes: u64,
     pub(super) min_free_disk: u64,
-    pub(super) meter: Arc<Meter>,
+    pub(super) meter: Arc<StoreMetrics>,
 }
 
-impl Rules {
+impl WriterConfig {
     pub(super) fn new(settings: &Settings) -> Self {
         Self {
             group_operations: match settings.sync {
@@ -40,40 +40,40 @@ impl Rules {
             group_max_delay: settings.group_max_delay,
             max_bytes: settings.max_bytes,
             min_free_disk: settings.min_free_disk,
-            meter: Meter::new(&MetricsScope::default()),
+            meter: StoreMetrics::new(&MetricsScope::default()),
         }
     }
 }
 
-/// Something that waits for the writer.
+/// A queued request to the writer thread.
 #[derive(Debug)]
 pub(super) struct Request {
-    pub(super) work: Work,
-    pub(super) answer: oneshot::Sender<Result<Answer, StoreError>>,
+    pub(super) operation: Operation,
+    pub(super) reply: oneshot::Sender<Result<WriteResult, StoreError>>,
     pub(super) arrived: Instant,
-    /// Its part of the inbox, free again when it is answered.
-    pub(super) room: OwnedSemaphorePermit,
+    /// The request's share of the queue capacity, released on completion.
+    pub(super) permit: OwnedSemaphorePermit,
 }
 
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum Operation {
     Batch(Batch),
     Swap {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
     },
-    /// Nothing of its own: waits for what came before.
+    /// Writes nothing, and completes after all earlier requests.
     Sync,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum WriteResult {
     Written,
     Differs(Option<Bytes>),
 }
 
-impl Work {
+impl Operation {
     fn operations(&self) -> usize {
         match self {
             Self::Batch(batch) => batch.len().max(1),
@@ -82,35 +82,35 @@ impl Work {
     }
 }
 
-/// Serves the inbox until everybody who could write is gone.
-pub(super) fn run<E: Engine>(engine: &Arc<E>, rules: &Rules, inbox: &Receiver<Request>) {
-    let mut health = Health::default();
-    while let Ok(first) = inbox.recv() {
-        let group = gather(first, rules, inbox);
-        let ended = catch_unwind(AssertUnwindSafe(|| commit(&**engine, rules, &group)));
-        let results = ended.unwrap_or_else(|_| {
-            engine.distrust();
+/// Processes requests until all senders are dropped.
+pub(super) fn run<E: Engine>(engine: &Arc<E>, config: &WriterConfig, queue: &Receiver<Request>) {
+    let mut health = HealthLog::default();
+    while let Ok(first) = queue.recv() {
+        let group = collect_group(first, config, queue);
+        let outcome = catch_unwind(AssertUnwindSafe(|| commit(&**engine, config, &group)));
+        let results = outcome.unwrap_or_else(|_| {
+            engine.invalidate();
             Err(StoreError::Io(std::io::Error::other(
                 "the storage engine panicked",
             )))
         });
-        health.note(&results);
+        health.record(&results);
         match &results {
             Ok(results) => {
                 let refused = results.iter().filter_map(|result| result.as_ref().err());
-                refused.for_each(|error| rules.meter.record_error(error));
+                refused.for_each(|error| config.meter.record_error(error));
             }
-            Err(error) => rules.meter.record_error(error),
+            Err(error) => config.meter.record_error(error),
         }
         match results {
             Ok(results) => {
                 for (request, result) in group.into_iter().zip(results) {
-                    request.end(result);
+                    request.complete(result);
                 }
             }
             Err(error) => {
                 for request in group {
-                    request.end(Err(error.again()));
+                    request.complete(Err(error.duplicate()));
                 }
             }
         }
@@ -118,27 +118,27 @@ pub(super) fn run<E: Engine>(engine: &Arc<E>, rules: &Rules, inbox: &Receiver<Re
 }
 
 impl Request {
-    fn end(self, result: Result<Answer, StoreError>) {
-        drop(self.room);
-        let _: Result<(), _> = self.answer.send(result); // nobody waits: the write is what it is
+    fn complete(self, result: Result<WriteResult, StoreError>) {
+        drop(self.permit);
+        let _: Result<(), _> = self.reply.send(result); // The caller may no longer be waiting.
     }
 }
 
-/// What one commit will serve: everything that waits, up to a bound; one alone does not wait for company.
-fn gather(first: Request, rules: &Rules, inbox: &Receiver<Request>) -> Vec<Request> {
-    let mut operations = first.work.operations();
-    // A write that waited behind the last commit is as old as that commit took: on a slow disk no time is added.
-    let close_at = first.arrived + rules.group_max_delay;
+/// Collects the requests for one commit, up to the group limits. A single request is not delayed.
+fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request>) -> Vec<Request> {
+    let mut operations = first.operation.operations();
+    // The delay counts from arrival, so a request that waited behind a slow commit waits no longer.
+    let close_at = first.arrived + config.group_max_delay;
     let mut group = vec![first];
-    while operations < rules.group_operations {
-        let next = match inbox.try_recv() {
+    while operations < config.group_operations {
+        let next = match queue.try_recv() {
             Ok(next) => Ok(next),
             Err(_) if group.len() == 1 => break,
-            Err(_) => inbox.recv_timeout(close_at.saturating_duration_since(Instant::now())),
+            Err(_) => queue.recv_timeout(close_at.saturating_duration_since(Instant::now())),
         };
         match next {
             Ok(next) => {
-                operations += next.work.operations();
+                operations += next.operation.operations();
                 group.push(next);
             }
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
@@ -147,76 +147,76 @@ fn gather(first: Request, rules: &Rules, inbox: &Receiver<Request>) -> Vec<Reque
     group
 }
 
-/// One result for each request of the group, or one error for all of them.
+/// Commits a group. Returns one result per request, or one error for all of them.
 fn commit<E: Engine>(
     engine: &E,
-    rules: &Rules,
+    config: &WriterConfig,
     group: &[Request],
-) -> Result<Vec<Result<Answer, StoreError>>, StoreError> {
+) -> Result<Vec<Result<WriteResult, StoreError>>, StoreError> {
     let free = engine.free_bytes().map_err(StoreError::Io)?;
-    let mut room = Room {
-        rules,
+    let mut usage = SpaceTracker {
+        config,
         free,
-        held: engine.stats()?,
+        stats: engine.stats()?,
     };
     let mut results = Vec::with_capacity(group.len());
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut written = None;
     engine.write(&mut |rows| {
         results.clear();
         let mut changed = false;
         for request in group {
-            let result = match &request.work {
-                Work::Batch(batch) => room.write(rows, batch)?,
-                Work::Swap { key, expected, new } => {
+            let result = match &request.operation {
+                Operation::Batch(batch) => usage.write(rows, batch)?,
+                Operation::Swap { key, expected, new } => {
                     let found = rows.get(key)?;
                     if found == *expected {
                         let batch = match new {
                             Some(value) => Batch::new().put(key.clone(), value.clone()),
                             None => Batch::new().delete(key.clone()),
                         };
-                        room.write(rows, &batch)?
+                        usage.write(rows, &batch)?
                     } else {
-                        Ok(Answer::Differs(found))
+                        Ok(WriteResult::Differs(found))
                     }
                 }
-                Work::Sync => Ok(Answer::Written),
+                Operation::Sync => Ok(WriteResult::Written),
             };
-            changed |= matches!(result, Ok(Answer::Written))
-                && !matches!(&request.work, Work::Sync)
-                && !matches!(&request.work, Work::Batch(batch) if batch.is_empty());
+            changed |= matches!(result, Ok(WriteResult::Written))
+                && !matches!(&request.operation, Operation::Sync)
+                && !matches!(&request.operation, Operation::Batch(batch) if batch.is_empty());
             results.push(result);
         }
         if changed {
-            rows.count(room.held)?;
+            rows.set_stats(usage.stats)?;
             written = Some(Instant::now());
         }
         Ok(changed)
     })?;
     if let Some(written) = written {
-        let meter = &rules.meter;
-        meter.record_commit(written - begun, written.elapsed(), group.len());
-        meter.record_usage(room.held, free);
+        let meter = &config.meter;
+        meter.record_commit(written - start, written.elapsed(), group.len());
+        meter.record_usage(usage.stats, free);
     }
     Ok(results)
 }
 
-/// What fits, and what is held.
-struct Room<'a> {
-    rules: &'a Rules,
+/// Tracks the store's size during a commit, and enforces its limits.
+struct SpaceTracker<'a> {
+    config: &'a WriterConfig,
     free: u64,
-    held: StoreStats,
+    stats: StoreStats,
 }
 
-impl Room<'_> {
-    /// Writes a batch, or refuses it whole. The outer error is the engine's.
+impl SpaceTracker<'_> {
+    /// Applies or rejects a whole batch. The outer error is an engine failure.
     fn write(
         &mut self,
-        rows: &mut dyn Rows,
+        rows: &mut dyn Transaction,
         batch: &Batch,
-    ) -> Result<Result<Answer, StoreError>, StoreError> {
-        if let Err(refused) = self.admit(rows, batch)? {
-            return Ok(Err(refused));
+    ) -> Result<Result<WriteResult, StoreError>, StoreError> {
+        if let Err(error) = self.admit(rows, batch)? {
+            return Ok(Err(error));
         }
         for write in batch.writes() {
             let (key, before, after) = match write {
@@ -225,27 +225,32 @@ impl Room<'_> {
             };
             let key = key.len() as u64;
             if let Some(before) = before {
-                self.held.entries -= 1;
-                self.held.bytes -= key + before;
+                self.stats.entries -= 1;
+                self.stats.bytes -= key + before;
             }
             if let Some(after) = after {
-                self.held.entries += 1;
-                self.held.bytes += key + after;
+                self.stats.entries += 1;
+                self.stats.bytes += key + after;
             }
         }
-        Ok(Ok(Answer::Written))
+        Ok(Ok(WriteResult::Written))
     }
 
-    /// Near a bound it looks at what the batch replaces: a full store takes whatever does not make it larger.
-    fn admit(&self, rows: &dyn Rows, batch: &Batch) -> Result<Result<(), StoreError>, StoreError> {
-        let most = self.held.bytes.saturating_add(batch.bytes() as u64);
-        let least = match batch.may_use_reserve() {
-            true => self.rules.min_free_disk / 2,
-            false => self.rules.min_free_disk,
+    /// Checks the size limits. Near a limit it computes the net change, because a full store still
+    /// accepts batches that do not grow it.
+    fn admit(
+        &self,
+        rows: &dyn Transaction,
+        batch: &Batch,
+    ) -> Result<Result<(), StoreError>, StoreError> {
+        let upper_bound = self.stats.bytes.saturating_add(batch.bytes() as u64);
+        let min_free = match batch.may_use_reserve() {
+            true => self.config.min_free_disk / 2,
+            false => self.config.min_free_disk,
         };
-        let disk_is_low = self.free < least;
-        let max_bytes = batch.bound(self.rules.max_bytes);
-        if most <= max_bytes && !disk_is_low {
+        let disk_is_low = self.free < min_free;
+        let max_bytes = batch.bound(self.config.max_bytes);
+        if upper_bound <= max_bytes && !disk_is_low {
             return Ok(Ok(()));
         }
         let mut last = BTreeMap::new();
@@ -255,13 +260,13 @@ impl Room<'_> {
                 Write::Delete(key) => last.insert(key, None),
             };
         }
-        let mut bytes = self.held.bytes;
+        let mut bytes = self.stats.bytes;
         for (key, after) in last {
             let size = |value: usize| (key.len() + value) as u64;
             bytes += after.map_or(0, size);
             bytes -= rows.get(key)?.map_or(0, |before| size(before.len()));
         }
-        Ok(if bytes <= self.held.bytes.saturating_add(batch.grace()) {
+        Ok(if bytes <= self.stats.bytes.saturating_add(batch.grace()) {
             Ok(())
         } else if bytes > max_bytes {
             Err(StoreError::Full {
@@ -272,7 +277,7 @@ impl Room<'_> {
         } else if disk_is_low {
             Err(StoreError::DiskFull {
                 free_bytes: self.free,
-                min_free_bytes: least,
+                min_free_bytes: min_free,
             })
         } else {
             Ok(())
@@ -280,18 +285,19 @@ impl Room<'_> {
     }
 }
 
-/// What the log was told last: a state is told when it begins and when it ends, not for each write.
+/// Logs changes of the store's health, instead of every failed write.
 #[derive(Debug, Default)]
-struct Health {
+struct HealthLog {
     failing: bool,
-    refusal_told: Option<Instant>,
+    full_logged_at: Option<Instant>,
 }
 
-/// A full store refuses and takes in turns, as rows come and go: one line now and then says so.
-const REFUSALS_TOLD_EVERY: Duration = Duration::from_secs(60);
+/// Minimum time between two "store is full" warnings. A full store alternates between accepting and
+/// rejecting writes.
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Health {
-    fn note(&mut self, results: &Result<Vec<Result<Answer, StoreError>>, StoreError>) {
+impl HealthLog {
+    fn record(&mut self, results: &Result<Vec<Result<WriteResult, StoreError>>, StoreError>) {
         let results = match results {
             Ok(results) => results,
             Err(failure) => {
@@ -308,12 +314,12 @@ impl Health {
             info!(code = "STO002", "store writes recovered");
         }
         let now = Instant::now();
-        let quiet = |told: Instant| now.duration_since(told) < REFUSALS_TOLD_EVERY;
-        if let Some(refused) = results.iter().find_map(|result| result.as_ref().err())
-            && !self.refusal_told.is_some_and(quiet)
+        let is_recent = |logged_at: Instant| now.duration_since(logged_at) < FULL_WARNING_INTERVAL;
+        if let Some(error) = results.iter().find_map(|result| result.as_ref().err())
+            && !self.full_logged_at.is_some_and(is_recent)
         {
-            self.refusal_told = Some(now);
-            warn!(code = "STO003", reason = %refused, "store is full, rejecting new data");
+            self.full_logged_at = Some(now);
+            warn!(code = "STO003", reason = %error, "store is full, rejecting new data");
         }
     }
 }

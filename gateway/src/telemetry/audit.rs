@@ -1,12 +1,13 @@
-//! The audit log: who changed what, who was refused, one JSON object a line. Each line names the SHA-256 of the one before it, so
-//! that a line that was taken out or changed shows. [gateway 11]
+//! The audit log of changes and rejected requests, with one JSON object per line.
 //!
-//! A thread of its own writes: a disk that hangs holds nobody up.
+//! Each line contains the SHA-256 of the previous one, so that a removed or modified line is
+//! detectable. A dedicated thread writes the lines, so a hung disk blocks no caller.
 //!
 //! # Limits
-//! 1024 lines wait for the disk; what finds no place is counted, and the next line that is written says how many there were. A line has
-//! at most 8 KiB. Of refusals 60 a minute are written, and the next one says how many were not: strangers must not push out what operators
-//! did.
+//! Up to 1024 lines are queued. Further ones are dropped, and the next written line has their
+//! count. A line is at most 8 KiB. At most 60 rejections are written per minute, so that
+//! unauthenticated clients cannot displace operator actions. The next rejection has the count of
+//! the omitted ones.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -21,99 +22,99 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::config::{AuditSettings, AuditTo};
+use crate::config::{AuditDestination, AuditSettings};
 
-/// Lines that wait for the disk.
-const WAITING: usize = 1024;
-/// Longest line.
-const MAX_LINE: usize = 8 << 10;
-/// How long an end waits for the last lines.
-const LAST_LINES: Duration = Duration::from_secs(1);
-/// Refusals written within [`MINUTE`].
-const REFUSALS: u64 = 60;
+/// Maximum number of queued lines.
+const QUEUE_LINES: usize = 1024;
+/// Maximum length of a line, in bytes.
+const MAX_LINE_BYTES: usize = 8 << 10;
+/// How long closing waits for the queued lines.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of rejections written per [`MINUTE`].
+const MAX_REJECTIONS: u64 = 60;
 const MINUTE: Duration = Duration::from_secs(60);
-/// `prev` of the very first line.
-const NOTHING: &str = "";
+/// The `prev` field of the first line.
+const FIRST_PREV: &str = "";
 
-/// What is written down.
+/// A handle to the audit log.
 #[derive(Debug, Default)]
-pub struct Audit {
+pub struct AuditLog {
     writer: Mutex<Option<Writer>>,
     written: Arc<AtomicU64>,
     lost: Arc<AtomicU64>,
-    refusals: Mutex<Refusals>,
+    rejections: Mutex<RejectionWindow>,
     file: Option<PathBuf>,
 }
 
-/// Refusals of this minute.
+/// The rejections of the current minute.
 #[derive(Debug, Default)]
-struct Refusals {
+struct RejectionWindow {
     since: Option<Instant>,
     written: u64,
-    left_out: u64,
+    omitted: u64,
 }
 
 #[derive(Debug)]
 struct Writer {
     lines: SyncSender<Map<String, Value>>,
-    /// Its sender goes when the thread has written everything.
+    /// Disconnects when the thread has written everything.
     done: Receiver<()>,
 }
 
-impl Audit {
-    /// Goes on where the file ends, or begins one.
+impl AuditLog {
+    /// Opens or creates the log, and starts its writer thread.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or no thread can be had.
+    /// Fails if the file cannot be read or written, or the thread cannot be spawned.
     pub fn open(settings: &AuditSettings) -> io::Result<Self> {
-        let (lines, waiting) = sync_channel::<Map<String, Value>>(WAITING);
-        let (ends, done) = sync_channel(1);
+        let (lines, queue) = sync_channel::<Map<String, Value>>(QUEUE_LINES);
+        let (done_tx, done) = sync_channel(1);
         let (written, lost) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
-        let mut book = match &settings.to {
-            AuditTo::File(path) => Book::open(path, settings)?,
-            AuditTo::Stderr => Book::on_stderr(),
+        let mut chain = match &settings.to {
+            AuditDestination::File(path) => ChainWriter::open(path, settings)?,
+            AuditDestination::Stderr => ChainWriter::stderr(),
         };
-        let (counted, missing) = (Arc::clone(&written), Arc::clone(&lost));
+        let (written_count, lost_count) = (Arc::clone(&written), Arc::clone(&lost));
         std::thread::Builder::new()
             .name("audit".into())
             .spawn(move || {
-                let _ends: SyncSender<()> = ends;
-                let mut told = 0;
-                while let Ok(mut line) = waiting.recv() {
-                    let now = missing.load(Ordering::Relaxed);
-                    if now > told {
-                        line.insert("lost_before".into(), (now - told).into());
+                let _done_tx: SyncSender<()> = done_tx;
+                let mut reported = 0;
+                while let Ok(mut line) = queue.recv() {
+                    let lost_total = lost_count.load(Ordering::Relaxed);
+                    if lost_total > reported {
+                        line.insert("lost_before".into(), (lost_total - reported).into());
                     }
-                    if let Err(error) = book.write(line) {
-                        missing.fetch_add(1, Ordering::Relaxed);
+                    if let Err(error) = chain.write(line) {
+                        lost_count.fetch_add(1, Ordering::Relaxed);
                         warn!(code = "AUD002", err = %error, "failed to write audit log entry");
                         continue;
                     }
-                    told = now;
-                    counted.fetch_add(1, Ordering::Relaxed);
+                    reported = lost_total;
+                    written_count.fetch_add(1, Ordering::Relaxed);
                 }
             })?;
         Ok(Self {
             writer: Mutex::new(Some(Writer { lines, done })),
             written,
             lost,
-            refusals: Mutex::default(),
+            rejections: Mutex::default(),
             file: match &settings.to {
-                AuditTo::File(path) => Some(path.clone()),
-                AuditTo::Stderr => None,
+                AuditDestination::File(path) => Some(path.clone()),
+                AuditDestination::Stderr => None,
             },
         })
     }
 
-    /// Writes one line: what happened, who did it, and what else there is to say.
-    pub fn note(&self, event: &str, who: &str, more: Value) {
+    /// Records an event, the principal that caused it, and the fields of `details`.
+    pub fn record(&self, event: &str, principal: &str, details: Value) {
         let mut line = Map::new();
         let now = humantime::format_rfc3339_micros(SystemTime::now());
         line.insert("ts".into(), now.to_string().into());
         line.insert("event".into(), event.into());
-        line.insert("who".into(), who.into());
-        if let Value::Object(more) = more {
-            line.extend(more);
+        line.insert("who".into(), principal.into());
+        if let Value::Object(details) = details {
+            line.extend(details);
         }
         let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(writer) = &*writer
@@ -123,50 +124,54 @@ impl Audit {
         }
     }
 
-    /// Writes that somebody was told no, while there are not too many of them.
-    pub fn refusal(&self, event: &str, who: &str, mut more: Value) {
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Records a rejected request, subject to the rate limit.
+    pub fn record_rejection(&self, event: &str, principal: &str, mut details: Value) {
+        let mut rejections = self
+            .rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if refusals.since.is_none_or(|since| now >= since + MINUTE) {
-            (refusals.since, refusals.written) = (Some(now), 0);
+        if rejections.since.is_none_or(|since| now >= since + MINUTE) {
+            (rejections.since, rejections.written) = (Some(now), 0);
         }
-        if refusals.written == REFUSALS {
-            refusals.left_out += 1;
+        if rejections.written == MAX_REJECTIONS {
+            rejections.omitted += 1;
             return;
         }
-        refusals.written += 1;
-        let left_out = std::mem::take(&mut refusals.left_out);
-        drop(refusals);
-        if let Some(more) = more.as_object_mut().filter(|_| left_out > 0) {
-            more.insert("left_out_before".into(), left_out.into());
+        rejections.written += 1;
+        let omitted = std::mem::take(&mut rejections.omitted);
+        drop(rejections);
+        if let Some(details) = details.as_object_mut().filter(|_| omitted > 0) {
+            details.insert("left_out_before".into(), omitted.into());
         }
-        self.note(event, who, more);
+        self.record(event, principal, details);
     }
 
-    /// Lines written since the start.
+    /// Returns the number of lines written since startup.
     #[must_use]
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// The newest lines, oldest first, and whether each of them names the one before it; none when they go elsewhere.
+    /// Returns the last `count` lines, oldest first, and whether their hash chain is intact.
+    /// Returns no lines if the log goes to stderr.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn tail(&self, count: usize) -> io::Result<(Vec<Value>, bool)> {
         let Some(path) = &self.file else {
             return Ok((Vec::new(), true));
         };
-        let text = end_of(path, (count.saturating_add(1) * MAX_LINE) as u64)?;
+        let text = read_tail(path, (count.saturating_add(1) * MAX_LINE_BYTES) as u64)?;
         let lines: Vec<&str> = text.lines().collect();
-        let shown = &lines[lines.len().saturating_sub(count)..];
-        let values = shown
+        let last = &lines[lines.len().saturating_sub(count)..];
+        let values = last
             .iter()
             .filter_map(|line| serde_json::from_str(line).ok());
-        Ok((values.collect(), is_chained(shown)))
+        Ok((values.collect(), is_chained(last)))
     }
 
-    /// Waits for what is under way, and writes no more.
+    /// Waits briefly for the queued lines, and stops the writer.
     pub fn close(&self) {
         let writer = self
             .writer
@@ -176,17 +181,17 @@ impl Audit {
         if let Some(Writer { lines, done }) = writer {
             drop(lines);
             // Its sender is dropped when the thread ends.
-            let _: Result<(), _> = done.recv_timeout(LAST_LINES);
+            let _: Result<(), _> = done.recv_timeout(CLOSE_TIMEOUT);
         }
     }
 }
 
-/// Whether each line names the digest of the one before it.
+/// Returns whether each line contains the digest of the previous one.
 #[must_use]
 pub fn is_chained(lines: &[&str]) -> bool {
-    lines.windows(2).all(|two| {
-        let next: Option<Value> = serde_json::from_str(two[1]).ok();
-        next.is_some_and(|next| next["prev"] == digest(two[0]))
+    lines.windows(2).all(|pair| {
+        let next: Option<Value> = serde_json::from_str(pair[1]).ok();
+        next.is_some_and(|next| next["prev"] == digest(pair[0]))
     })
 }
 
@@ -197,14 +202,14 @@ fn digest(line: &str) -> String {
         .collect()
 }
 
-/// At most so many bytes of the end of a file, from the first whole line on.
-fn end_of(path: &Path, most: u64) -> io::Result<String> {
+/// Reads up to `max_bytes` from the end of a file, starting at the first complete line.
+fn read_tail(path: &Path, max_bytes: u64) -> io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
-    let start = length.saturating_sub(most);
+    let start = length.saturating_sub(max_bytes);
     file.seek(SeekFrom::Start(start))?;
     let mut bytes = Vec::new();
-    file.take(most).read_to_end(&mut bytes)?;
+    file.take(max_bytes).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     Ok(match (start, text.find('\n')) {
         (0, _) | (_, None) => text,
@@ -212,42 +217,42 @@ fn end_of(path: &Path, most: u64) -> io::Result<String> {
     })
 }
 
-/// Where lines are written, each with the digest of the one before it.
+/// Writes lines, and adds the digest of the previous line to each.
 #[derive(Debug)]
-struct Book {
-    to: To,
+struct ChainWriter {
+    output: Output,
     prev: String,
 }
 
 #[derive(Debug)]
-enum To {
-    File(Files),
-    /// Past the log: nobody may filter it there, and no line of it is left out.
+enum Output {
+    File(RotatingFile),
+    /// Written directly to stderr, bypassing the log filter and rate limit.
     Stderr,
 }
 
-/// The file and those before it.
+/// A log file with size-based rotation.
 #[derive(Debug)]
-struct Files {
+struct RotatingFile {
     path: PathBuf,
     file: File,
     bytes: u64,
     rotate_bytes: u64,
-    /// The length at which it is rotated next.
+    /// The file size that triggers the next rotation.
     rotate_at: u64,
     keep: usize,
 }
 
-impl Book {
-    fn on_stderr() -> Self {
+impl ChainWriter {
+    fn stderr() -> Self {
         Self {
-            to: To::Stderr,
-            prev: NOTHING.to_owned(),
+            output: Output::Stderr,
+            prev: FIRST_PREV.to_owned(),
         }
     }
 
     fn open(path: &Path, settings: &AuditSettings) -> io::Result<Self> {
-        let text = match end_of(path, 2 * MAX_LINE as u64) {
+        let text = match read_tail(path, 2 * MAX_LINE_BYTES as u64) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             Err(error) => return Err(error),
@@ -256,11 +261,11 @@ impl Book {
         let torn = !text.is_empty() && !text.ends_with('\n');
         let mut file = append(path)?;
         if torn {
-            // The process was killed in the middle of a line: the next one begins its own.
+            // The process was killed in the middle of a line, so terminate it.
             file.write_all(b"\n")?;
         }
         Ok(Self {
-            to: To::File(Files {
+            output: Output::File(RotatingFile {
                 path: path.to_owned(),
                 bytes: file.metadata()?.len(),
                 file,
@@ -268,18 +273,18 @@ impl Book {
                 rotate_at: settings.rotate_bytes,
                 keep: settings.keep,
             }),
-            prev: last.unwrap_or_else(|| NOTHING.to_owned()),
+            prev: last.unwrap_or_else(|| FIRST_PREV.to_owned()),
         })
     }
 
     fn write(&mut self, mut line: Map<String, Value>) -> io::Result<()> {
         line.insert("prev".into(), self.prev.as_str().into());
-        if matches!(self.to, To::Stderr) {
-            // Lines of the log stand beside it.
+        if matches!(self.output, Output::Stderr) {
+            // Distinguishes audit lines from other log lines.
             line.insert("code".into(), "AUD001".into());
         }
         let mut text = Value::Object(line.clone()).to_string();
-        if text.len() > MAX_LINE {
+        if text.len() > MAX_LINE_BYTES {
             let short = ["ts", "event", "who", "prev", "code"];
             line.retain(|key, _| short.contains(&key.as_str()));
             line.insert("truncated".into(), text.len().into());
@@ -287,27 +292,27 @@ impl Book {
         }
         let digest = digest(&text);
         text.push('\n');
-        // In one piece: a line that is half there would break the chain for whoever reads it.
-        match &mut self.to {
-            To::File(files) => files.write(text.as_bytes())?,
-            To::Stderr => io::stderr().lock().write_all(text.as_bytes())?,
+        // Use a single write, because a partial line would break the chain.
+        match &mut self.output {
+            Output::File(file) => file.write(text.as_bytes())?,
+            Output::Stderr => io::stderr().lock().write_all(text.as_bytes())?,
         }
         self.prev = digest;
         Ok(())
     }
 }
 
-impl Files {
+impl RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         if self.bytes >= self.rotate_at
             && let Err(error) = self.rotate()
         {
-            // Better a long file than none.
+            // Keep writing to an oversized file instead of losing entries.
             warn!(code = "AUD002", err = %error, "failed to rotate the audit log, continuing in the same file");
             self.rotate_at = self.bytes.saturating_add(self.rotate_bytes);
         }
         if let Err(error) = self.file.write_all(line) {
-            // Nothing can be done about a disk that does not even give back.
+            // Remove the partial line, if possible.
             let _: io::Result<()> = self.file.set_len(self.bytes);
             return Err(error);
         }
@@ -315,23 +320,24 @@ impl Files {
         Ok(())
     }
 
-    /// `audit.jsonl` becomes `audit.jsonl.1`, and so on; the oldest one goes.
+    /// Renames `audit.jsonl` to `audit.jsonl.1` and so on, and deletes the oldest file.
     fn rotate(&mut self) -> io::Result<()> {
         let numbered = |number: usize| {
             let mut path = self.path.clone().into_os_string();
             path.push(format!(".{number}"));
             PathBuf::from(path)
         };
-        let known = |done: io::Result<()>| match done {
+        let ignore_missing = |result: io::Result<()>| match result {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         };
-        // Somebody may have moved it away, or it was renamed and no new one could be made: then the old ones stay as they are.
+        // The file may have been moved away, or an earlier rotation may have failed to create it.
+        // Leave the older files alone in that case.
         if fs::exists(&self.path)? {
             for number in (1..self.keep).rev() {
-                known(fs::rename(numbered(number), numbered(number + 1)))?;
+                ignore_missing(fs::rename(numbered(number), numbered(number + 1)))?;
             }
-            known(match self.keep {
+            ignore_missing(match self.keep {
                 0 => fs::remove_file(&self.path),
                 _ => fs::rename(&self.path, numbered(1)),
             })?;
@@ -358,21 +364,21 @@ mod tests {
 
     fn settings(path: &Path, rotate_bytes: u64) -> AuditSettings {
         AuditSettings {
-            to: AuditTo::File(path.to_owned()),
+            to: AuditDestination::File(path.to_owned()),
             rotate_bytes,
             keep: 2,
         }
     }
 
-    /// The chain goes on over restarts and from one file to the next, and a line that is changed or missing breaks it.
+    /// The chain continues across restarts, and a modified or missing line breaks it.
     #[test]
-    fn gateway_11_a_gap_in_the_audit_log_shows() {
+    fn modified_or_missing_line_breaks_the_chain() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.jsonl");
         for run in 0..2 {
-            let audit = Audit::open(&settings(&path, 1 << 20)).unwrap();
+            let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
             for number in 0..3 {
-                audit.note("reload", "uid 0", json!({ "run": run, "number": number }));
+                audit.record("reload", "uid 0", json!({ "run": run, "number": number }));
             }
             audit.close();
             assert_eq!(audit.written(), 3);
@@ -390,12 +396,12 @@ mod tests {
     }
 
     #[test]
-    fn gateway_11_audit_files_are_rotated_and_the_oldest_goes() {
+    fn rotation_deletes_the_oldest_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.jsonl");
-        let audit = Audit::open(&settings(&path, 1)).unwrap();
+        let audit = AuditLog::open(&settings(&path, 1)).unwrap();
         for number in 0..5 {
-            audit.note("test", "nobody", json!({ "number": number }));
+            audit.record("test", "nobody", json!({ "number": number }));
         }
         audit.close();
         let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
@@ -405,68 +411,69 @@ mod tests {
         let lines: Vec<&str> = all.lines().collect();
         assert!(lines.len() == 3 && is_chained(&lines), "{all}");
         assert!(!folder.path().join("audit.jsonl.3").exists());
-        let (shown, whole) = audit.tail(10).unwrap();
-        assert_eq!((shown[0]["number"].as_u64(), whole), (Some(4), true));
+        let (last, is_intact) = audit.tail(10).unwrap();
+        assert_eq!((last[0]["number"].as_u64(), is_intact), (Some(4), true));
     }
 
-    /// A file that was moved away is begun anew, and those before it stay; one that cannot be rotated goes on.
+    /// A file that was moved away is recreated without rotating the older ones. If rotation fails,
+    /// writing continues.
     #[test]
-    fn gateway_11_the_audit_log_outlives_its_files() {
+    fn log_survives_a_moved_file_and_a_failed_rotation() {
         let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
-        let read = |name: &str| fs::read_to_string(at(name)).unwrap();
-        let path = at("audit.jsonl");
-        let mut book = Book::open(&path, &settings(&path, 1)).unwrap();
+        let path_of = |name: &str| folder.path().join(name);
+        let read = |name: &str| fs::read_to_string(path_of(name)).unwrap();
+        let path = path_of("audit.jsonl");
+        let mut chain = ChainWriter::open(&path, &settings(&path, 1)).unwrap();
         let mut write = |number: u64| {
             let line = json!({ "number": number }).as_object().cloned().unwrap();
-            book.write(line).unwrap();
+            chain.write(line).unwrap();
         };
         write(0);
         write(1);
         let first = read("audit.jsonl.1");
-        fs::rename(&path, at("moved")).unwrap();
+        fs::rename(&path, path_of("moved")).unwrap();
         write(2);
         assert_eq!(read("audit.jsonl.1"), first);
         let all = ["audit.jsonl.1", "moved", "audit.jsonl"].map(read).concat();
         let lines: Vec<&str> = all.lines().collect();
         assert!(lines.len() == 3 && is_chained(&lines), "{all}");
-        // Nothing can be renamed to a folder that has something in it.
-        fs::create_dir_all(at("audit.jsonl.2/full")).unwrap();
+        // Renaming onto a non-empty directory fails.
+        fs::create_dir_all(path_of("audit.jsonl.2/full")).unwrap();
         write(3);
         assert_eq!(read("audit.jsonl").lines().count(), 2);
         assert_eq!(read("audit.jsonl.1"), first);
     }
 
-    /// Whoever is refused again and again does not push out what operators did, and a line that was cut off costs no other.
+    /// Rejections are rate limited while other events are not, and a torn line does not damage the
+    /// next one.
     #[test]
-    fn gateway_10_refusals_of_a_minute_are_bounded() {
+    fn rejections_are_rate_limited() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.jsonl");
         fs::write(&path, "{\"event\":\"sta").unwrap();
-        let audit = Audit::open(&settings(&path, 1 << 20)).unwrap();
-        for _ in 0..REFUSALS + 40 {
-            audit.refusal("refused", "nobody", json!({}));
+        let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
+        for _ in 0..MAX_REJECTIONS + 40 {
+            audit.record_rejection("refused", "nobody", json!({}));
         }
-        audit.note("reload", "uid 0", json!({}));
+        audit.record("reload", "uid 0", json!({}));
         audit.close();
-        assert_eq!(audit.written(), REFUSALS + 1);
+        assert_eq!(audit.written(), MAX_REJECTIONS + 1);
         let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines.len() as u64, REFUSALS + 2);
+        assert_eq!(lines.len() as u64, MAX_REJECTIONS + 2);
         assert!(is_chained(&lines[..2]), "the chain includes the torn line");
     }
 
-    /// What somebody put into a request fills no disk.
     #[test]
-    fn gateway_10_an_audit_line_is_bounded() {
+    fn oversized_line_is_truncated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.jsonl");
-        let audit = Audit::open(&settings(&path, 1 << 20)).unwrap();
-        audit.note("test", "nobody", json!({ "path": "x".repeat(100_000) }));
+        let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
+        audit.record("test", "nobody", json!({ "path": "x".repeat(100_000) }));
         audit.close();
         let text = fs::read_to_string(&path).unwrap();
         assert!(
-            text.len() < MAX_LINE && text.contains("truncated"),
+            text.len() < MAX_LINE_BYTES && text.contains("truncated"),
             "{text}"
         );
     }

@@ -1,10 +1,10 @@
 //! Log output on stderr, as text or JSON lines, with a rate limit. `docs/log-codes.md` explains the
 //! `code` field.
 
-mod flood;
 mod json;
 mod level;
 mod panics;
+mod rate_limit;
 mod sink;
 
 use std::io::IsTerminal as _;
@@ -20,13 +20,13 @@ use weida_bridge::adapter::AnyAdapter;
 
 use crate::config::LogFormat;
 
-pub(crate) use flood::limit;
 pub use level::{OverrideError, override_for};
-pub(crate) use level::{configured, fix, tick};
-pub(crate) use sink::Background;
+pub(crate) use level::{pin_filter, set_configured_filter, tick};
+pub(crate) use rate_limit::set_rate_limit;
+pub(crate) use sink::BackgroundWriter;
 
-/// An error with its causes, in one line.
-pub(crate) fn line(error: &dyn std::error::Error) -> String {
+/// Formats an error and its causes as one line.
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut line = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -37,51 +37,51 @@ pub(crate) fn line(error: &dyn std::error::Error) -> String {
     line
 }
 
-/// Starts logging for the whole process; only `main` calls it.
+/// Installs the global logger. Only the binary calls this.
 ///
 /// # Errors
 ///
-/// When logging was started before.
+/// Fails if a logger is already installed.
 pub fn start(
     filter: EnvFilter,
     format: LogFormat,
     adapters: &[AnyAdapter],
 ) -> Result<(), TryInitError> {
-    let shown = filter.to_string();
+    let initial = filter.to_string();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| sink::Sink)
-        // It would be told where the line could not be written, and a failure there is a panic: a full disk under the log,
-        // or a collector that is gone, must not end what it watches.
+        .with_writer(|| sink::LogWriter)
+        // Internal errors are printed to stderr, which panics if stderr is what failed. A full disk
+        // or a closed pipe must not stop the gateway.
         .log_internal_errors(false);
     match format {
         LogFormat::Json => {
             let builder = builder
                 .json()
-                .event_format(json::Json)
+                .event_format(json::JsonFormat)
                 .with_filter_reloading();
             let handle = builder.reload_handle();
             builder
                 .finish()
                 .with(mute_client_libraries(adapters))
                 .try_init()?;
-            level::begin(shown, move |filter| handle.reload(filter).is_ok());
+            level::init(initial, move |filter| handle.reload(filter).is_ok());
         }
         LogFormat::Text => {
             let builder = builder
-                .with_ansi(colours())
+                .with_ansi(use_color())
                 .with_target(false)
-                .map_event_format(flood::Limited)
+                .map_event_format(rate_limit::RateLimited)
                 .with_filter_reloading();
             let handle = builder.reload_handle();
             builder
                 .finish()
                 .with(mute_client_libraries(adapters))
                 .try_init()?;
-            level::begin(shown, move |filter| handle.reload(filter).is_ok());
+            level::init(initial, move |filter| handle.reload(filter).is_ok());
         }
     }
-    panics::log_them();
+    panics::install_hook();
     Ok(())
 }
 
@@ -97,21 +97,22 @@ fn mute_client_libraries<S: Subscriber>(adapters: &[AnyAdapter]) -> impl Layer<S
     })
 }
 
-/// Lines that were left out since the start because their site repeated too fast, or nobody read the log.
+/// Returns the number of lines dropped since startup, by the rate limit or because stderr was
+/// blocked.
 #[must_use]
 pub fn suppressed() -> u64 {
-    flood::total() + sink::left_out()
+    rate_limit::total() + sink::dropped()
 }
 
-/// Lines left out since this was last asked, by site: `module:line`.
+/// Returns the number of rate-limited lines per call site (`module:line`) since the last call.
 #[must_use]
-pub fn left_out() -> Vec<(String, u64)> {
-    flood::news()
+pub fn take_suppressed() -> Vec<(String, u64)> {
+    rate_limit::take_summary()
 }
 
-/// Colours only on a terminal and never with `NO_COLOR`.
+/// Returns whether to use colors: only on a terminal, and never with `NO_COLOR`.
 #[must_use]
-pub fn colours() -> bool {
-    let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    std::io::stderr().is_terminal() && !refused
+pub fn use_color() -> bool {
+    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    std::io::stderr().is_terminal() && !is_disabled
 }

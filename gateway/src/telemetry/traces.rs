@@ -1,16 +1,18 @@
-//! Recorded traces: the gateway's own spans for a message that is sampled, sent to a collector by OTLP. [gateway 6.2]
+//! Records spans for sampled messages, and exports them to a collector with OTLP.
 //!
 //! ```text
 //! the sender's span
-//!   receive       read from its source, until the route took it
-//!     process     in the route, until its source may be settled
-//!       send      at the destination; the next hop's parent
+//!   receive       from reading at the source until the route accepts the message
+//!     process     in the route, until the source can be acknowledged
+//!       send      at the destination; the parent of the next hop
 //! ```
 //!
-//! Handing a context on needs nothing of this: without a collector, and for a context that is not sampled, no byte of it changes.
+//! Trace context is propagated without this module. If there is no collector, or the context is not
+//! sampled, it is forwarded unchanged.
 //!
 //! # Limits
-//! [`MAX_WAITING_SPANS`] wait for the collector. What finds no room is dropped and counted; no message ever waits for a span.
+//! Up to [`MAX_QUEUED_SPANS`] are queued for export. Further spans are dropped and counted, so
+//! tracing never delays a message.
 
 mod collector;
 mod export;
@@ -30,79 +32,79 @@ use weida_core::trace::FLAG_SAMPLED;
 
 use crate::config::{Otlp, RouteConfig};
 
-/// Spans that wait for the collector.
-pub const MAX_WAITING_SPANS: usize = 2048;
-/// So many leave at once; fewer wait a moment for others.
+/// Maximum number of spans queued for export.
+pub const MAX_QUEUED_SPANS: usize = 2048;
+/// Number of queued spans that triggers an immediate export.
 const BATCH_SPANS: usize = 512;
 
-/// The recording of one process.
+/// The span queue and export settings of the process.
 #[derive(Debug, Default)]
 pub struct Tracer {
-    /// `None`: nothing is recorded.
+    /// `None` disables recording.
     config: ArcSwapOption<Otlp>,
-    waiting: Mutex<Batch>,
+    queued: Mutex<SpanBatch>,
     has_batch: Notify,
     exported: AtomicU64,
-    no_room: AtomicU64,
-    not_taken: AtomicU64,
+    queue_full: AtomicU64,
+    rejected: AtomicU64,
 }
 
-/// Hops that have ended.
+/// Completed hops that are waiting for export.
 #[derive(Debug, Default)]
-struct Batch {
-    hops: Vec<(Hop, Ending)>,
+struct SpanBatch {
+    hops: Vec<(Hop, HopResult)>,
     spans: usize,
 }
 
 impl Tracer {
-    /// Records for this collector from now on, or for none.
+    /// Sets the collector, or disables recording.
     pub fn configure(&self, config: Option<&Otlp>) {
         if self.config.load().as_deref() != config {
             self.config.store(config.cloned().map(Arc::new));
         }
     }
 
-    /// What became of spans so far, by the label of the metric.
+    /// Returns the number of spans per result, with the metric's label values.
     #[must_use]
     pub fn counts(&self) -> [(&'static str, u64); 3] {
         [
             ("exported", &self.exported),
-            ("queue_full", &self.no_room),
-            ("not_taken", &self.not_taken),
+            ("queue_full", &self.queue_full),
+            ("not_taken", &self.rejected),
         ]
         .map(|(result, count)| (result, count.load(Ordering::Relaxed)))
     }
 
-    fn queue(&self, hop: Hop, ending: Ending) {
-        let spans = ending.spans();
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if waiting.spans + spans > MAX_WAITING_SPANS {
-            self.no_room.fetch_add(spans as u64, Ordering::Relaxed);
+    fn queue(&self, hop: Hop, result: HopResult) {
+        let spans = result.spans();
+        let mut queued = self.queued.lock().unwrap_or_else(PoisonError::into_inner);
+        if queued.spans + spans > MAX_QUEUED_SPANS {
+            self.queue_full.fetch_add(spans as u64, Ordering::Relaxed);
             return;
         }
-        waiting.spans += spans;
-        waiting.hops.push((hop, ending));
-        if waiting.spans >= BATCH_SPANS {
+        queued.spans += spans;
+        queued.hops.push((hop, result));
+        if queued.spans >= BATCH_SPANS {
             self.has_batch.notify_one();
         }
     }
 
-    fn take(&self) -> Batch {
-        std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+    fn take(&self) -> SpanBatch {
+        std::mem::take(&mut *self.queued.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The recording of one route.
+/// Starts the spans of one route's messages.
 #[derive(Debug)]
-pub struct Recorder {
+pub struct RouteTracer {
     tracer: Arc<Tracer>,
     route: RouteId,
-    /// `messaging.system` of its source and of its destination.
+    /// The `messaging.system` of the source and of the destination.
     systems: [&'static str; 2],
 }
 
-impl Recorder {
-    /// For the messages of this route.
+impl RouteTracer {
+    /// Creates the recorder for a route.
     #[must_use]
     pub fn new(tracer: &Arc<Tracer>, route: &RouteConfig) -> Self {
         Self {
@@ -118,11 +120,12 @@ impl Recorder {
         }
     }
 
-    /// Begins the spans of a message that is sampled, and makes the last of them the parent of whatever comes behind the gateway.
+    /// Starts the spans of a message if it is sampled, and sets its `send` span as the parent for
+    /// the next hop.
     pub fn begin(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
         let sample_ratio = self.tracer.config.load().as_ref()?.sample_ratio;
-        let came = envelope.trace.as_deref();
-        let parent = came.and_then(|it| TraceContext::parse_traceparent(&it.parent).ok());
+        let incoming = envelope.trace.as_deref();
+        let parent = incoming.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok());
         let mut random = rand::rng();
         let (trace_id, flags) = match parent {
             Some(parent) if parent.is_sampled() => (parent.trace_id, parent.flags),
@@ -130,77 +133,77 @@ impl Recorder {
             _ => return None,
         };
         let span_ids = [(); 3].map(|()| random.random_range(1..=u64::MAX).to_be_bytes());
-        let onward = TraceContext::new(trace_id, span_ids[2], flags)?;
-        let state = parent.and(came).and_then(|it| it.state.clone());
+        let outgoing = TraceContext::new(trace_id, span_ids[2], flags)?;
+        let state = parent.and(incoming).and_then(|trace| trace.state.clone());
         envelope.trace = Some(Box::new(Trace {
-            parent: onward.to_traceparent(),
+            parent: outgoing.to_traceparent(),
             state: state.clone(),
         }));
         let hop = Hop {
-            onward,
+            outgoing,
             state,
-            parent_id: parent.map(|it| it.span_id),
+            parent_id: parent.map(|context| context.span_id),
             span_ids,
             route: self.route.clone(),
             systems: self.systems,
             topic: envelope.topic.clone(),
             payload_bytes: envelope.payload.len(),
             received_at: envelope.received_at,
-            taken_at: Instant::now(),
+            accepted_at: Instant::now(),
         };
         let tracer = Arc::clone(&self.tracer);
-        Some(Box::new(Recording { tracer, hop }))
+        Some(Box::new(MessageSpans { tracer, hop }))
     }
 }
 
-/// The spans of one message that is on its way.
+/// The open spans of one message in flight.
 #[derive(Debug)]
-struct Recording {
+struct MessageSpans {
     tracer: Arc<Tracer>,
     hop: Hop,
 }
 
-impl Span for Recording {
+impl Span for MessageSpans {
     fn end(self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>) {
         let is_sent = *outcome != Outcome::Filtered;
-        let taken_at = self.hop.taken_at;
-        let ending = Ending {
+        let accepted_at = self.hop.accepted_at;
+        let result = HopResult {
             outcome: spans::outcome(outcome),
             attempts,
-            sent_at: is_sent.then(|| sent_at.map_or(taken_at, |at| at.max(taken_at))),
+            sent_at: is_sent.then(|| sent_at.map_or(accepted_at, |at| at.max(accepted_at))),
             at: Instant::now(),
         };
-        self.tracer.queue(self.hop, ending);
+        self.tracer.queue(self.hop, result);
     }
 }
 
-/// One message through one route; made into spans by the exporter, away from the way of messages.
+/// One message's passage through one route. The exporter converts it to spans, off the data path.
 #[derive(Debug)]
 struct Hop {
-    onward: TraceContext,
+    outgoing: TraceContext,
     state: Option<String>,
     parent_id: Option<[u8; 8]>,
-    /// Of receive, process and send.
+    /// The IDs of the receive, process and send spans.
     span_ids: [[u8; 8]; 3],
     route: RouteId,
     systems: [&'static str; 2],
     topic: Topic,
     payload_bytes: usize,
     received_at: Instant,
-    taken_at: Instant,
+    accepted_at: Instant,
 }
 
 #[derive(Debug)]
-struct Ending {
-    /// The level that it reached, or the cause for which it reached none.
+struct HopResult {
+    /// The acknowledgement level that the message reached, or the cause of its failure.
     outcome: Result<&'static str, &'static str>,
     attempts: u32,
-    /// `None`: it was not meant to leave.
+    /// `None` if the message was filtered.
     sent_at: Option<Instant>,
     at: Instant,
 }
 
-impl Ending {
+impl HopResult {
     fn spans(&self) -> usize {
         2 + usize::from(self.sent_at.is_some())
     }

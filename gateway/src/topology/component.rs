@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use weida_bridge::Scope;
+use weida_bridge::TaskScope;
 use weida_bridge::adapter::{AnyComponent, AnySpec, ComponentError, Task};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
@@ -25,19 +25,19 @@ pub(super) struct RunningComponent {
     /// The owner of its series. Like `status`, it passes to a successor.
     pub(super) metrics: MetricsScope,
     pub(super) status: BrokerStatus,
-    pub(super) lifetime: Lifetime,
+    pub(super) lifetime: TaskLifetime,
 }
 
 /// The state of a component's task.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lifetime {
-    /// Tells the task to stop.
+pub(super) struct TaskLifetime {
+    /// Signals the task to stop.
     pub(super) stop: CancellationToken,
     ended: CancellationToken,
     failed_to_open: Arc<AtomicBool>,
 }
 
-impl Lifetime {
+impl TaskLifetime {
     pub(super) fn has_ended(&self) -> bool {
         self.ended.is_cancelled()
     }
@@ -64,8 +64,8 @@ impl RunningComponent {
     pub(super) fn start(
         &mut self,
         task: Task,
-        predecessor: Option<Lifetime>,
-        scope: &mut Scope,
+        predecessor: Option<TaskLifetime>,
+        scope: &mut TaskScope,
         failed: CancellationToken,
     ) {
         self.lifetime.stop = scope.token().child_token();
@@ -125,7 +125,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn successor_stops_a_predecessor_that_is_still_draining() {
-        let (lifetime, start) = (Lifetime::default(), Instant::now());
+        let (lifetime, start) = (TaskLifetime::default(), Instant::now());
         let predecessor = async {
             lifetime.stop.cancelled().await;
             lifetime.ended.cancel();

@@ -1,6 +1,6 @@
 //! Graceful shutdown within `drain_timeout`.
 //!
-//! | Step | Until | What happens |
+//! | Step | Until | Action |
 //! | --- | --- | --- |
 //! | 1 | `drain_delay` | The gateway is not ready, but keeps serving. |
 //! | 2 | half of the remaining time | Routes to brokers and clients stop reading, and deliver what they have. |
@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weida_bridge::Scope;
+use weida_bridge::TaskScope;
 
 use super::Topology;
 use super::route::RouteHandle;
-use super::state::State;
+use super::state::GatewayState;
 
 /// The time that is reserved for disconnecting clients and peers.
 const DISCONNECT_TIME: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ pub struct DrainReport {
     /// Unfinished messages that neither a source nor the spool has.
     pub lost: u64,
     /// Tasks that had to be aborted.
-    pub tasks_cut: usize,
+    pub tasks_aborted: usize,
     /// How long the shutdown took.
     pub took: Duration,
 }
@@ -90,7 +90,7 @@ impl DrainReport {
     /// Returns whether no message was lost and every task ended in time.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
-        self.lost == 0 && self.tasks_cut == 0
+        self.lost == 0 && self.tasks_aborted == 0
     }
 }
 
@@ -104,13 +104,13 @@ impl fmt::Display for DrainReport {
     }
 }
 
-/// Everything that a shutdown stops.
+/// The tasks and routes that a shutdown stops.
 #[derive(Debug)]
 pub(crate) struct Shutdown {
-    state: Arc<State>,
+    state: Arc<GatewayState>,
     phases: Arc<DrainPhases>,
-    components: Scope,
-    background: Scope,
+    components: TaskScope,
+    background: TaskScope,
     /// The routes that a reload has removed and that still have messages.
     removed_routes: Vec<Arc<RouteHandle>>,
     close_routes: CancellationToken,
@@ -149,35 +149,35 @@ impl Shutdown {
             abort.run_until_cancelled(sleep(delay)).await;
         }
         let left = deadline.saturating_duration_since(Instant::now());
-        // A slow subscriber must not use up the time for what its own publishers have sent.
-        let half = deadline - left / 2;
-        let soft = deadline - DISCONNECT_TIME.min(left / 2);
+        // A slow subscriber must not use up the time needed to deliver what publishers have sent.
+        let halfway = deadline - left / 2;
+        let soft_deadline = deadline - DISCONNECT_TIME.min(left / 2);
 
         let routes = [&state.routes()[..], &self.removed_routes].concat();
-        let (early, late): (Vec<_>, Vec<_>) = routes
+        let (from_peers, others): (Vec<_>, Vec<_>) = routes
             .iter()
             .partition(|route| route.config().is_from_peer());
-        // Both components of such a route stop at the same moment, so it must be empty before.
-        // The carriers of dead letters stay open for the routes that feed them.
+        // Both components of such a route stop at the same time, so it must be empty by then.
+        // Dead-letter routes stay open for the routes that feed them.
         let is_direct = |route: &&&Arc<RouteHandle>| {
             !route.config().is_to_peer() && !route.config().carries_dead_letters
         };
-        let direct: Vec<_> = late.iter().filter(is_direct).collect();
+        let direct: Vec<_> = others.iter().filter(is_direct).collect();
         routes.iter().for_each(|route| route.engine().drain());
         for route in &direct {
             route.engine().set_paused(true);
         }
         phases.stop_sources.cancel();
         phases.sources.close();
-        wait(half, abort, phases.sources.wait()).await;
-        let mut tasks_cut = if abort.is_cancelled() {
+        wait(halfway, abort, phases.sources.wait()).await;
+        let mut tasks_aborted = if abort.is_cancelled() {
             0
         } else {
             phases.sources.len()
         };
         phases.abort_sources.cancel();
-        wait(half, abort, async {
-            finished(&early).await;
+        wait(halfway, abort, async {
+            finished(&from_peers).await;
             for route in &direct {
                 route.engine().finished().await;
             }
@@ -185,11 +185,11 @@ impl Shutdown {
         .await;
 
         self.components.token().cancel();
-        wait(soft, abort, finished(&late)).await;
+        wait(soft_deadline, abort, finished(&others)).await;
         let stopped = abort.run_until_cancelled(self.components.finish_by(deadline));
-        tasks_cut += stopped.await.map_or(1, |finished| finished.cut);
-        // A component may hand over what it has read until its last moment.
-        wait(soft, abort, finished(&late)).await;
+        tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);
+        // A component may push messages that it has read until it exits.
+        wait(soft_deadline, abort, finished(&others)).await;
 
         let before_close = state.totals();
         self.close_routes.cancel();
@@ -207,7 +207,7 @@ impl Shutdown {
             // The last receipts need some time even if another component has used it all up.
             false => deadline.max(now + CLOSE_TIME / 2),
         });
-        let _: weida_bridge::Finished = self
+        let _: weida_bridge::ShutdownSummary = self
             .background
             .finish_by(deadline.max(now) + CLOSE_TIME)
             .await;
@@ -215,13 +215,13 @@ impl Shutdown {
         let totals = state.totals();
         DrainReport {
             delivered: totals.delivered,
-            settled: totals.delivered + totals.set_aside,
+            settled: totals.delivered + totals.not_forwarded,
             spooled: totals.spooled,
             requeued: totals.requeued.saturating_sub(before_close.requeued),
             dropped: totals.dropped,
             unsettled: before_close.unsettled,
             lost: totals.dropped.saturating_sub(before_close.dropped),
-            tasks_cut,
+            tasks_aborted,
             took: start.elapsed(),
         }
     }
@@ -254,11 +254,11 @@ mod tests {
 
     /// Returns the shutdown of a gateway with one component that never stops.
     fn with_stuck_component() -> Shutdown {
-        let scope = || Scope::new(&CancellationToken::new(), TIMEOUT);
+        let scope = || TaskScope::new(&CancellationToken::new(), TIMEOUT);
         let mut components = scope();
         components.spawn(pending());
         Shutdown {
-            state: State::new(
+            state: GatewayState::new(
                 "test".into(),
                 Fingerprint::of_spki(&[1]),
                 MetricsScope::default(),
@@ -276,12 +276,16 @@ mod tests {
         for delay in [Duration::ZERO, DELAY] {
             let abort = CancellationToken::new();
             let report = with_stuck_component().run(TIMEOUT, delay, &abort).await;
-            assert_eq!((report.took, report.tasks_cut), (TIMEOUT, 1), "{delay:?}");
+            assert_eq!(
+                (report.took, report.tasks_aborted),
+                (TIMEOUT, 1),
+                "{delay:?}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_stops_before_the_delay_is_over() {
+    async fn nothing_stops_before_the_delay_has_elapsed() {
         let shutdown = with_stuck_component();
         let (state, stop) = (
             Arc::clone(&shutdown.state),

@@ -15,7 +15,7 @@ use weida_bridge::config::files::read_small;
 use zeroize::Zeroizing;
 
 use crate::config::Config;
-use crate::config::passwd::{File, Scheme};
+use crate::config::passwd::{HashScheme, PasswordFile};
 
 /// The most passwords that are checked at once. Each takes tens of milliseconds and 19 MiB.
 const MAX_CHECKS: usize = 2;
@@ -30,9 +30,9 @@ type Tenant = Option<Arc<str>>;
 /// The contents of one tenant's password files.
 #[derive(Default)]
 struct Users {
-    files: Vec<File>,
+    files: Vec<PasswordFile>,
     /// Checked for unknown users, so that rejecting them takes as long as for known ones.
-    dummy: File,
+    dummy: PasswordFile,
 }
 
 impl Users {
@@ -42,15 +42,15 @@ impl Users {
                 ComponentError::new(format!("{}: {error}", path.display()))
             };
             let bytes = read_small(path, MAX_FILE_BYTES).map_err(|error| failed(&error))?;
-            File::parse(&bytes).map_err(|error| failed(&error))
+            PasswordFile::parse(&bytes).map_err(|error| failed(&error))
         };
         let credentials = config.settings.credentials.iter();
         let own = credentials.filter(|credential| credential.tenant.as_deref() == tenant);
         let files = own.map(|credential| read(&credential.file));
         let files = files.collect::<Result<_, _>>()?;
-        let mut dummy = File::default();
+        let mut dummy = PasswordFile::default();
         let password = format!("{:032x}", rand::random::<u128>());
-        dummy.set(DUMMY_USER, &password, Scheme::default())?;
+        dummy.set(DUMMY_USER, &password, HashScheme::default())?;
         Ok(Self { files, dummy })
     }
 }
@@ -97,7 +97,7 @@ impl LoginTable {
 
 impl PreparedLogins {
     /// Returns the users who can log in at a component.
-    pub(super) fn of(&self, spec: &AnySpec, config: &Config) -> Arc<dyn Logins> {
+    pub(super) fn for_component(&self, spec: &AnySpec, config: &Config) -> Arc<dyn Logins> {
         match tenant_with_logins(spec, config).and_then(|tenant| self.0.get(&tenant)) {
             Some((files, _)) => Arc::<PasswordFiles>::clone(files),
             None => Arc::new(()),
@@ -135,7 +135,7 @@ impl Logins for PasswordFiles {
             let users = self.users.load_full();
             let (user, password) = (user.to_owned(), Zeroizing::new(password.to_owned()));
             let check = spawn_blocking(move || {
-                // The thread holds the permit, because it goes on when the client disconnects.
+                // The thread holds the permit, because it keeps running if the client disconnects.
                 let _permit = permit;
                 match users.files.iter().find(|file| file.contains(&user)) {
                     Some(file) => file.verify(&user, &password),
@@ -169,9 +169,11 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_known_user_with_the_right_password_logs_in() {
-        let (mut file, mut dummy) = (File::default(), File::default());
-        file.set("ann", "secret", Scheme::default()).unwrap();
-        dummy.set(DUMMY_USER, "random", Scheme::default()).unwrap();
+        let (mut file, mut dummy) = (PasswordFile::default(), PasswordFile::default());
+        file.set("ann", "secret", HashScheme::default()).unwrap();
+        dummy
+            .set(DUMMY_USER, "random", HashScheme::default())
+            .unwrap();
         let (logins, files) = (PasswordFiles::default(), vec![file]);
         logins.users.store(Arc::new(Users { files, dummy }));
         assert!(logins.verify("ann", b"secret").await);

@@ -7,7 +7,7 @@
 //! Topology::commit    switch, stop, start       cannot fail, and waits for no peer
 //! ```
 //!
-//! | In the next configuration, a component | What happens |
+//! | In the next configuration, a component | Action |
 //! | --- | --- |
 //! | is new | It is built, and starts after the routes are active. |
 //! | can follow the change | It keeps running, and applies the change in the commit. |
@@ -34,31 +34,31 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::Scope;
+use weida_bridge::TaskScope;
 use weida_bridge::adapter::{AnyAdapter, AnySpec, InheritedSocket, Process, RoleKind};
 
-use self::component::{Lifetime, RunningComponent};
+use self::component::{RunningComponent, TaskLifetime};
 use self::drain::DrainPhases;
 use self::logins::LoginTable;
 pub use self::peers::{PeerConnection, Peers};
-pub use self::prepare::{Planner, PrepareError, Prepared};
-pub use self::routes::RouteView;
+pub use self::prepare::{PrepareError, PreparedTopology, ReloadPlanner};
+pub use self::routes::ComponentRoutes;
 use self::routes::{DrainingRoutes, RouteRegistry, serves};
 use self::sockets::ListenerSockets;
-use self::state::State;
+use self::state::GatewayState;
 use crate::config::{Config, RouteConfig};
-use crate::persistence::Kept;
+use crate::persistence::Persistence;
 use crate::telemetry::traces::Tracer;
 
-/// What the process has opened before the first configuration starts.
+/// The process-wide resources that a topology needs.
 #[derive(Debug)]
 pub struct TopologyContext {
-    /// What all components share.
+    /// The state that all components share.
     pub process: Arc<Process>,
     /// Receives the routes and components after each commit.
-    pub state: Arc<State>,
+    pub state: Arc<GatewayState>,
     /// The routes' data in the store. Without it, routes keep no spool and no dead letters.
-    pub kept: Option<Arc<Kept>>,
+    pub persistence: Option<Arc<Persistence>>,
     /// Records the spans of routes.
     pub tracer: Arc<Tracer>,
     /// The sockets of the service manager, by listener name.
@@ -67,7 +67,7 @@ pub struct TopologyContext {
     pub failed: CancellationToken,
 }
 
-/// Everything that belongs to one configuration.
+/// The components, logins and sockets of one configuration.
 #[derive(Default)]
 struct Generation {
     components: Vec<RunningComponent>,
@@ -79,20 +79,20 @@ struct Generation {
 
 /// The owner of all routes and components.
 pub struct Topology {
-    state: Arc<State>,
+    state: Arc<GatewayState>,
     routes: Arc<RouteRegistry>,
     active: Arc<Generation>,
-    /// The components that were told to stop, until their tasks have ended.
-    stopping: Vec<(AnySpec, Lifetime)>,
+    /// The components that are stopping, until their tasks have ended.
+    stopping: Vec<(AnySpec, TaskLifetime)>,
     /// The tasks of the components, except those that [stop last](stops_last).
-    components: Scope,
+    components: TaskScope,
     /// The tasks that run until the routes are closed.
-    background: Scope,
+    background: TaskScope,
     failed: CancellationToken,
 }
 
-/// Returns whether an adapter is the gateway's own end. In a shutdown, its sources stop before all
-/// other components and its sinks after them. See [`DrainPhases`].
+/// Returns whether an adapter serves the gateway's own weida endpoint. In a shutdown, its sources
+/// stop before all other components and its sinks after them. See [`DrainPhases`].
 fn stops_last(adapter: &AnyAdapter) -> bool {
     adapter.end_key.is_some()
 }
@@ -108,17 +108,17 @@ impl Topology {
     #[must_use]
     pub fn new(config: &Config, cx: TopologyContext) -> Self {
         let state = cx.state;
-        state.set_roster(cx.process.roster.clone());
+        state.set_client_registry(cx.process.client_registry.clone());
         state.set_pressure(cx.process.pressure.clone());
         state.set_peers(cx.process.shared());
-        let routes = RouteRegistry::new(config, cx.process, &state, cx.kept, cx.tracer);
+        let routes = RouteRegistry::new(config, cx.process, &state, cx.persistence, cx.tracer);
         let registry = Arc::downgrade(&routes);
         state.set_orphans(move || {
             let routes = registry.upgrade();
             routes.map_or_else(Vec::new, |routes| routes.orphaned_spools())
         });
         let scope = || {
-            Scope::new(
+            TaskScope::new(
                 &CancellationToken::new(),
                 config.gateway.drain_timeout.get(),
             )
@@ -140,8 +140,8 @@ impl Topology {
     /// Returns a planner for the successor of the active configuration. Its result is only valid
     /// until the next commit.
     #[must_use]
-    pub fn planner(&self) -> Planner {
-        Planner {
+    pub fn planner(&self) -> ReloadPlanner {
+        ReloadPlanner {
             routes: Arc::clone(&self.routes),
             active: Arc::clone(&self.active),
             metrics: self.state.metrics().clone(),
@@ -152,8 +152,8 @@ impl Topology {
     ///
     /// # Cancel safety
     /// Dropping the future leaves the configuration half applied.
-    pub async fn commit(&mut self, prepared: Prepared) {
-        let Prepared {
+    pub async fn commit(&mut self, prepared: PreparedTopology) {
+        let PreparedTopology {
             config,
             routes,
             mut components,
@@ -164,8 +164,8 @@ impl Topology {
         } = prepared;
         join_all(updates.iter_mut().map(|update| update.before_routes())).await;
 
-        // Nothing is awaited from here until the replaced components have been told to stop, so
-        // that they do not serve the next routes under their old ACLs.
+        // There is no await from here until the replaced components are signalled to stop, so that
+        // they do not serve the new routes under their old ACLs.
         let logins = logins.commit();
         let draining = self.routes.activate(&config, routes, &mut self.background);
         self.stop_replaced(&config, &components, &draining);
@@ -223,7 +223,7 @@ impl Topology {
                 && old.spec.adapter.role == RoleKind::Listener
                 && config.routes.iter().any(feeds_active_route)
             {
-                // Its clients must not go on publishing under the old ACL while routes drain.
+                // Its clients must not keep publishing under the old ACL while routes drain.
                 old.lifetime.stop.cancel();
             } else {
                 draining.stop_after(&old.spec, &old.lifetime.stop, &mut self.components);
@@ -232,7 +232,7 @@ impl Topology {
         }
     }
 
-    /// Runs a task until a shutdown stops the sources, which it learns from the token.
+    /// Spawns a task, whose token is cancelled when a shutdown stops the sources.
     pub(crate) fn spawn_until_drain<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = ()> + Send + 'static,

@@ -10,7 +10,7 @@ pub struct PeerConnection {
     /// The peer's key or local principal, or `None` if it is anonymous.
     pub peer: Option<String>,
     /// Whether this gateway opened the connection.
-    pub is_dialled: bool,
+    pub is_outgoing: bool,
     /// The number of the peer's subscriptions.
     pub subscriptions: usize,
     /// The time since the connection opened.
@@ -25,12 +25,12 @@ pub struct PeerConnection {
     pub rtt: Option<Duration>,
 }
 
-type List = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
+type ListFn = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
 
 /// Lists the connections to weida peers. The component that owns them finds this value among the
 /// process's shared ones.
 #[derive(Default)]
-pub struct Peers(Mutex<Option<List>>);
+pub struct Peers(Mutex<Option<ListFn>>);
 
 impl Peers {
     /// Returns the open connections.

@@ -13,24 +13,24 @@ use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
 
-use super::component::{Lifetime, RunningComponent, log_failure_to_open};
+use super::component::{RunningComponent, TaskLifetime, log_failure_to_open};
 use super::logins::PreparedLogins;
-use super::routes::{RouteRegistry, RouteTable};
+use super::routes::{RouteRegistry, RouteSet};
 use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name};
-use crate::config::{CANNOT, Config};
+use crate::config::{CANNOT_APPLY_CODE, Config};
 
 /// Prepares the successor of one configuration.
-pub struct Planner {
+pub struct ReloadPlanner {
     pub(super) routes: Arc<RouteRegistry>,
     pub(super) active: Arc<Generation>,
     pub(super) metrics: MetricsScope,
 }
 
 /// A configuration that is ready to be committed. Dropping it changes nothing.
-pub struct Prepared {
+pub struct PreparedTopology {
     pub(super) config: Arc<Config>,
-    pub(super) routes: Arc<RouteTable>,
+    pub(super) routes: Arc<RouteSet>,
     pub(super) components: Vec<RunningComponent>,
     /// The changes of the components that keep running.
     pub(super) updates: Vec<Box<dyn PreparedReload>>,
@@ -48,7 +48,7 @@ pub struct PrepareError {
     error: ComponentError,
 }
 
-/// What a reload does with one component of the next configuration.
+/// The action that a reload takes for one component of the next configuration.
 #[derive(Clone, Copy)]
 enum Action<'a> {
     /// It is built, as the successor of this component if there is one.
@@ -59,7 +59,7 @@ enum Action<'a> {
     Skip(&'a RunningComponent),
 }
 
-impl Planner {
+impl ReloadPlanner {
     /// Returns whether the active routes and components are those of `config`.
     pub(crate) fn is_active(&self, config: &Config) -> bool {
         self.active.config.as_ref().is_some_and(|active| {
@@ -78,7 +78,7 @@ impl Planner {
     ///
     /// # Errors
     /// Fails if a component rejects its change, or cannot get a file or an address.
-    pub fn prepare(&self, config: &Arc<Config>) -> Result<Prepared, PrepareError> {
+    pub fn prepare(&self, config: &Arc<Config>) -> Result<PreparedTopology, PrepareError> {
         let failed = self.active.components.iter();
         let failed = failed.filter(|component| component.lifetime.failed_to_open());
         let mut retried: Vec<_> = failed.map(|component| &component.spec).collect();
@@ -110,7 +110,7 @@ impl Planner {
         })
     }
 
-    /// Decides what happens to each component, and returns the routes that get new handles.
+    /// Chooses the action for each component, and returns the routes that get new handles.
     ///
     /// A new component needs new handles for all of its routes. That can restart the components at
     /// their other ends, and so on.
@@ -152,10 +152,10 @@ impl Planner {
         &self,
         config: &Arc<Config>,
         retried: &[&AnySpec],
-    ) -> Result<Prepared, PrepareError> {
+    ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut renewed) = self.plan(config, retried);
         let logins = self.active.logins.prepare(config);
-        let mut prepared = Prepared {
+        let mut prepared = PreparedTopology {
             config: Arc::clone(config),
             routes: self.routes.prepare(config, &renewed),
             components: Vec::new(),
@@ -176,7 +176,7 @@ impl Planner {
 
     async fn add(
         &self,
-        prepared: &mut Prepared,
+        prepared: &mut PreparedTopology,
         spec: &AnySpec,
         action: Action<'_>,
         renewed: &mut HashSet<RouteId>,
@@ -201,7 +201,7 @@ impl Planner {
             routes: self.routes.view(&prepared.routes, is_startup),
             process: Arc::clone(self.routes.process()),
             sockets: Arc::<ListenerSockets>::clone(&prepared.sockets),
-            logins: prepared.logins.of(spec, &prepared.config),
+            logins: prepared.logins.for_component(spec, &prepared.config),
             metrics: metrics.clone(),
             status: status.clone(),
         };
@@ -213,14 +213,14 @@ impl Planner {
                 (Arc::clone(&old.handle), old.lifetime.clone())
             }
             Action::Build(old) => {
-                // At startup, opening the socket reports the same.
+                // At startup, opening the socket reports the same error.
                 if let Some(active) = &self.active.config {
                     let is_open = old.is_some_and(|old| !old.lifetime.failed_to_open());
                     check_unix_paths(spec, &prepared.config, is_open.then_some(active))?;
                 }
                 let (handle, task) = spec.build(cx).await?;
                 prepared.tasks.push((prepared.components.len(), task));
-                (handle, Lifetime::default())
+                (handle, TaskLifetime::default())
             }
         };
         prepared.components.push(RunningComponent {
@@ -243,7 +243,7 @@ impl Planner {
     }
 }
 
-impl Prepared {
+impl PreparedTopology {
     /// Returns whether committing would start a component.
     pub(crate) const fn starts_components(&self) -> bool {
         !self.tasks.is_empty()
@@ -275,7 +275,11 @@ impl PrepareError {
     /// Returns the error as a diagnostic about `config`.
     pub(crate) fn diagnostics(&self, config: &Config) -> Vec<Diagnostic> {
         let error = &self.error;
-        let code = if error.needs_restart { "E090" } else { CANNOT };
+        let code = if error.needs_restart {
+            "E090"
+        } else {
+            CANNOT_APPLY_CODE
+        };
         let help = "fix this and reload again; the previous configuration remains active";
         let help = error.help.as_deref().unwrap_or(help);
         let mut out = Diagnostics::default();
@@ -325,13 +329,13 @@ impl fmt::Display for PrepareError {
     }
 }
 
-impl fmt::Debug for Planner {
+impl fmt::Debug for ReloadPlanner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Planner").finish_non_exhaustive()
     }
 }
 
-impl fmt::Debug for Prepared {
+impl fmt::Debug for PreparedTopology {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Prepared")
             .field("components", &self.components.len())

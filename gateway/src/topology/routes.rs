@@ -1,6 +1,6 @@
 //! The routes of the process across configurations.
 //!
-//! | In the next configuration, a route is | What happens |
+//! | In the next configuration, a route is | Action |
 //! | --- | --- |
 //! | unchanged | Nothing. |
 //! | renewed | Its engine gets new settings and handles, and keeps its messages. |
@@ -17,36 +17,36 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::adapter::{AnyEnd, AnySpec, Process};
-use weida_bridge::engine::{Ends, Rate, RateLimiter};
+use weida_bridge::engine::{Rate, RateLimiter, RouteEnds};
 use weida_bridge::{
-    ComponentContext, Fabric, FabricError, Refusal, RouteId, Scope, SinkHandle, SourceHandle,
-    TurnedAway,
+    ComponentContext, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle,
+    SourceHandle, TaskScope,
 };
 use weida_core::Filter;
 
 use super::route::{RouteHandle, RouteShared};
-use super::state::State;
-use crate::config::{Config, DEAD_SUFFIX, DeadLetterTo, RouteConfig};
-use crate::persistence::Kept;
+use super::state::GatewayState;
+use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
+use crate::persistence::Persistence;
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
-const LAST_WRITES: Duration = Duration::from_secs(1);
+const SPOOL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All routes that the process has had, and those that are active.
 #[derive(Debug)]
 pub(super) struct RouteRegistry {
     process: Arc<Process>,
-    state: Weak<State>,
-    kept: Option<Arc<Kept>>,
+    state: Weak<GatewayState>,
+    persistence: Option<Arc<Persistence>>,
     tracer: Arc<Tracer>,
     /// The rate limiter that the routes of each tenant share.
     rates: HashMap<Arc<str>, Arc<RateLimiter>>,
     /// The routes by name and whether they carry requests. One that is removed and added again
     /// continues with the same spool and counters.
     known: Mutex<HashMap<(RouteId, bool), KnownRoute>>,
-    active: ArcSwap<RouteTable>,
-    /// The removed routes, for as long as their drain holds them.
+    active: ArcSwap<RouteSet>,
+    /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
     /// Closes all routes, including the removed ones.
     pub(super) close: CancellationToken,
@@ -60,12 +60,12 @@ struct KnownRoute {
 
 /// The routes of one configuration.
 #[derive(Debug, Default)]
-pub(super) struct RouteTable {
+pub(super) struct RouteSet {
     routes: Vec<Arc<RouteHandle>>,
     by_id: HashMap<RouteId, usize>,
 }
 
-impl RouteTable {
+impl RouteSet {
     /// Returns the routes in file order.
     pub(super) fn all(&self) -> &[Arc<RouteHandle>] {
         &self.routes
@@ -90,8 +90,8 @@ impl RouteRegistry {
     pub(super) fn new(
         config: &Config,
         process: Arc<Process>,
-        state: &Arc<State>,
-        kept: Option<Arc<Kept>>,
+        state: &Arc<GatewayState>,
+        persistence: Option<Arc<Persistence>>,
         tracer: Arc<Tracer>,
     ) -> Arc<Self> {
         let rates = config.tenants.iter().filter_map(|tenant| {
@@ -103,7 +103,7 @@ impl RouteRegistry {
         Arc::new(Self {
             process,
             state: Arc::downgrade(state),
-            kept,
+            persistence,
             tracer,
             rates: rates.collect(),
             known: Mutex::default(),
@@ -117,7 +117,7 @@ impl RouteRegistry {
         &self.process
     }
 
-    pub(super) fn active(&self) -> Arc<RouteTable> {
+    pub(super) fn active(&self) -> Arc<RouteSet> {
         self.active.load_full()
     }
 
@@ -138,8 +138,8 @@ impl RouteRegistry {
     /// number.
     pub(super) fn orphaned_spools(&self) -> Vec<(String, u64)> {
         let table = self.active.load();
-        let kept = self.kept.as_deref();
-        let mut spools = kept.map_or_else(Vec::new, Kept::unopened_spools);
+        let persistence = self.persistence.as_deref();
+        let mut spools = persistence.map_or_else(Vec::new, Persistence::unopened_spools);
         for ((id, _), known) in self.known().iter() {
             let active = table.get(id).map(|route| route.shared());
             if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
@@ -151,16 +151,16 @@ impl RouteRegistry {
     }
 
     /// Returns the routes of `config`, with new handles for the `renewed` ones.
-    pub(super) fn prepare(&self, config: &Config, renewed: &HashSet<RouteId>) -> Arc<RouteTable> {
+    pub(super) fn prepare(&self, config: &Config, renewed: &HashSet<RouteId>) -> Arc<RouteSet> {
         let active = self.active.load();
-        let mut table = RouteTable::default();
+        let mut table = RouteSet::default();
         for route in &config.routes {
             let id = &route.route.id;
-            let kept = active.get(id).filter(|_| !renewed.contains(id));
+            let unchanged = active.get(id).filter(|_| !renewed.contains(id));
             table.by_id.insert(id.clone(), table.routes.len());
             table
                 .routes
-                .push(kept.cloned().unwrap_or_else(|| self.new_handle(route)));
+                .push(unchanged.cloned().unwrap_or_else(|| self.new_handle(route)));
         }
         Arc::new(table)
     }
@@ -169,7 +169,7 @@ impl RouteRegistry {
         let key = (config.route.id.clone(), config.route.is_request);
         let mut known = self.known();
         let known = known.entry(key).or_insert_with(|| KnownRoute {
-            route: RouteShared::new(config, self.kept.as_deref()),
+            route: RouteShared::new(config, self.persistence.as_deref()),
             is_started: false,
         });
         let tenant = config.route.tenant.as_ref();
@@ -180,10 +180,10 @@ impl RouteRegistry {
     /// Returns `table` as components see it.
     pub(super) fn view(
         self: &Arc<Self>,
-        table: &Arc<RouteTable>,
+        table: &Arc<RouteSet>,
         is_startup: bool,
-    ) -> Arc<RouteView> {
-        Arc::new(RouteView {
+    ) -> Arc<ComponentRoutes> {
+        Arc::new(ComponentRoutes {
             registry: Arc::clone(self),
             table: Arc::clone(table),
             is_startup,
@@ -194,8 +194,8 @@ impl RouteRegistry {
     pub(super) fn activate(
         &self,
         config: &Config,
-        table: Arc<RouteTable>,
-        tasks: &mut Scope,
+        table: Arc<RouteSet>,
+        tasks: &mut TaskScope,
     ) -> DrainingRoutes {
         let before = self.active.swap(Arc::clone(&table));
         let is_removed = |old: &&Arc<RouteHandle>| table.get(old.id()).is_none();
@@ -236,7 +236,7 @@ impl RouteRegistry {
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
                 drain(&route, drain_timeout, is_disabled).await;
-                successors.iter().for_each(Ends::resume);
+                successors.iter().for_each(RouteEnds::resume);
                 drop(guard);
             });
             draining.push(DrainingRoute {
@@ -248,20 +248,22 @@ impl RouteRegistry {
         DrainingRoutes(draining)
     }
 
-    /// Updates what a route knows about the others.
-    fn link(&self, route: &RouteHandle, config: &Config, table: &RouteTable) {
+    /// Updates the parts of a route that depend on the other routes and on its tenant.
+    fn link(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
         let id = route.id();
-        if let Some(kept) = &self.kept {
-            kept.belongs(id, route.config().route.tenant.as_ref());
+        if let Some(persistence) = &self.persistence {
+            persistence.set_tenant(id, route.config().route.tenant.as_ref());
         }
         let forwards = route.config().dead_letter_to == DeadLetterTo::Route;
-        let carrier = table.get(&RouteId::new(&format!("{id}{DEAD_SUFFIX}")));
-        let carrier = carrier.filter(|_| forwards).map(|carrier| &**carrier);
+        let dead_letter_route = table.get(&RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}")));
+        let dead_letter_route = dead_letter_route
+            .filter(|_| forwards)
+            .map(|dead_letter_route| &**dead_letter_route);
         route.link(
             &config.routes,
             self.process.gateway_id,
             &self.tracer,
-            carrier,
+            dead_letter_route,
         );
     }
 }
@@ -273,7 +275,7 @@ async fn drain(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) 
         info!(code = "RTE011", route = %route.id(), "removed route has no messages left");
     } else if ends.is_active() {
         engine.drain();
-        let _: Result<(), _> = timeout(LAST_WRITES, engine.finished()).await;
+        let _: Result<(), _> = timeout(SPOOL_TIMEOUT, engine.finished()).await;
         warn!(
             code = "RTE010",
             route = %route.id(),
@@ -283,9 +285,9 @@ async fn drain(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) 
     }
     ends.close();
     let messages = engine.counters().spooled;
-    let dead_letters = route.letters().map_or(0, |letters| letters.held().0);
+    let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
     if ends.is_active() {
-        Kept::warn_of_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
+        Persistence::warn_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
     }
 }
 
@@ -317,7 +319,7 @@ impl DrainingRoutes {
         &self,
         component: &AnySpec,
         stop: &CancellationToken,
-        tasks: &mut Scope,
+        tasks: &mut TaskScope,
     ) {
         let routes = self.toward(component);
         let drained: Vec<_> = routes.map(|route| route.drained.clone()).collect();
@@ -349,17 +351,17 @@ pub(super) fn serves(component: &AnySpec, end: &AnyEnd) -> bool {
 
 /// The routes of one configuration, whether it is active or not.
 #[derive(Debug)]
-pub struct RouteView {
+pub struct ComponentRoutes {
     registry: Arc<RouteRegistry>,
-    table: Arc<RouteTable>,
+    table: Arc<RouteSet>,
     /// Whether this is the first configuration, whose failure ends the process.
     pub is_startup: bool,
 }
 
-impl RouteView {
+impl ComponentRoutes {
     /// Returns the routes of `cx`, unless it comes from a test.
     #[must_use]
-    pub fn of(cx: &ComponentContext) -> Option<&Self> {
+    pub fn from_context(cx: &ComponentContext) -> Option<&Self> {
         (&*cx.routes as &dyn Any).downcast_ref()
     }
 
@@ -367,40 +369,40 @@ impl RouteView {
     ///
     /// # Errors
     /// Fails if the route does not exist.
-    pub fn route(&self, id: &RouteId) -> Result<&Arc<RouteHandle>, FabricError> {
-        self.table.get(id).ok_or(FabricError::UnknownRoute)
+    pub fn route(&self, id: &RouteId) -> Result<&Arc<RouteHandle>, RouteTableError> {
+        self.table.get(id).ok_or(RouteTableError::UnknownRoute)
     }
 }
 
-impl Fabric for RouteView {
-    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+impl RouteTable for ComponentRoutes {
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, RouteTableError> {
         Ok(self.route(route)?.ends().source())
     }
 
-    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, RouteTableError> {
         self.route(route)?
             .ends()
             .sink()
-            .ok_or(FabricError::SinkTaken)
+            .ok_or(RouteTableError::SinkTaken)
     }
 
-    fn turned_away(&self, refused: &TurnedAway) {
+    fn record_rejection(&self, rejection: &Rejection) {
         if let Some(state) = self.registry.state.upgrade() {
-            state.turned_away(refused);
+            state.record_rejection(rejection);
         }
     }
 
-    fn is_wanted(&self, route: &RouteId) -> bool {
+    fn has_demand(&self, route: &RouteId) -> bool {
         let active = self.registry.active.load();
         active
             .get(route)
             .is_none_or(|route| route.has_subscribers())
     }
 
-    fn want(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
+    fn subscribe_on_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
         let active = self.registry.active.load();
         active
             .get(route)
-            .map_or(Ok(()), |route| route.want(filters))
+            .map_or(Ok(()), |route| route.set_demand(filters))
     }
 }

@@ -51,14 +51,14 @@ impl ListenerSockets {
     /// other sockets of `previous`.
     pub(super) fn commit(&self, previous: &Self, old: Option<&Config>, new: &Config) {
         let sockets = std::mem::take(&mut *lock(&previous.tcp));
-        let kept = sockets.into_iter().filter(|((listener, _), _)| {
+        let unchanged = sockets.into_iter().filter(|((listener, _), _)| {
             let bound = |config: &Config| {
                 let instance = config.instance(listener)?;
                 Some((instance.adapter.clone(), instance.caps.addresses.clone()))
             };
             old.and_then(bound) == bound(new)
         });
-        lock(&self.tcp).extend(kept);
+        lock(&self.tcp).extend(unchanged);
     }
 
     /// Releases all sockets. Each closes when its component drops its duplicate.
@@ -183,25 +183,27 @@ mod tests {
     #[test]
     fn probe_reports_occupied_paths_and_leaves_nothing_behind() {
         let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let path_of = |name: &str| folder.path().join(name);
         let result = |path: &Path| probe(path).map_err(|error| error.kind());
-        assert_eq!(result(&at("new")), Ok(()));
-        assert!(!at("new").exists());
-        assert_eq!(result(&at("no/folder")), Err(io::ErrorKind::NotFound));
+        assert_eq!(result(&path_of("new")), Ok(()));
+        assert!(!path_of("new").exists());
+        assert_eq!(result(&path_of("no/folder")), Err(io::ErrorKind::NotFound));
         assert_eq!(result(Path::new("@no/folder")), Ok(()));
-        std::fs::write(at("text"), "mine").unwrap();
-        assert_eq!(result(&at("text")), Err(io::ErrorKind::AddrInUse));
-        assert_eq!(std::fs::read(at("text")).unwrap(), b"mine");
+        std::fs::write(path_of("text"), "mine").unwrap();
+        assert_eq!(result(&path_of("text")), Err(io::ErrorKind::AddrInUse));
+        assert_eq!(std::fs::read(path_of("text")).unwrap(), b"mine");
 
         // The backlog is full after the first probe.
-        let stuck = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
-        stuck.bind(&SockAddr::unix(at("socket")).unwrap()).unwrap();
-        stuck.listen(0).unwrap();
+        let unresponsive = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        unresponsive
+            .bind(&SockAddr::unix(path_of("socket")).unwrap())
+            .unwrap();
+        unresponsive.listen(0).unwrap();
         for _ in 0..3 {
-            assert_eq!(result(&at("socket")), Err(io::ErrorKind::AddrInUse));
+            assert_eq!(result(&path_of("socket")), Err(io::ErrorKind::AddrInUse));
         }
-        drop(stuck);
-        assert!(at("socket").exists());
-        assert_eq!(result(&at("socket")), Ok(()));
+        drop(unresponsive);
+        assert!(path_of("socket").exists());
+        assert_eq!(result(&path_of("socket")), Ok(()));
     }
 }

@@ -1,14 +1,14 @@
 //! The observable state of the process, which the admin API, the metrics and the shutdown read.
 
+mod active_config;
 mod alarms;
+mod commands;
 mod components;
-mod configured;
 mod events;
 mod history;
 mod metrics;
-mod orders;
-mod pulse;
-mod refusals;
+mod monitor;
+mod rejections;
 mod reloads;
 mod requests;
 mod route_metrics;
@@ -22,26 +22,26 @@ use std::time::{Duration, SystemTime};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use serde_json::json;
 use tokio::time::Instant;
+use weida_bridge::clients::ClientRegistry;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::pressure::Level;
-use weida_bridge::roster::Roster;
-use weida_bridge::{Pressure, TurnedAway};
+use weida_bridge::pressure::PressureLevel;
+use weida_bridge::{Pressure, Rejection};
 use weida_core::Fingerprint;
 
-use crate::telemetry::audit::Audit;
+use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
 use crate::topology::Peers;
 use crate::topology::route::RouteHandle;
 
 pub use self::alarms::{Alarm, RaisedAlarm};
-pub use self::components::{Bound, BrokerView, ComponentEntry};
-pub use self::events::{Event, Events};
-pub use self::history::{Lost, Past, Track};
-pub use self::orders::{DiagnosticSchema, Order, OrderError, Orders, Reloaded};
-pub use self::pulse::{LastError, Pulse, Rate};
-pub use self::refusals::{RefusalLine, RefusalLog};
-pub use self::reloads::Reloads;
-pub use self::requests::Requests;
+pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
+pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
+pub use self::events::{Event, EventLog};
+pub use self::history::{DroppedMessages, HistoryRange, TrafficSeries};
+pub use self::monitor::{LastError, Monitor, TrafficRate};
+pub use self::rejections::{RejectionEntry, RejectionLog};
+pub use self::reloads::ReloadStatus;
+pub use self::requests::RequestMetrics;
 pub use self::sessions::SessionInfo;
 
 /// How long the event loop counts as alive after its last tick.
@@ -50,7 +50,7 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 type Query<T> = Box<dyn Fn() -> T + Send + Sync>;
 
 /// The shared state of one gateway process.
-pub struct State {
+pub struct GatewayState {
     name: Arc<str>,
     fingerprint: Fingerprint,
     started: Instant,
@@ -59,30 +59,30 @@ pub struct State {
     routes: ArcSwap<Vec<Arc<RouteHandle>>>,
     /// `None` until all components are open.
     components: ArcSwapOption<Vec<ComponentEntry>>,
-    configured: ArcSwap<configured::Configured>,
+    configured: ArcSwap<active_config::ActiveConfig>,
     /// Whether `strict_start` is still waiting for a broker.
     awaits_brokers: AtomicBool,
     tracer: ArcSwap<Tracer>,
     peers: ArcSwap<Peers>,
     pressure: OnceLock<Pressure>,
-    audit: OnceLock<Audit>,
-    /// The roster, and the session number of its first client.
-    roster: OnceLock<(Roster, u64)>,
+    audit: OnceLock<AuditLog>,
+    /// The client registry, and the session number of its first client.
+    client_registry: OnceLock<(ClientRegistry, u64)>,
     orphans: OnceLock<Query<Vec<(String, u64)>>>,
     next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
-    requests: Requests,
-    reloads: Reloads,
-    orders: Orders,
-    events: Events,
-    pulse: Pulse,
-    refusal_log: RefusalLog,
+    requests: RequestMetrics,
+    reloads: ReloadStatus,
+    commands: CommandQueue,
+    events: EventLog,
+    monitor: Monitor,
+    rejection_log: RejectionLog,
     is_started: AtomicBool,
     is_draining: AtomicBool,
     /// The uptime at the event loop's last tick, in milliseconds.
     last_tick: AtomicU64,
 }
 
-impl State {
+impl GatewayState {
     /// Creates the state of a process without routes or components, and registers its metrics.
     #[must_use]
     pub fn new(name: Arc<str>, fingerprint: Fingerprint, metrics: MetricsScope) -> Arc<Self> {
@@ -99,15 +99,15 @@ impl State {
             peers: ArcSwap::default(),
             pressure: OnceLock::new(),
             audit: OnceLock::new(),
-            roster: OnceLock::new(),
+            client_registry: OnceLock::new(),
             orphans: OnceLock::new(),
             next_key: OnceLock::new(),
-            requests: Requests::new(&metrics),
-            reloads: Reloads::new(&metrics),
-            orders: Orders::default(),
-            events: Events::default(),
-            pulse: Pulse::default(),
-            refusal_log: RefusalLog::default(),
+            requests: RequestMetrics::new(&metrics),
+            reloads: ReloadStatus::new(&metrics),
+            commands: CommandQueue::default(),
+            events: EventLog::default(),
+            monitor: Monitor::default(),
+            rejection_log: RejectionLog::default(),
             is_started: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             last_tick: AtomicU64::new(0),
@@ -148,70 +148,70 @@ impl State {
 
     /// Returns the results of reloads, and the active configuration.
     #[must_use]
-    pub const fn reloads(&self) -> &Reloads {
+    pub const fn reloads(&self) -> &ReloadStatus {
         &self.reloads
     }
 
     /// Returns the recent events.
     #[must_use]
-    pub const fn events(&self) -> &Events {
+    pub const fn events(&self) -> &EventLog {
         &self.events
     }
 
-    /// Returns the rates and alarms as of the last call to [`look`](Self::look).
+    /// Returns the rates and alarms as of the last call to [`sample`](Self::sample).
     #[must_use]
-    pub const fn pulse(&self) -> &Pulse {
-        &self.pulse
+    pub const fn monitor(&self) -> &Monitor {
+        &self.monitor
     }
 
     /// Returns the queue of commands for the event loop.
     #[must_use]
-    pub const fn orders(&self) -> &Orders {
-        &self.orders
+    pub const fn commands(&self) -> &CommandQueue {
+        &self.commands
     }
 
     /// Returns the request counters of the admin API.
     #[must_use]
-    pub const fn requests(&self) -> &Requests {
+    pub const fn requests(&self) -> &RequestMetrics {
         &self.requests
     }
 
     /// Returns the recently rejected client operations.
     #[must_use]
-    pub const fn refusal_log(&self) -> &RefusalLog {
-        &self.refusal_log
+    pub const fn rejection_log(&self) -> &RejectionLog {
+        &self.rejection_log
     }
 
     /// Records a rejected client operation.
-    pub fn turned_away(&self, rejected: &TurnedAway) {
-        if let Some(line) = self.refusal_log.note(rejected, Instant::now()) {
-            let principal = line.principal.as_deref().unwrap_or("unauthenticated");
-            let fields = serde_json::to_value(&line).unwrap_or_default();
-            self.audit().refusal("refused", principal, fields);
-            self.events.push("refusal", line);
+    pub fn record_rejection(&self, rejection: &Rejection) {
+        if let Some(entry) = self.rejection_log.record(rejection, Instant::now()) {
+            let principal = entry.principal.as_deref().unwrap_or("unauthenticated");
+            let fields = serde_json::to_value(&entry).unwrap_or_default();
+            self.audit().record_rejection("refused", principal, fields);
+            self.events.push("refusal", entry);
         }
     }
 
     /// Sets the audit log. Later calls have no effect.
-    pub fn set_audit(&self, audit: Audit) {
+    pub fn set_audit(&self, audit: AuditLog) {
         self.audit.get_or_init(|| audit);
     }
 
     /// Returns the audit log. Until one is set, entries are discarded.
     #[must_use]
-    pub fn audit(&self) -> &Audit {
-        static DISCARD: LazyLock<Audit> = LazyLock::new(Audit::default);
+    pub fn audit(&self) -> &AuditLog {
+        static DISCARD: LazyLock<AuditLog> = LazyLock::new(AuditLog::default);
         self.audit.get().unwrap_or(&DISCARD)
     }
 
     /// Records the start or the end of the process in the audit log.
-    pub(crate) fn note_life(&self, event: &str) {
+    pub(crate) fn record_lifecycle(&self, event: &str) {
         let fields = json!({
             "version": env!("CARGO_PKG_VERSION"),
             "fingerprint": self.fingerprint.to_string(),
             "config_hash": self.reloads.loaded().settings.hash(),
         });
-        self.audit().note(event, "gateway", fields);
+        self.audit().record(event, "gateway", fields);
     }
 
     /// Sets the source of [`peers`](Self::peers).
@@ -236,8 +236,10 @@ impl State {
 
     /// Returns the memory pressure.
     #[must_use]
-    pub fn pressure(&self) -> Level {
-        self.pressure.get().map_or(Level::None, Pressure::level)
+    pub fn pressure(&self) -> PressureLevel {
+        self.pressure
+            .get()
+            .map_or(PressureLevel::None, Pressure::level)
     }
 
     /// Sets the function that returns the name and message count of each spool without a route.
@@ -290,8 +292,8 @@ impl State {
     }
 
     /// Updates the rates and alarms. The event loop calls this once a second.
-    pub fn look(&self, now: Instant) {
-        self.pulse.look(self, now);
+    pub fn sample(&self, now: Instant) {
+        self.monitor.sample(self, now);
     }
 
     /// Returns whether the event loop has ticked recently.
@@ -326,7 +328,7 @@ impl State {
 
     /// Returns each readiness check by name, with the reason if it fails.
     #[must_use]
-    pub fn checks(&self) -> [(&'static str, Option<&'static str>); 6] {
+    pub fn readiness_checks(&self) -> [(&'static str, Option<&'static str>); 6] {
         let check = |name, fails: bool, reason| (name, fails.then_some(reason));
         [
             check(
@@ -335,10 +337,14 @@ impl State {
                 "not all listeners are bound",
             ),
             ("brokers", self.broker_problem()),
-            check("store", !self.keeps_sessions(), alarms::SESSIONS_NOT_KEPT),
+            check(
+                "store",
+                !self.is_persisting_sessions(),
+                alarms::SESSIONS_NOT_PERSISTED,
+            ),
             check(
                 "memory",
-                self.pressure() == Level::Full,
+                self.pressure() == PressureLevel::Full,
                 "memory is above `memory_max`",
             ),
             check("started", !self.is_started(), "startup is not complete"),
@@ -349,7 +355,9 @@ impl State {
     /// Returns whether all readiness checks pass.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.checks().iter().all(|(_, problem)| problem.is_none())
+        self.readiness_checks()
+            .iter()
+            .all(|(_, problem)| problem.is_none())
     }
 
     /// Returns the message counts of all routes together.
@@ -363,7 +371,7 @@ impl State {
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for GatewayState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("State")
             .field("name", &self.name)
@@ -379,7 +387,7 @@ pub struct Totals {
     /// Messages that were delivered.
     pub delivered: u64,
     /// Messages that were filtered, expired or dead-lettered.
-    pub set_aside: u64,
+    pub not_forwarded: u64,
     /// Messages that were dropped.
     pub dropped: u64,
     /// Messages that have no outcome yet and are not safe in the spool.
@@ -395,7 +403,7 @@ impl Totals {
         let counters = route.engine().counters();
         self.received += counters.received;
         self.delivered += counters.delivered;
-        self.set_aside += counters.filtered + counters.expired + counters.dead_lettered.total();
+        self.not_forwarded += counters.filtered + counters.expired + counters.dead_lettered.total();
         self.dropped += counters.dropped.total();
         // A message that rests in the spool is safe, even if it is also in memory.
         let unsettled = route.engine().unfinished() as u64;

@@ -1,11 +1,11 @@
 //! The ACL of a weida listener.
 //!
-//! A decision depends only on the key that the transport has proved, and on the path. The first
-//! rule that names the peer decides, and everything else is denied.
+//! A decision depends only on the peer's authenticated key and on the path. The first rule that
+//! matches the peer applies, and everything else is denied.
 //!
-//! | Denied | The peer gets |
+//! | Denied operation | Result for the peer |
 //! | --- | --- |
-//! | subscription | no answer: the subscription is recorded, and its copies are dropped and counted |
+//! | subscription | no error: the subscription is recorded, and its copies are dropped and counted |
 //! | push | a stream stopped with REJECTED |
 //! | request | ERROR REJECTED |
 
@@ -17,19 +17,19 @@ use tracing::info;
 use weida::{IncomingTransfer, SubscriptionRequest};
 use weida_bridge::auth::{AclRule, PrincipalKind, PrincipalPattern};
 use weida_bridge::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
-use weida_bridge::{Claim, Fabric, TurnedAway};
+use weida_bridge::{Rejection, RouteTable, Untrusted};
 use weida_core::{Fingerprint, PeerIdentity};
 
 /// The ACL of one listener. Clones share the rules, which a reload replaces.
 #[derive(Clone)]
-pub(super) struct Acl(Arc<Inner>);
+pub(super) struct ListenerAcl(Arc<Inner>);
 
 struct Inner {
     listener: Arc<str>,
     rules: ArcSwap<Vec<Rule>>,
-    /// By operation, and then by cause.
-    refusals: Vec<Vec<Counter>>,
-    gateway: Arc<dyn Fabric>,
+    /// Counters of rejections, indexed by operation and then by cause.
+    rejections: Vec<Vec<Counter>>,
+    route_table: Arc<dyn RouteTable>,
 }
 
 /// An [`AclRule`] whose principals can be matched without formatting a key.
@@ -37,7 +37,7 @@ struct Inner {
 struct Rule {
     any_key: bool,
     principals: Vec<Principal>,
-    written: AclRule,
+    config: AclRule,
 }
 
 impl Rule {
@@ -60,17 +60,17 @@ impl Rule {
         Self {
             any_key: patterns().any(|pattern| pattern.parts() == ("peer:", true)),
             principals: patterns().filter_map(principal).collect(),
-            written: rule.clone(),
+            config: rule.clone(),
         }
     }
 
-    fn names(&self, principal: Principal) -> bool {
+    fn matches(&self, principal: Principal) -> bool {
         self.any_key && matches!(principal, Principal::Key(_))
             || self.principals.contains(&principal)
     }
 
     fn allows(&self, op: RefusedOp, path: &str) -> bool {
-        let rule = &self.written;
+        let rule = &self.config;
         let lists = |paths: &[String]| paths.iter().any(|listed| listed == "*" || listed == path);
         match op {
             RefusedOp::Connect => true,
@@ -80,12 +80,12 @@ impl Rule {
     }
 }
 
-impl Acl {
+impl ListenerAcl {
     /// Creates an ACL that denies everything. `metrics` must have the `listener` label.
     pub(super) fn new(
         listener: &Arc<str>,
         metrics: &MetricsScope,
-        gateway: Arc<dyn Fabric>,
+        route_table: Arc<dyn RouteTable>,
     ) -> Self {
         let counters = |op: &RefusedOp| {
             let counter = |cause: &RefusedCause| {
@@ -97,8 +97,8 @@ impl Acl {
         Self(Arc::new(Inner {
             listener: Arc::clone(listener),
             rules: ArcSwap::default(),
-            refusals: RefusedOp::ALL.iter().map(counters).collect(),
-            gateway,
+            rejections: RefusedOp::ALL.iter().map(counters).collect(),
+            route_table,
         }))
     }
 
@@ -113,9 +113,9 @@ impl Acl {
         self.0.rules.swap(Arc::clone(&rules)) != rules
     }
 
-    /// Counts a refused operation.
-    pub(super) fn count_refusal(&self, op: RefusedOp, cause: RefusedCause) {
-        self.0.refusals[op as usize][cause as usize].inc();
+    /// Counts a rejected operation.
+    pub(super) fn count_rejection(&self, op: RefusedOp, cause: RefusedCause) {
+        self.0.rejections[op as usize][cause as usize].inc();
     }
 
     /// Returns whether a subscriber may get copies. A denial is logged and counted.
@@ -129,7 +129,7 @@ impl Acl {
                 listener = self.listener(),
                 op = RefusedOp::Subscribe.as_str(),
                 path = request.path,
-                filter = ?Claim(request.filter),
+                filter = ?Untrusted(request.filter),
                 peer = %principal,
                 "access denied: no matching grant"
             );
@@ -155,7 +155,7 @@ impl Acl {
                 listener = self.listener(),
                 op = RefusedOp::Publish.as_str(),
                 path,
-                topic = meta.topic.as_deref().map(Claim).map(tracing::field::debug),
+                topic = meta.topic.as_deref().map(Untrusted).map(tracing::field::debug),
                 peer = %principal,
                 addr = transfer.remote_address().map(tracing::field::display),
                 "access denied: no matching grant"
@@ -166,7 +166,7 @@ impl Acl {
 
     fn allows(&self, op: RefusedOp, principal: Principal, path: &str) -> bool {
         let rules = self.0.rules.load();
-        let first = rules.iter().find(|rule| rule.names(principal));
+        let first = rules.iter().find(|rule| rule.matches(principal));
         first.is_some_and(|rule| rule.allows(op, path))
     }
 
@@ -178,17 +178,17 @@ impl Acl {
         path: &str,
     ) {
         let cause = RefusedCause::NotAuthorized;
-        self.count_refusal(op, cause);
-        self.0.gateway.turned_away(&TurnedAway {
+        self.count_rejection(op, cause);
+        self.0.route_table.record_rejection(&Rejection {
             principal: Some(principal.to_string()),
             address,
             name: Some(path.to_owned()),
-            ..TurnedAway::new(self.listener(), op, cause.as_str())
+            ..Rejection::new(self.listener(), op, cause.as_str())
         });
     }
 }
 
-/// What the transport has proved about a peer.
+/// The authenticated identity of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Principal {
     Anonymous,
@@ -217,7 +217,7 @@ impl fmt::Display for Principal {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryFabric;
+    use weida_bridge::MemoryRouteTable;
     use weida_bridge::config::Diagnostics;
     use weida_bridge::config::testing::section;
 
@@ -228,18 +228,18 @@ mod tests {
     }
 
     /// Returns the ACL of the listener `own`. Each rule is a principal and its other keys.
-    fn acl(rules: &[(&str, &str)]) -> Acl {
+    fn acl(rules: &[(&str, &str)]) -> ListenerAcl {
         let parse = |(principal, keys): &(&str, &str)| {
             let text = format!("principals = [\"{principal}\"]\n{keys}");
             section(&text).parse(&mut Diagnostics::default()).unwrap()
         };
-        let gateway = Arc::new(MemoryFabric::default());
-        let acl = Acl::new(&"own".into(), &MetricsScope::default(), gateway);
+        let route_table = Arc::new(MemoryRouteTable::default());
+        let acl = ListenerAcl::new(&"own".into(), &MetricsScope::default(), route_table);
         acl.set_rules(&rules.iter().map(parse).collect::<Vec<_>>());
         acl
     }
 
-    impl Acl {
+    impl ListenerAcl {
         fn publishes(&self, principal: Principal, path: &str) -> bool {
             self.allows(RefusedOp::Publish, principal, path)
         }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn proved_key_and_path_decide() {
+    fn access_depends_on_key_and_path() {
         let peer = format!("peer:{}", key(1));
         let acl = acl(&[(&peer, "publish = ['/in']\nsubscribe = ['/out']")]);
         assert!(acl.publishes(key(1), "/in") && acl.subscribes(key(1), "/out"));

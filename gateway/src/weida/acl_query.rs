@@ -1,8 +1,9 @@
-//! Serves `acl_query_path`, at which a peer can ask whether it may subscribe.
+//! Serves `acl_query_path`, at which a peer can query whether it may subscribe.
 //!
-//! The runtime never answers a subscription, so a denied subscriber only sees silence. The request
-//! `{"path": "/events", "filter": "plant.#"}` gets the reply `{"granted": true}` or `false`. Every
-//! peer may ask, but only about itself. An unknown path gets the same reply as a denied one.
+//! The runtime never acknowledges a subscription, so a denied subscriber just receives nothing. The
+//! request `{"path": "/events", "filter": "plant.#"}` gets the reply `{"granted": true}` or
+//! `false`. Every peer may send a query, but only about itself. An unknown path gets the same reply
+//! as a denied one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +16,11 @@ use tracing::debug;
 use weida::{ErrorCode, IncomingRequest, Replier, TransferMeta};
 use weida_core::Filter;
 
-use super::turns::{Sender, Turns};
-use crate::weida::acl::Acl;
+use super::fair_queue::{FairQueue, SenderKey};
+use crate::weida::acl::ListenerAcl;
 
 /// The size of a query with the longest path and filter.
-const MAX_QUESTION_BYTES: usize = 2048;
+const MAX_QUERY_BYTES: usize = 2048;
 /// The most queries that are read at once. Each peer gets a share of them.
 const MAX_CONCURRENT: usize = 64;
 /// How long a peer may take to send its query and read the reply.
@@ -27,35 +28,32 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Question {
+struct AclQuery {
     path: String,
     filter: String,
 }
 
-/// Answers the queries at one listener.
-pub(super) struct AclQueries {
+/// The server for the queries of one listener.
+pub(super) struct AclQueryServer {
     pub(super) replier: Replier,
-    pub(super) acl: Acl,
+    pub(super) acl: ListenerAcl,
     /// The paths at which routes publish.
     pub(super) published: Arc<ArcSwap<Vec<String>>>,
 }
 
-impl AclQueries {
+impl AclQueryServer {
     pub(super) async fn run(self, stop: CancellationToken) {
-        let mut answers = JoinSet::new();
-        let mut turns = Turns::new(MAX_CONCURRENT);
+        let mut replies = JoinSet::new();
+        let mut queue = FairQueue::new(MAX_CONCURRENT);
         loop {
-            while answers.len() < MAX_CONCURRENT
-                && let Some((turn, request)) = turns.next()
+            while replies.len() < MAX_CONCURRENT
+                && let Some((permit, request)) = queue.next()
             {
                 let (acl, published) = (self.acl.clone(), self.published.load_full());
-                answers.spawn(async move {
-                    let _turn = turn;
-                    let answering = answer(request, &acl, &published);
-                    if tokio::time::timeout(QUERY_TIMEOUT, answering)
-                        .await
-                        .is_err()
-                    {
+                replies.spawn(async move {
+                    let _permit = permit;
+                    let replying = reply(request, &acl, &published);
+                    if tokio::time::timeout(QUERY_TIMEOUT, replying).await.is_err() {
                         debug!("subscription query timed out");
                     }
                 });
@@ -63,30 +61,30 @@ impl AclQueries {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                // This ends a turn, so that the peer's next query can be read.
-                Some(_) = answers.join_next(), if !answers.is_empty() => {}
-                request = self.replier.accept(), if !turns.is_full() => match request {
+                // A finished query releases its permit, so the peer's next query can be read.
+                Some(_) = replies.join_next(), if !replies.is_empty() => {}
+                request = self.replier.accept(), if !queue.is_full() => match request {
                     Ok(request) => {
-                        let from = Sender::new(request.meta().peer, request.connection());
-                        if let Err(one_too_many) = turns.arrive(from, request) {
-                            one_too_many.refuse(ErrorCode::Rejected).await;
+                        let sender = SenderKey::new(request.meta().peer, request.connection());
+                        if let Err(rejected) = queue.try_push(sender, request) {
+                            rejected.refuse(ErrorCode::Rejected).await;
                         }
                     }
                     Err(_closed) => break,
                 },
             }
         }
-        while answers.join_next().await.is_some() {}
+        while replies.join_next().await.is_some() {}
     }
 }
 
-async fn answer(mut request: IncomingRequest, acl: &Acl, published: &[String]) {
-    let Some(question) = question(&mut request).await else {
+async fn reply(mut request: IncomingRequest, acl: &ListenerAcl, published: &[String]) {
+    let Some(query) = read_query(&mut request).await else {
         return request.refuse(ErrorCode::Rejected).await;
     };
-    let exists = published.contains(&question.path);
+    let exists = published.contains(&query.path);
     let peer = request.meta().peer;
-    let granted = exists && acl.would_subscribe(peer.as_ref(), &question.path);
+    let granted = exists && acl.would_subscribe(peer.as_ref(), &query.path);
     let meta = TransferMeta::default().with_content_type("application/json");
     let sent = async {
         let mut transfer = request.reply(meta).await?;
@@ -101,21 +99,16 @@ async fn answer(mut request: IncomingRequest, acl: &Acl, published: &[String]) {
 }
 
 /// Reads a query, or returns `None` if it is malformed.
-async fn question(request: &mut IncomingRequest) -> Option<Question> {
+async fn read_query(request: &mut IncomingRequest) -> Option<AclQuery> {
     let mut text = Vec::new();
-    while let Some(piece) = request
-        .body()
-        .read_chunk(MAX_QUESTION_BYTES + 1)
-        .await
-        .ok()?
-    {
-        text.extend_from_slice(&piece);
-        if text.len() > MAX_QUESTION_BYTES {
+    while let Some(chunk) = request.body().read_chunk(MAX_QUERY_BYTES + 1).await.ok()? {
+        text.extend_from_slice(&chunk);
+        if text.len() > MAX_QUERY_BYTES {
             return None;
         }
     }
-    let question: Question = serde_json::from_slice(&text).ok()?;
+    let query: AclQuery = serde_json::from_slice(&text).ok()?;
     // An invalid filter is an error, as it would be in a subscription.
-    Filter::new(question.filter.clone()).ok()?;
-    Some(question)
+    Filter::new(query.filter.clone()).ok()?;
+    Some(query)
 }

@@ -1,4 +1,4 @@
-//! What weida ends can guarantee, and the checks across listeners and routes.
+//! The capabilities of weida sources and sinks, and the checks across listeners and routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +117,7 @@ impl Adapter for WeidaAdapter {
                 until_connected: Some(NOT_CONNECTED),
                 ..caps
             },
-            // A pusher that orders no report has its receipt before the route sees the message.
+            // A pusher that requests no report gets its receipt before the route sees the message.
             SourcePattern::Pull => SourceCaps {
                 is_queue: true,
                 can_hold: false,
@@ -168,7 +168,7 @@ impl Adapter for WeidaAdapter {
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
             // The default is the frame header's limit, which does not apply between gateways.
-            max_topic_bytes: (max_topic_bytes < WEIDA.longest()).then_some(max_topic_bytes),
+            max_topic_bytes: (max_topic_bytes < WEIDA.max_len()).then_some(max_topic_bytes),
             until_connected: (!binds).then_some(NOT_CONNECTED),
             ..caps
         }

@@ -1,4 +1,4 @@
-//! The running weida runtime, and how it follows a reload.
+//! The running weida runtime, and its reloads.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -32,7 +32,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct WeidaComponent(Arc<Shared>);
 
 struct Shared {
-    node: Node,
+    context: RuntimeContext,
     active: Mutex<Active>,
     /// The tasks of the last reload, until the component's own task spawns them.
     queued: Mutex<Vec<BoxFuture<'static, ()>>>,
@@ -40,8 +40,8 @@ struct Shared {
     metrics: RuntimeMetrics,
 }
 
-/// What all configurations of the component share.
-pub(super) struct Node {
+/// The runtime and the state that all configurations of the component share.
+pub(super) struct RuntimeContext {
     pub(super) runtime: Runtime,
     pub(super) identity: Identity,
     pub(super) trust: TrustSource,
@@ -58,7 +58,7 @@ struct Active {
     routes: ActiveRoutes,
 }
 
-impl Node {
+impl RuntimeContext {
     pub(super) fn client_tls(&self) -> ClientTls {
         ClientTls::new(self.trust.clone()).with_identity(self.identity.clone())
     }
@@ -82,7 +82,7 @@ impl WeidaComponent {
         cx: &ComponentContext,
     ) -> Result<(Self, Task), ComponentError> {
         let phases = cx.shared::<DrainPhases>();
-        let node = Node {
+        let context = RuntimeContext {
             runtime: Runtime::new(RuntimeConfig {
                 // Sources wait for receipts, and on an ordered route so does the next message.
                 prompt_receipts: true,
@@ -99,14 +99,15 @@ impl WeidaComponent {
             phases,
         };
         let shared = Arc::new(Shared {
-            node,
+            context,
             active: Mutex::default(),
             queued: Mutex::default(),
             has_queued: Notify::new(),
             metrics: RuntimeMetrics::new(&cx.metrics),
         });
         // No peer can see this, because nothing is served before the task opens.
-        let mut update = Update::prepare(&shared, spec, &spec.routes().cloned().collect(), cx)?;
+        let mut update =
+            PreparedUpdate::prepare(&shared, spec, &spec.routes().cloned().collect(), cx)?;
         update.switch();
         shared.queue(update.tasks);
 
@@ -117,7 +118,7 @@ impl WeidaComponent {
             let weak = Arc::downgrade(&shared);
             peers.set(move || {
                 let shared = weak.upgrade();
-                shared.map_or_else(Vec::new, |shared| peer_connections(&shared.node.runtime))
+                shared.map_or_else(Vec::new, |shared| peer_connections(&shared.context.runtime))
             });
             Ok(Task::new(|shutdown| shared.run(shutdown)))
         });
@@ -161,15 +162,15 @@ impl Shared {
                 }
             }
         }
-        let node = &self.node;
-        node.stop_sources.cancel();
-        node.stop_sinks.cancel();
-        let deadline = node.phases.deadline();
+        let context = &self.context;
+        context.stop_sources.cancel();
+        context.stop_sinks.cancel();
+        let deadline = context.phases.deadline();
         let deadline = deadline.unwrap_or_else(|| Instant::now() + REMOVAL_TIMEOUT);
         let finished = async { while tasks.join_next().await.is_some() {} };
         let _: Result<(), _> = timeout_at(deadline, finished).await;
         let left = deadline.saturating_duration_since(Instant::now());
-        let _: weida::Drained = node.runtime.clone().drain(left).await;
+        let _: weida::Drained = context.runtime.clone().drain(left).await;
         Ok(())
     }
 }
@@ -210,7 +211,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
         check_fixed_keys(plan.current, plan.next)?;
-        Ok(Some(Box::new(Update::prepare(
+        Ok(Some(Box::new(PreparedUpdate::prepare(
             &self.0,
             plan.next,
             plan.renewed,
@@ -219,7 +220,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
     }
 
     fn removed(&self, _routes_moved: bool) {
-        self.0.node.stop_sources.cancel();
+        self.0.context.stop_sources.cancel();
         let listeners = std::mem::take(&mut lock(&self.0.active).listeners);
         self.0.queue(
             listeners
@@ -238,7 +239,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
     }
 
     fn refresh_metrics(&self) {
-        self.0.metrics.refresh(&self.0.node.runtime);
+        self.0.metrics.refresh(&self.0.context.runtime);
         self.0
             .listeners()
             .iter()
@@ -285,9 +286,9 @@ fn check_fixed_keys(current: &Spec, next: &Spec) -> Result<(), ComponentError> {
     Ok(())
 }
 
-/// The next configuration of the component. Until it is applied, peers cannot observe any of it:
-/// it registers no path, and its new sockets answer nothing.
-struct Update {
+/// The next configuration of the component. Until it is applied, peers cannot observe it: it
+/// registers no path, and its new sockets do not respond.
+struct PreparedUpdate {
     shared: Arc<Shared>,
     listeners: Vec<Listener>,
     acl: Vec<AclRule>,
@@ -296,7 +297,7 @@ struct Update {
     tasks: Vec<BoxFuture<'static, ()>>,
 }
 
-impl Update {
+impl PreparedUpdate {
     fn prepare(
         shared: &Arc<Shared>,
         spec: &Spec,
@@ -307,7 +308,7 @@ impl Update {
         let trusts_all = spec.settings.identity.trust.is_empty();
         let listeners = spec.instances.iter().map(|instance| {
             let old = running.iter().find(|old| *old.name() == *instance.name);
-            Listener::prepare(instance, old, &shared.node, trusts_all, cx)
+            Listener::prepare(instance, old, &shared.context, trusts_all, cx)
         });
         let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
         for end in bound_ends(spec) {
@@ -325,18 +326,20 @@ impl Update {
         })
     }
 
-    /// Applies the ACLs first and then binds the paths, because binding a publisher decides about
-    /// the subscriptions that wait at its path. The new tasks do not run yet.
+    /// Applies the ACLs before it binds the paths, because binding a publisher authorizes the
+    /// subscriptions that are pending at its path. The new tasks do not run yet.
     fn switch(&mut self) {
-        let (node, tasks) = (&self.shared.node, &mut self.tasks);
-        node.trust.update(self.trust.clone());
+        let (context, tasks) = (&self.shared.context, &mut self.tasks);
+        context.trust.update(self.trust.clone());
         for listener in &self.listeners {
             listener.configure(&self.acl, self.routes.published());
-            tasks.extend(listener.serve_acl_queries(node));
+            tasks.extend(listener.serve_acl_queries(context));
         }
         let mut active = lock(&self.shared.active);
         let changes = std::mem::take(&mut self.routes);
-        active.routes.apply(changes, &self.listeners, node, tasks);
+        active
+            .routes
+            .apply(changes, &self.listeners, context, tasks);
         let previous = std::mem::replace(&mut active.listeners, self.listeners.clone());
         tasks.extend(
             previous
@@ -346,7 +349,7 @@ impl Update {
     }
 }
 
-impl PreparedReload for Update {
+impl PreparedReload for PreparedUpdate {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
         self.switch();
         Box::pin(ready(()))

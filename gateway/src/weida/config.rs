@@ -17,11 +17,13 @@ const FILTER_SYNTAX: &str =
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub(super) struct ListenerOptions {
-    /// Requires peers to prove a key. Otherwise all peers are `anonymous`, even those with a key.
+    /// Requires peers to authenticate with a key. Otherwise all peers are `anonymous`, even those
+    /// with a key.
     #[default(true)]
     pub(super) require_client_identity: bool,
-    /// A path at which a peer can ask whether it may subscribe, since subscriptions are never
-    /// answered. The request `{"path": "/events", "filter": "#"}` gets `{"granted": true}` or `false`.
+    /// A path at which a peer can query whether it may subscribe, since subscriptions are never
+    /// acknowledged. The request `{"path": "/events", "filter": "#"}` gets `{"granted": true}` or
+    /// `false`.
     pub(super) acl_query_path: Option<String>,
 }
 
@@ -155,7 +157,7 @@ impl SinkConfig {
 }
 
 /// Checks the `weida` key of an end that binds a path or else connects, and normalizes a URL.
-/// Returns the end's place in the route graph.
+/// Returns the end's node in the route graph.
 pub(super) fn check_address(
     address: &mut String,
     binds: bool,

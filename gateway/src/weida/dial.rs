@@ -20,8 +20,8 @@ const DRAINING_RETRY: Duration = Duration::from_secs(30);
 /// How long a connection must last to reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// What dialling endpoints have in common.
-pub(super) trait Dials: Send + Sync + 'static {
+/// The operations common to the runtime's connecting endpoints.
+pub(super) trait ClientEndpoint: Send + Sync + 'static {
     fn connect(&self, url: &str) -> impl Future<Output = Result<(), weida::Error>> + Send;
     fn disconnect(&self, url: &str) -> bool;
     fn peer_count(&self) -> usize;
@@ -30,7 +30,7 @@ pub(super) trait Dials: Send + Sync + 'static {
 
 macro_rules! dials {
     ($($endpoint:ty),+) => {$(
-        impl Dials for Arc<$endpoint> {
+        impl ClientEndpoint for Arc<$endpoint> {
             async fn connect(&self, url: &str) -> Result<(), weida::Error> {
                 self.as_ref().connect(url).await
             }
@@ -52,11 +52,11 @@ macro_rules! dials {
 
 dials!(Pusher, Requester, Subscriber);
 
-/// The state of the connection to one dialled address. Clones share it.
+/// The state of the connection to one remote address. Clones share it.
 #[derive(Clone, Debug)]
-pub(super) struct Link(watch::Sender<ConnectionState>);
+pub(super) struct LinkState(watch::Sender<ConnectionState>);
 
-impl Link {
+impl LinkState {
     pub(super) fn new() -> Self {
         let state = ConnectionState::Reconnecting(NOT_CONNECTED.into());
         Self(watch::Sender::new(state))
@@ -105,48 +105,49 @@ impl Link {
         }
     }
 
-    fn set_down(&self, url: &str, why: impl fmt::Display) {
-        let reason = format!("the weida peer {url} {why}");
+    fn set_down(&self, url: &str, reason: impl fmt::Display) {
+        let reason = format!("the weida peer {url} {reason}");
         self.0
             .send_replace(ConnectionState::Reconnecting(reason.into()));
     }
 }
 
-/// Dials `url` until `stop`, following what the runtime reports.
+/// Keeps `endpoint` connected to `url` until `stop`, and mirrors its state in `link`.
 ///
-/// The runtime redials a connection that it once had. This repeats the first attempt, and
-/// starts over when the runtime gives up, so that no fault of a peer needs an operator here.
-pub(super) async fn keep_dialled(
-    endpoint: impl Dials,
+/// The runtime only reconnects after a connection was established. This function also retries the
+/// first attempt, and starts over when the runtime gives up, so that no peer failure requires an
+/// operator.
+pub(super) async fn keep_connected(
+    endpoint: impl ClientEndpoint,
     url: Arc<str>,
-    link: Link,
+    link: LinkState,
     on_connect: impl Fn() + Send + Sync,
     stop: CancellationToken,
 ) {
     let dial = async {
         let mut backoff = Backoff::default();
-        let mut told: Option<String> = None;
+        let mut last_error: Option<String> = None;
         loop {
             let mut events = endpoint.events();
             match endpoint.connect(&url).await {
                 Ok(()) => {
-                    // `follow` logs the event.
-                    told = None;
+                    // `watch_connection` logs the event.
+                    last_error = None;
                     let since = Instant::now();
                     link.set_connected();
-                    follow(&endpoint, &url, &mut events, &link, &on_connect).await;
+                    watch_connection(&endpoint, &url, &mut events, &link, &on_connect).await;
                     if since.elapsed() >= STABLE_AFTER {
                         backoff.reset();
                     }
                     endpoint.disconnect(&url);
                 }
                 Err(error) => {
-                    // Once per change, not once per try.
+                    // Log each distinct error once, not every attempt.
                     let text = error.to_string();
-                    if told.as_ref() != Some(&text) {
+                    if last_error.as_ref() != Some(&text) {
                         warn!(code = "DST002", %url, err = %text, "failed to connect to destination, retrying");
                         link.set_down(&url, format_args!("is unreachable: {text}"));
-                        told = Some(text);
+                        last_error = Some(text);
                     }
                 }
             }
@@ -161,20 +162,21 @@ pub(super) async fn keep_dialled(
     }
 }
 
-/// Follows one address until the runtime gives it up.
-async fn follow(
-    endpoint: &impl Dials,
+/// Tracks the connection events of one address until the runtime stops reconnecting.
+async fn watch_connection(
+    endpoint: &impl ClientEndpoint,
     url: &str,
     events: &mut PeerEvents,
-    link: &Link,
+    link: &LinkState,
     on_connect: &(impl Fn() + Sync),
 ) {
     loop {
         let event = match tokio::time::timeout(DRAINING_RETRY, events.recv()).await {
             Ok(Some(event)) => event,
             Ok(None) => return link.set_down(url, "is disconnected"),
-            // A peer that is draining (`Link::set_draining`) and still connected gets another try.
-            Err(_quiet) => PeerEvent::Missed(0),
+            // A peer that is draining (`LinkState::set_draining`) and still connected gets another
+            // try.
+            Err(_elapsed) => PeerEvent::Missed(0),
         };
         match event {
             PeerEvent::Connected { .. } => {
@@ -193,7 +195,7 @@ async fn follow(
                 warn!(code = "DST004", url, reason = %why, "reconnect attempts exhausted, starting over");
                 return link.set_down(url, format_args!("is unreachable: {why}"));
             }
-            // A missed event may have been the last transition, so the count decides.
+            // A missed event may have been the last transition, so check the peer count.
             PeerEvent::Missed(_) if endpoint.peer_count() > 0 => link.set_connected(),
             PeerEvent::Missed(_) if link.is_connected() => link.set_down(url, "is disconnected"),
             PeerEvent::Missed(_) => {}

@@ -1,4 +1,4 @@
-//! Why a weida peer did not take a message, and the outcome that this gives its route.
+//! Failures of sending to a weida peer, and their mapping to route outcomes and report codes.
 
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};
@@ -12,10 +12,10 @@ pub(super) const NOT_AUTHORIZED: u64 = 68;
 
 /// A failed attempt to send a message.
 #[derive(Debug, PartialEq)]
-pub(super) enum Failure {
-    /// The peer did not take the message, and may take it later.
+pub(super) enum SendFailure {
+    /// The peer did not accept the message, but may accept it later.
     Unavailable(String),
-    /// The peer did not take the message because it is shutting down.
+    /// The peer did not accept the message because it is shutting down.
     Draining,
     /// The connection ended, and the message may have arrived.
     Lost,
@@ -23,7 +23,7 @@ pub(super) enum Failure {
     Final(Outcome, String),
 }
 
-impl Failure {
+impl SendFailure {
     pub(super) fn dropped(cause: DropCause, reason: impl Into<String>) -> Self {
         Self::Final(Outcome::Dropped(cause), reason.into())
     }
@@ -33,12 +33,12 @@ impl Failure {
     }
 
     /// Classifies the error of a push, with the reason that the peer gave on the stream.
-    pub(super) fn of_error(error: &Error, stop: Option<StopReason>) -> Self {
+    pub(super) fn from_error(error: &Error, stop: Option<StopReason>) -> Self {
         match error {
             _ if stop == Some(StopReason::ShuttingDown) => Self::Draining,
-            Error::Rejected => Self::of_code(codes::REJECTED),
-            Error::UnknownEndpoint => Self::of_code(codes::UNKNOWN_ENDPOINT),
-            Error::Unsupported => Self::of_code(codes::UNSUPPORTED),
+            Error::Rejected => Self::from_code(codes::REJECTED),
+            Error::UnknownEndpoint => Self::from_code(codes::UNKNOWN_ENDPOINT),
+            Error::Unsupported => Self::from_code(codes::UNSUPPORTED),
             Error::Indeterminate => Self::Lost,
             // Any other error occurs before the end of the payload was sent, or is a stop.
             other => Self::Unavailable(other.to_string()),
@@ -46,7 +46,7 @@ impl Failure {
     }
 
     /// Classifies a stop code, or the code in a report.
-    pub(super) fn of_code(code: u64) -> Self {
+    pub(super) fn from_code(code: u64) -> Self {
         let unavailable = |reason: &str| Self::Unavailable(reason.to_owned());
         match code {
             codes::SHUTDOWN => Self::Draining,
@@ -61,7 +61,7 @@ impl Failure {
             TOO_LARGE => Self::refused(Refusal::TooLarge, "the payload is too large for the peer"),
             BAD_NAME => Self::refused(Refusal::BadName, "the peer cannot use the topic"),
             HEADERS_TOO_LARGE => Self::dropped(
-                DropCause::MetaTooLarge,
+                DropCause::HeadersTooLarge,
                 "the headers are too large for the peer",
             ),
             EXPIRED => Self::Final(Outcome::Expired, "the message expired at the peer".into()),
@@ -81,14 +81,14 @@ impl Failure {
     }
 }
 
-impl From<TransferFailure> for Failure {
+impl From<TransferFailure> for SendFailure {
     fn from(failure: TransferFailure) -> Self {
-        Self::of_error(failure.error(), failure.stop_reason())
+        Self::from_error(failure.error(), failure.stop_reason())
     }
 }
 
-/// Returns the code that tells a pusher why the route rejected its message.
-pub(super) fn code_of_rejection(outcome: &Outcome) -> u64 {
+/// Returns the report code for a message that the route rejected.
+pub(super) fn rejection_code(outcome: &Outcome) -> u64 {
     let cause = match outcome {
         Outcome::Refused(refusal) => refusal.cause(),
         Outcome::Dropped(cause) => *cause,
@@ -99,7 +99,7 @@ pub(super) fn code_of_rejection(outcome: &Outcome) -> u64 {
     match cause {
         DropCause::TooLarge => TOO_LARGE,
         DropCause::BadName | DropCause::NameTooLong => BAD_NAME,
-        DropCause::MetaTooLarge => HEADERS_TOO_LARGE,
+        DropCause::HeadersTooLarge => HEADERS_TOO_LARGE,
         DropCause::QueueFull | DropCause::RateLimited | DropCause::Shutdown => {
             codes::LIMIT_EXCEEDED
         }
@@ -117,17 +117,20 @@ mod tests {
             Outcome::Refused(Refusal::TooLarge),
             Outcome::Refused(Refusal::BadName),
             Outcome::Refused(Refusal::Rejected),
-            Outcome::Dropped(DropCause::MetaTooLarge),
+            Outcome::Dropped(DropCause::HeadersTooLarge),
             Outcome::Expired,
         ] {
-            let failure = Failure::of_code(code_of_rejection(&outcome));
-            assert!(matches!(failure, Failure::Final(received, _) if received == outcome));
+            let failure = SendFailure::from_code(rejection_code(&outcome));
+            assert!(matches!(failure, SendFailure::Final(received, _) if received == outcome));
         }
     }
 
     #[test]
     fn full_route_is_unavailable_to_the_sending_gateway() {
-        let code = code_of_rejection(&Outcome::Refused(Refusal::QueueFull));
-        assert!(matches!(Failure::of_code(code), Failure::Unavailable(_)));
+        let code = rejection_code(&Outcome::Refused(Refusal::QueueFull));
+        assert!(matches!(
+            SendFailure::from_code(code),
+            SendFailure::Unavailable(_)
+        ));
     }
 }

@@ -14,16 +14,16 @@ use tokio::time::Instant;
 use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
-use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_META_BYTES};
+use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
 use weida_bridge::reserved::{Toward, is_reserved};
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, HeaderType, Meta, Reply, ReservedNames, SessionRef, Topic,
+    DropCause, Envelope, GatewayId, HeaderType, Headers, Reply, ReservedNames, SessionRef, Topic,
     Trace, Via, WEIDA,
 };
 use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 
-use super::errors::Failure;
+use super::errors::SendFailure;
 use crate::config::RouteConfig;
 
 /// The HELLO capability by which gateways recognize each other.
@@ -43,11 +43,11 @@ const WRAPPED_VERSION: u64 = 1;
 const MAX_LABEL_BYTES: usize = 128;
 /// An extension list has at most 64 items.
 const MAX_FRAME_HEADERS: usize = 32;
-/// What a frame header of 16 KiB has left if all its other fields are full.
+/// The space left in a 16 KiB frame header if all its other fields are at their maximum.
 const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
 /// MQTT's longest topic, with every byte escaped.
 const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
-const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_META_BYTES + (64 << 10);
+const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_HEADERS_BYTES + (64 << 10);
 
 /// The position of a transfer among those of one push sink and ordering key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -60,13 +60,14 @@ pub(super) struct Sequence {
 
 /// A frame header, and the wrapped metadata that precedes the payload, if any.
 #[derive(Debug)]
-pub(super) struct Encoded {
+pub(super) struct EncodedMetadata {
     pub(super) meta: TransferMeta,
     pub(super) prefix: Option<Bytes>,
 }
 
-impl Encoded {
-    /// Adds what a gateway needs to keep this message in order.
+impl EncodedMetadata {
+    /// Adds the ordering key and sequence that a receiving gateway needs to keep this message in
+    /// order.
     pub(super) fn order(&mut self, key: u64, sequence: Option<Sequence>) {
         insert(&mut self.meta.extensions, ORDERING_KEY, key);
         if let Some(Sequence { id, number }) = sequence {
@@ -76,7 +77,7 @@ impl Encoded {
     }
 
     /// Sets the fields that are wrapped if one of them does not fit the frame header.
-    fn set_fields(&mut self, topic: Option<String>, content_type: Option<&str>, headers: &Meta) {
+    fn set_fields(&mut self, topic: Option<String>, content_type: Option<&str>, headers: &Headers) {
         let name = topic.as_deref().unwrap_or_default();
         if name.len() <= MAX_TOPIC_BYTES
             && content_type.is_none_or(|text| text.len() <= MAX_CONTENT_TYPE_BYTES)
@@ -97,13 +98,13 @@ impl Encoded {
 
 /// Encodes the messages of one route.
 #[derive(Debug)]
-pub(super) struct Encoder<'a> {
+pub(super) struct MetadataEncoder<'a> {
     config: &'a RouteConfig,
     /// The previous message's loop marks and session, with their encoding.
     origin: (Via, Option<Arc<SessionRef>>, ExtensionsBuf),
 }
 
-impl<'a> Encoder<'a> {
+impl<'a> MetadataEncoder<'a> {
     pub(super) fn new(config: &'a RouteConfig) -> Self {
         Self {
             config,
@@ -115,7 +116,7 @@ impl<'a> Encoder<'a> {
     ///
     /// # Errors
     /// Rejects a message that has no valid topic at the destination.
-    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<Encoded, Failure> {
+    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<EncodedMetadata, SendFailure> {
         let topic = self.topic(envelope)?;
         let trace = envelope.trace.as_deref();
         let meta = TransferMeta {
@@ -127,10 +128,10 @@ impl<'a> Encoder<'a> {
             extensions: self.origin(envelope),
             ..TransferMeta::default()
         };
-        let mut encoded = Encoded { meta, prefix: None };
-        let mut headers = Cow::Borrowed(&envelope.meta);
-        if let Some(given_up) = &envelope.given_up {
-            for (name, value) in given_up.headers("gateway.") {
+        let mut encoded = EncodedMetadata { meta, prefix: None };
+        let mut headers = Cow::Borrowed(&envelope.headers);
+        if let Some(dead_letter_info) = &envelope.dead_letter {
+            for (name, value) in dead_letter_info.headers("gateway.") {
                 // At the size limit, the message's own headers take precedence.
                 let _: Result<(), _> = headers.to_mut().push(name, value);
             }
@@ -145,11 +146,11 @@ impl<'a> Encoder<'a> {
         Ok(encoded)
     }
 
-    fn topic(&self, envelope: &Envelope) -> Result<String, Failure> {
+    fn topic(&self, envelope: &Envelope) -> Result<String, SendFailure> {
         let route = &self.config.route;
         let topic = route
             .destination_name(envelope, &ReservedNames::NONE)
-            .map_err(|rejected| Failure::dropped(rejected.cause, rejected.reason))?;
+            .map_err(|rejected| SendFailure::dropped(rejected.cause, rejected.reason))?;
         let limit = self
             .config
             .sink
@@ -157,7 +158,7 @@ impl<'a> Encoder<'a> {
             .unwrap_or(MAX_WRAPPED_TOPIC_BYTES);
         if topic.len() > limit {
             let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
-            return Err(Failure::dropped(DropCause::NameTooLong, reason));
+            return Err(SendFailure::dropped(DropCause::NameTooLong, reason));
         }
         Ok(topic)
     }
@@ -174,31 +175,31 @@ impl<'a> Encoder<'a> {
 }
 
 /// Encodes a reply's metadata.
-pub(super) fn encode_reply(reply: &Reply) -> Encoded {
-    let mut encoded = Encoded {
+pub(super) fn encode_reply(reply: &Reply) -> EncodedMetadata {
+    let mut encoded = EncodedMetadata {
         meta: TransferMeta::default(),
         prefix: None,
     };
-    encoded.set_fields(None, reply.content_type.as_deref(), &reply.meta);
+    encoded.set_fields(None, reply.content_type.as_deref(), &reply.headers);
     encoded
 }
 
 /// Rejects a wrapped message whose destination is not a gateway.
-pub(super) fn needs_gateway(envelope: &Envelope) -> Failure {
-    let headers = &envelope.meta;
-    let (cause, what) = if headers.len() > MAX_FRAME_HEADERS {
-        let what = format!("{} headers (limit {MAX_FRAME_HEADERS})", headers.len());
-        (DropCause::MetaTooLarge, what)
+pub(super) fn needs_gateway(envelope: &Envelope) -> SendFailure {
+    let headers = &envelope.headers;
+    let (cause, excess) = if headers.len() > MAX_FRAME_HEADERS {
+        let excess = format!("{} headers (limit {MAX_FRAME_HEADERS})", headers.len());
+        (DropCause::HeadersTooLarge, excess)
     } else if headers.bytes() > MAX_FRAME_HEADER_BYTES {
         let bytes = headers.bytes();
-        let what = format!("{bytes} bytes of headers (limit {MAX_FRAME_HEADER_BYTES})");
-        (DropCause::MetaTooLarge, what)
+        let excess = format!("{bytes} bytes of headers (limit {MAX_FRAME_HEADER_BYTES})");
+        (DropCause::HeadersTooLarge, excess)
     } else {
-        let what = format!("a topic or content type of more than {MAX_TOPIC_BYTES} bytes");
-        (DropCause::NameTooLong, what)
+        let excess = format!("a topic or content type of more than {MAX_TOPIC_BYTES} bytes");
+        (DropCause::NameTooLong, excess)
     };
-    let reason = format!("the message has {what}, which only a current gateway can receive");
-    Failure::dropped(cause, reason)
+    let reason = format!("the message has {excess}, which only a current gateway can receive");
+    SendFailure::dropped(cause, reason)
 }
 
 fn listener(session: &Option<Arc<SessionRef>>) -> Option<(&str, &str)> {
@@ -223,7 +224,7 @@ fn encode_origin(via: &Via, listener: Option<(&str, &str)>) -> ExtensionsBuf {
     extensions
 }
 
-fn insert_headers(extensions: &mut ExtensionsBuf, headers: &Meta) {
+fn insert_headers(extensions: &mut ExtensionsBuf, headers: &Headers) {
     if headers.is_empty() {
         return;
     }
@@ -262,7 +263,7 @@ fn shorten(topic: &str) -> String {
     short
 }
 
-fn wrap(topic: &str, content_type: Option<&str>, headers: &Meta) -> Bytes {
+fn wrap(topic: &str, content_type: Option<&str>, headers: &Headers) -> Bytes {
     fn put_text(out: &mut Vec<u8>, text: &str) {
         out.put_u32(text.len() as u32);
         out.put_slice(text.as_bytes());
@@ -300,13 +301,13 @@ pub(super) fn max_prefix_bytes(meta: &IncomingMeta) -> usize {
 
 /// A received message.
 #[derive(Debug)]
-pub(super) struct Decoded {
+pub(super) struct DecodedMessage {
     pub(super) envelope: Envelope,
     /// The number of headers that were removed because their names are reserved.
     pub(super) reserved_names: usize,
 }
 
-impl Decoded {
+impl DecodedMessage {
     /// Decodes the frame header. An extension key with an unexpected shape counts as absent.
     pub(super) fn new(meta: &IncomingMeta, now: Instant) -> Self {
         let topic = Topic::new(&WEIDA, meta.topic.as_deref().unwrap_or_default());
@@ -322,12 +323,12 @@ impl Decoded {
         if let Some(millis) = meta.extension(LIFETIME).and_then(|value| value.as_uint()) {
             envelope.expires_at = now.checked_add(Duration::from_millis(millis));
         }
-        // A peer that proved a key was dialled or granted by the operator. An anonymous one is an
-        // ordinary client, whose loop marks are not trusted.
+        // A peer with an authenticated key was configured or authorized by the operator. An
+        // anonymous one is an ordinary client, whose loop marks are not trusted.
         if meta.peer.is_some()
             && let Some(ExtensionValue::List(ids)) = meta.extension(VIA)
         {
-            envelope.via = Via::claimed(ids.into_iter().filter_map(|item| match item {
+            envelope.via = Via::from_received(ids.into_iter().filter_map(|item| match item {
                 ExtensionItem::Bytes(bytes) => bytes.try_into().ok().map(GatewayId),
                 ExtensionItem::Uint(_) | ExtensionItem::Text(_) => None,
             }));
@@ -365,7 +366,7 @@ impl Decoded {
         };
         version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
         let bytes = self.envelope.payload.clone();
-        let mut input = Input(&bytes);
+        let mut input = PrefixReader(&bytes);
         let topic = input
             .text()
             .filter(|t| t.len() <= MAX_WRAPPED_TOPIC_BYTES)?;
@@ -381,19 +382,19 @@ impl Decoded {
     }
 
     fn push_header(&mut self, name: &str, value: &str, code: u8) -> Option<()> {
-        if is_reserved(name, Toward::Foreign) {
+        if is_reserved(name, Toward::External) {
             self.reserved_names += 1;
             return Some(());
         }
         let kind = HeaderType::from_code(code);
-        self.envelope.meta.push_typed(name, value, kind).ok()
+        self.envelope.headers.push_typed(name, value, kind).ok()
     }
 }
 
 /// The unread part of a wrapped transfer.
-struct Input<'a>(&'a [u8]);
+struct PrefixReader<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> PrefixReader<'a> {
     fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(bytes)?;
         self.0 = rest;
@@ -432,7 +433,7 @@ mod tests {
 
     #[test]
     fn wrapped_metadata_has_the_documented_layout() {
-        let mut headers = Meta::new();
+        let mut headers = Headers::new();
         let kind = HeaderType::from_code(b'I');
         headers.push_typed("n", "7", kind).unwrap();
         let expected = b"\0\0\0\x01t\x01\0\0\0\x03a/b\0\0\0\x01I\0\0\0\x01n\0\0\0\x017";

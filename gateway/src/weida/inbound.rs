@@ -11,11 +11,11 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 use weida::{ConnectionId, IncomingTransfer};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, Claim, DropCause, Envelope, WEIDA};
+use weida_bridge::{BoxFuture, DropCause, Envelope, Untrusted, WEIDA};
 
-use super::extension::{Decoded, max_prefix_bytes};
+use super::extension::{DecodedMessage, max_prefix_bytes};
 use crate::topology::route::RouteHandle;
-use crate::weida::acl::{Acl, Principal};
+use crate::weida::acl::{ListenerAcl, Principal};
 
 /// The most payloads that one source reads at once.
 const MAX_READING: usize = 64;
@@ -24,7 +24,7 @@ const STALL_BYTES: usize = 4 << 10;
 const STALL_TIME: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Why a transfer did not become a message.
+/// An error while reading a transfer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum ReadError {
     TooLarge,
@@ -52,21 +52,26 @@ impl ReadError {
         }
     }
 
-    /// Counts and logs the refusal of a transfer at a listener.
-    pub(super) fn record(self, route: &RouteHandle, acl: &Acl, transfer: &IncomingTransfer) {
+    /// Counts and logs the rejection of a transfer at a listener.
+    pub(super) fn record(
+        self,
+        route: &RouteHandle,
+        acl: &ListenerAcl,
+        transfer: &IncomingTransfer,
+    ) {
         let cause = match self {
             Self::TooLarge => RefusedCause::TooLarge,
             Self::Malformed | Self::Incomplete | Self::Stalled => RefusedCause::Malformed,
         };
-        route.stats().refused(cause);
-        acl.count_refusal(RefusedOp::Publish, cause);
+        route.stats().record_rejection(cause);
+        acl.count_rejection(RefusedOp::Publish, cause);
         info!(
             code = "WEI002",
             route = %route.id(),
             listener = acl.listener(),
             cause = cause.as_str(),
             reason = self.reason(),
-            topic = transfer.meta().topic.as_deref().map(Claim).map(tracing::field::debug),
+            topic = transfer.meta().topic.as_deref().map(Untrusted).map(tracing::field::debug),
             peer = %Principal::of(transfer.meta().peer.as_ref()),
             addr = transfer.remote_address().map(tracing::field::display),
             "rejected message from weida peer"
@@ -75,11 +80,11 @@ impl ReadError {
 }
 
 /// A transfer that has been read.
-pub(super) struct Received<T> {
+pub(super) struct ReceivedTransfer<T> {
     /// Dropping it stops the stream if it was not read to its end.
     pub(super) transfer: IncomingTransfer,
     /// The message, or as much of it as is known if there is an `error`.
-    pub(super) decoded: Decoded,
+    pub(super) decoded: DecodedMessage,
     pub(super) error: Option<ReadError>,
     /// The size of the transfer, including wrapped metadata.
     pub(super) bytes: u64,
@@ -88,7 +93,7 @@ pub(super) struct Received<T> {
 
 /// Reads payloads concurrently, and yields those with the same key in the order they were started.
 pub(super) struct PayloadReader<T> {
-    reading: FuturesUnordered<BoxFuture<'static, Received<T>>>,
+    reading: FuturesUnordered<BoxFuture<'static, ReceivedTransfer<T>>>,
     /// For each key, a channel that closes when its latest transfer has been yielded.
     latest: HashMap<(ConnectionId, u64), oneshot::Receiver<()>>,
 }
@@ -119,7 +124,7 @@ impl<T: Send + 'static> PayloadReader<T> {
         max_bytes: usize,
         received_at: Instant,
         context: T,
-    ) -> Option<Received<T>> {
+    ) -> Option<ReceivedTransfer<T>> {
         let key = key.map(|key| (transfer.connection(), key));
         let previous = key.and_then(|key| self.latest.remove(&key));
         let previous = previous.and_then(|mut closed| is_open(&mut closed).then_some(closed));
@@ -153,7 +158,7 @@ impl<T: Send + 'static> PayloadReader<T> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Received<T>> {
+    pub(super) async fn next(&mut self) -> Option<ReceivedTransfer<T>> {
         self.reading.next().await
     }
 }
@@ -166,7 +171,7 @@ fn is_open(channel: &mut oneshot::Receiver<()>) -> bool {
 struct Payload {
     transfer: IncomingTransfer,
     max_bytes: usize,
-    /// `max_bytes` plus the room for wrapped metadata.
+    /// `max_bytes` plus the allowance for wrapped metadata.
     max_transfer_bytes: usize,
     first: Bytes,
     joined: BytesMut,
@@ -223,9 +228,14 @@ impl Payload {
         Ok(())
     }
 
-    fn finish<T>(self, result: Result<(), ReadError>, now: Instant, context: T) -> Received<T> {
+    fn finish<T>(
+        self,
+        result: Result<(), ReadError>,
+        now: Instant,
+        context: T,
+    ) -> ReceivedTransfer<T> {
         let (meta, bytes) = (self.transfer.meta(), self.len() as u64);
-        let mut decoded = Decoded::new(meta, now);
+        let mut decoded = DecodedMessage::new(meta, now);
         let result = result.and_then(|()| {
             let bytes = match self.joined.is_empty() {
                 true => self.first,
@@ -239,7 +249,7 @@ impl Payload {
                 false => Ok(()),
             }
         });
-        Received {
+        ReceivedTransfer {
             transfer: self.transfer,
             decoded,
             error: result.err(),
@@ -250,11 +260,11 @@ impl Payload {
 }
 
 /// Updates the statistics of `route` for a message that enters it.
-pub(super) fn count(route: &RouteHandle, envelope: &Envelope, reserved_names: usize) {
+pub(super) fn record_stats(route: &RouteHandle, envelope: &Envelope, reserved_names: usize) {
     if reserved_names > 0 {
-        route.stats().reserved_name(reserved_names);
+        route.stats().record_reserved_names(reserved_names);
     }
     if !WEIDA.is_canonical(envelope.topic.as_str()) {
-        route.stats().respelled();
+        route.stats().record_respelled();
     }
 }

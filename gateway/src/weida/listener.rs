@@ -19,14 +19,14 @@ use weida_bridge::config::{Bind, Size};
 use weida_bridge::metrics::{MetricsScope, RefusedCause, label};
 use weida_bridge::{BoxFuture, ComponentContext};
 
-use super::acl::Acl;
-use super::acl_query::AclQueries;
+use super::acl::ListenerAcl;
+use super::acl_query::AclQueryServer;
 use super::adapter::{BoundEnd, WeidaAdapter};
-use super::component::Node;
+use super::component::RuntimeContext;
 use super::config::SourcePattern;
 use super::metrics::BindingMetrics;
-use super::pump::PullEndpoint;
-use crate::topology::RouteView;
+use super::source::PullEndpoint;
+use crate::topology::ComponentRoutes;
 use crate::topology::route::stats::RouteStats;
 
 /// The buffer size that the runtime gives the sockets that it binds itself.
@@ -45,7 +45,7 @@ pub(super) struct Listener {
 struct Namespace {
     name: Arc<str>,
     paths: weida::Listener,
-    acl: Acl,
+    acl: ListenerAcl,
     endpoints: Mutex<HashMap<String, Endpoint>>,
     /// The paths at which routes publish.
     published: Arc<ArcSwap<Vec<String>>>,
@@ -56,7 +56,7 @@ struct Namespace {
 }
 
 enum Endpoint {
-    /// Its refusals count at the first of the routes that share it.
+    /// Rejections are counted for the first of the routes that share it.
     Publisher(Weak<Publisher>, Arc<RouteStats>),
     Puller(Weak<PullEndpoint>),
     Replier(Weak<Replier>),
@@ -67,7 +67,7 @@ struct Port {
     configured: SocketAddr,
     /// The address of the reserved socket, or else the configured one.
     reserved: SocketAddr,
-    /// What is needed to start serving, until then.
+    /// The socket and TLS settings, until the port is opened.
     unopened: Mutex<Option<(Option<UdpSocket>, ServerTls)>>,
     binding: OnceLock<(Arc<Binding>, BindingMetrics)>,
 }
@@ -88,7 +88,7 @@ fn bind_error(name: &str, address: SocketAddr, error: impl Into<ComponentError>)
     ComponentError::new(message).with_key(format!("listener.{name}.bind"))
 }
 
-/// Binds a socket that answers nothing until the runtime gets it.
+/// Binds a socket, which does not respond until the runtime takes it over.
 fn reserve(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     if address.is_ipv6() {
@@ -113,7 +113,9 @@ impl Port {
             Some(_) => return Err(io::Error::other("the inherited socket is not a UDP socket")),
             // On a socket that it has bound itself, the runtime resets the connections of a killed
             // predecessor at once.
-            None if RouteView::of(cx).is_some_and(|routes| routes.is_startup) => None,
+            None if ComponentRoutes::from_context(cx).is_some_and(|routes| routes.is_startup) => {
+                None
+            }
             None => Some(reserve(address)?),
         };
         Ok(Self {
@@ -130,7 +132,7 @@ impl Listener {
     pub(super) fn prepare(
         instance: &Instance<WeidaAdapter>,
         old: Option<&Self>,
-        node: &Node,
+        context: &RuntimeContext,
         trusts_all: bool,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
@@ -147,11 +149,11 @@ impl Listener {
         let port = match old.filter(|old| old.port.configured == address) {
             Some(old) => Arc::clone(&old.port),
             None => {
-                let tls = ServerTls::new(node.identity.clone());
+                let tls = ServerTls::new(context.identity.clone());
                 let tls = match (instance.options.require_client_identity, trusts_all) {
                     (false, _) => tls,
                     (true, true) => tls.require_client(ClientTrust::AnyKey),
-                    (true, false) => tls.require_client(node.trust.clone()),
+                    (true, false) => tls.require_client(context.trust.clone()),
                 };
                 let port = Port::prepare(name, address, tls, cx);
                 Arc::new(port.map_err(|error| bind_error(name, address, error))?)
@@ -161,13 +163,13 @@ impl Listener {
             let metrics = cx.metrics.child().with_label(label::LISTENER, &**name);
             Arc::new(Namespace {
                 name: Arc::clone(name),
-                paths: node.runtime.listener(),
-                acl: Acl::new(name, &metrics, Arc::clone(&cx.routes)),
+                paths: context.runtime.listener(),
+                acl: ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes)),
                 endpoints: Mutex::default(),
                 published: Arc::default(),
                 query_path: Mutex::new(instance.options.acl_query_path.clone()),
                 metrics,
-                removed: node.stop_sources.child_token(),
+                removed: context.stop_sources.child_token(),
             })
         };
         Ok(Self {
@@ -181,7 +183,7 @@ impl Listener {
         &self.namespace.name
     }
 
-    pub(super) fn acl(&self) -> &Acl {
+    pub(super) fn acl(&self) -> &ListenerAcl {
         &self.namespace.acl
     }
 
@@ -219,7 +221,8 @@ impl Listener {
         Ok(())
     }
 
-    /// Stops what none of the `next` listeners shares, and returns the task that closes its socket.
+    /// Stops the parts that none of the `next` listeners shares, and returns the task that closes
+    /// the socket.
     pub(super) fn retire(&self, next: &[Self]) -> Option<BoxFuture<'static, ()>> {
         let successor = next.iter().find(|next| next.name() == self.name());
         match successor {
@@ -247,29 +250,32 @@ impl Listener {
         }
     }
 
-    /// Decides about the subscriptions that a publisher has, and about all later ones.
+    /// Applies the ACL to a publisher's current and future subscriptions.
     fn enforce_acl(&self, publisher: &Publisher, stats: &Arc<RouteStats>) {
         let (acl, stats) = (self.acl().clone(), Arc::clone(stats));
         publisher.set_admission(move |request| {
             if acl.may_subscribe(request) {
                 return Admission::Record;
             }
-            stats.refused(RefusedCause::NotAuthorized);
+            stats.record_rejection(RefusedCause::NotAuthorized);
             Admission::DeclineCopies
         });
     }
 
     /// Binds `acl_query_path`, and returns the task that serves it. Later calls return `None`.
-    pub(super) fn serve_acl_queries(&self, node: &Node) -> Option<BoxFuture<'static, ()>> {
+    pub(super) fn serve_acl_queries(
+        &self,
+        context: &RuntimeContext,
+    ) -> Option<BoxFuture<'static, ()>> {
         let namespace = &self.namespace;
         let path = lock(&namespace.query_path).take()?;
-        let queries = AclQueries {
+        let queries = AclQueryServer {
             replier: self.registered(&path, namespace.paths.replier(&path))?,
             acl: namespace.acl.clone(),
             published: Arc::clone(&namespace.published),
         };
         Some(Box::pin(
-            node.phases.track(queries.run(namespace.removed.clone())),
+            context.phases.track(queries.run(namespace.removed.clone())),
         ))
     }
 

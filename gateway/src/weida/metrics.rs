@@ -1,4 +1,4 @@
-//! Exports what the runtime counts for its listeners and connections.
+//! Exports the runtime's listener and connection statistics as metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,13 +48,13 @@ pub(super) const WATCHED: &[WatchedCounter] = &[
 ];
 
 /// A counter that follows a total in `T`. Its series may be older than that total.
-struct Mirror<T> {
+struct MirroredCounter<T> {
     counter: Counter,
     read: fn(&T) -> u64,
     last: AtomicU64,
 }
 
-impl<T> Mirror<T> {
+impl<T> MirroredCounter<T> {
     fn new(
         scope: &MetricsScope,
         metric: &Metric,
@@ -78,7 +78,7 @@ impl<T> Mirror<T> {
 /// The series of one listener's socket.
 pub(super) struct BindingMetrics {
     sessions: Gauge,
-    totals: [Mirror<BindingStats>; 7],
+    totals: [MirroredCounter<BindingStats>; 7],
 }
 
 impl BindingMetrics {
@@ -91,23 +91,24 @@ impl BindingMetrics {
                 LatencyCounts::new(times.counts, times.sum)
             })
         });
-        let total =
-            |metric, labels: &[_], read| Mirror::<BindingStats>::new(scope, &metric, labels, read);
+        let total = |metric, labels: &[_], read| {
+            MirroredCounter::<BindingStats>::new(scope, &metric, labels, read)
+        };
         let closed = |reason, read| total(metrics::LISTENER_CLOSED, &[("reason", reason)], read);
         Self {
             sessions: scope.gauge(&metrics::LISTENER_SESSIONS),
             totals: [
                 total(metrics::LISTENER_ACCEPTED, &[], |stats| stats.accepted),
                 total(metrics::LISTENER_REFUSED, AT_LIMIT, |stats| {
-                    stats.refused_at_a_cap
+                    stats.refused_at_limit
                 }),
                 total(metrics::LISTENER_REFUSED, HANDSHAKE_FAILED, |stats| {
                     stats.handshakes_failed
                 }),
                 closed("idle", |stats| stats.closed_idle),
                 closed("peer", |stats| stats.closed_by_peer),
-                closed("here", |stats| stats.closed_here),
-                closed("broken", |stats| stats.closed_broken),
+                closed("here", |stats| stats.closed_locally),
+                closed("broken", |stats| stats.closed_by_error),
             ],
         }
     }
@@ -123,20 +124,25 @@ impl BindingMetrics {
 /// The series of all incoming and outgoing connections.
 pub(super) struct RuntimeMetrics {
     /// The connections and traffic of the outgoing side, and then of the incoming one.
-    sides: [(Gauge, [Mirror<DirectionTotals>; 7]); 2],
-    arrivals_lost: Mirror<Runtime>,
+    sides: [(Gauge, [MirroredCounter<DirectionTotals>; 7]); 2],
+    arrivals_lost: MirroredCounter<Runtime>,
 }
 
 impl RuntimeMetrics {
     pub(super) fn new(scope: &MetricsScope) -> Self {
         let total = |metric, direction, read| {
-            Mirror::<DirectionTotals>::new(scope, &metric, &[("direction", direction)], read)
+            MirroredCounter::<DirectionTotals>::new(
+                scope,
+                &metric,
+                &[("direction", direction)],
+                read,
+            )
         };
         let side = |side: &str| {
             let connections = scope
                 .with_label("direction", side)
                 .gauge(&metrics::PEER_CONNECTIONS);
-            // Only the peer knows which of its packets were lost.
+            // Packet loss is only known for the sending direction.
             let traffic = [
                 total(metrics::QUIC_PACKETS_LOST, "sent", |sums| sums.lost_packets),
                 total(metrics::QUIC_UDP_BYTES, "sent", |sums| sums.tx.bytes),
@@ -154,7 +160,7 @@ impl RuntimeMetrics {
         };
         Self {
             sides: ["dialled", "accepted"].map(side),
-            arrivals_lost: Mirror::new(
+            arrivals_lost: MirroredCounter::new(
                 scope,
                 &metrics::PEER_ARRIVALS_LOST,
                 &[],
@@ -166,7 +172,7 @@ impl RuntimeMetrics {
     pub(super) fn refresh(&self, runtime: &Runtime) {
         let totals = runtime.transport_totals();
         for ((connections, traffic), sums) in
-            self.sides.iter().zip([totals.dialled, totals.accepted])
+            self.sides.iter().zip([totals.dialed, totals.accepted])
         {
             connections.set(sums.connections.try_into().unwrap_or(i64::MAX));
             traffic.iter().for_each(|total| total.refresh(&sums));
@@ -180,7 +186,7 @@ pub(super) fn peer_connections(runtime: &Runtime) -> Vec<PeerConnection> {
         let transport = connection.transport.as_ref();
         PeerConnection {
             peer: connection.peer.map(|peer| peer.to_string()),
-            is_dialled: connection.is_dialled,
+            is_outgoing: connection.is_dialed,
             subscriptions: connection.subscriptions,
             age: connection.age,
             bytes_sent: transport.map_or(0, |stats| stats.tx.bytes),

@@ -19,15 +19,15 @@ mod demand;
 mod dial;
 mod errors;
 mod extension;
+mod fair_queue;
 mod inbound;
 mod listener;
 mod metrics;
 mod outbound;
-mod pump;
 mod report;
 mod routes;
+mod source;
 mod streamed;
-mod turns;
 
 use weida_bridge::adapter::AnyAdapter;
 

@@ -13,8 +13,8 @@ use weida_bridge::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
 
 pub(super) use self::push::PushSink;
 pub(super) use self::request::RequestSink;
-use super::errors::Failure;
-use super::extension::{Encoded, Encoder, needs_gateway};
+use super::errors::SendFailure;
+use super::extension::{EncodedMetadata, MetadataEncoder, needs_gateway};
 use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
 
 /// The most deliveries that a sink takes from its route at once.
@@ -53,28 +53,28 @@ impl PublishSink {
     /// Runs until the handle is closed or `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         self.sink.set_state(ConnectionState::Connected);
-        let mut encoder = Encoder::new(self.route.config());
+        let mut encoder = MetadataEncoder::new(self.route.config());
         let path = self.publishers.0.first().map_or("", |first| first.path());
-        let waits = self.route.config().on_unroutable == Unroutable::Retry;
+        let retries_unroutable = self.route.config().on_unroutable == Unroutable::Retry;
         let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
         let publish_all = async {
             while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {
                 // Keys with an undelivered message, which later messages must not overtake.
-                let mut turned_back: Vec<(u64, Outcome)> = Vec::new();
+                let mut blocked_keys: Vec<(u64, Outcome)> = Vec::new();
                 for delivery in batch.drain(..) {
                     if let Some((_, outcome)) =
-                        turned_back.iter().find(|(key, _)| *key == delivery.key)
+                        blocked_keys.iter().find(|(key, _)| *key == delivery.key)
                     {
                         outcomes.push((delivery.id, outcome.clone()));
                         continue;
                     }
                     match publish(&self.publishers.0, &mut encoder, &delivery) {
-                        Ok(Outcome::Fanned { copies: 0, dropped }) if waits => {
+                        Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
                             let outcome = match dropped {
-                                0 => Outcome::Fanned { copies: 0, dropped },
+                                0 => Outcome::Published { copies: 0, dropped },
                                 _ => Outcome::Unavailable,
                             };
-                            turned_back.push((delivery.key, outcome.clone()));
+                            blocked_keys.push((delivery.key, outcome.clone()));
                             outcomes.push((delivery.id, outcome));
                         }
                         Ok(outcome) => outcomes.push((delivery.id, outcome)),
@@ -94,13 +94,13 @@ impl PublishSink {
 
 fn publish(
     publishers: &[Arc<Publisher>],
-    encoder: &mut Encoder<'_>,
+    encoder: &mut MetadataEncoder<'_>,
     delivery: &Delivery,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, SendFailure> {
     let envelope = &delivery.envelope;
     let mut encoded = encoder.encode(envelope)?;
     encoded.order(delivery.key, None);
-    let Encoded { meta, prefix } = encoded;
+    let EncodedMetadata { meta, prefix } = encoded;
     let topic = meta.topic.as_deref().unwrap_or_default();
     let payload = match &prefix {
         Some(prefix) => [&prefix[..], &envelope.payload[..]].concat().into(),
@@ -119,7 +119,7 @@ fn publish(
     for publisher in publishers {
         let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
             let reason = "the message is larger than a subscriber's buffer";
-            return Err(Failure::refused(Refusal::TooLarge, reason));
+            return Err(SendFailure::refused(Refusal::TooLarge, reason));
         };
         copies += published.copies;
         dropped += published.dropped;
@@ -128,7 +128,7 @@ fn publish(
     if copies == 0 && dropped > 0 && overflows_before.is_some_and(|before| before == overflows()) {
         return Err(needs_gateway(envelope));
     }
-    Ok(Outcome::Fanned { copies, dropped })
+    Ok(Outcome::Published { copies, dropped })
 }
 
 /// Writes the wrapped metadata, if any, and the payload.

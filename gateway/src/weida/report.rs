@@ -6,29 +6,29 @@ use weida::{Acknowledgement, REFUSED_LEVEL, Reporter};
 use weida_bridge::metrics::ReportLossCause;
 use weida_bridge::{BoxFuture, Level};
 
-use crate::topology::route::Reports;
+use crate::topology::route::DeliveryReports;
 
-/// The most reports of one source that wait for their pushers' flow control. The runtime gives
-/// each of them up after 10 s.
+/// Maximum number of reports of one source that are blocked by their pushers' flow control. The
+/// runtime abandons each after 10 s.
 const MAX_BLOCKED: usize = 4096;
 
-/// What a pusher is told about its message.
+/// The delivery report for one message.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Report {
+pub(super) enum DeliveryReport {
     /// The route has released a transfer of this many bytes, at this level if it was delivered.
     Released(Option<Level>, u64),
-    /// The route has not taken the message, for the reason with this code.
+    /// The route has rejected the message with this code.
     Refused(u64),
 }
 
 /// Sends the reports of one source.
 pub(super) struct ReportQueue<'a> {
-    reports: &'a Reports,
+    reports: &'a DeliveryReports,
     blocked: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
 impl<'a> ReportQueue<'a> {
-    pub(super) fn new(reports: &'a Reports) -> Self {
+    pub(super) fn new(reports: &'a DeliveryReports) -> Self {
         Self {
             reports,
             blocked: FuturesUnordered::new(),
@@ -40,11 +40,11 @@ impl<'a> ReportQueue<'a> {
         clippy::needless_pass_by_ref_mut,
         reason = "queueing wakes no task, so only the task that polls the queue may send"
     )]
-    pub(super) fn send(&mut self, reporter: Reporter, report: Report) {
+    pub(super) fn send(&mut self, reporter: Reporter, report: DeliveryReport) {
         let reports = self.reports;
         let mut sending = Box::pin(async move {
             if write(reporter, report).await.is_err() {
-                reports.count_lost(ReportLossCause::NotTaken);
+                reports.count_lost(ReportLossCause::NotRead);
             }
         });
         if sending.as_mut().now_or_never().is_some() {
@@ -70,15 +70,15 @@ impl<'a> ReportQueue<'a> {
     }
 }
 
-/// Writes a report. The reporter skips the levels that the pusher did not order.
-async fn write(mut reporter: Reporter, report: Report) -> Result<(), weida::Error> {
+/// Writes a report. The reporter skips the levels that the pusher did not request.
+async fn write(mut reporter: Reporter, report: DeliveryReport) -> Result<(), weida::Error> {
     match report {
-        Report::Released(reached, bytes) => {
+        DeliveryReport::Released(reached, bytes) => {
             for level in levels(reached) {
                 reporter.report((*level).into(), bytes).await?;
             }
         }
-        Report::Refused(code) => reporter.report(REFUSED_LEVEL, code).await?,
+        DeliveryReport::Refused(code) => reporter.report(REFUSED_LEVEL, code).await?,
     }
     reporter.finish().await
 }

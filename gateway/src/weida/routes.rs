@@ -10,14 +10,14 @@ use weida_bridge::adapter::ComponentError;
 use weida_bridge::{BoxFuture, ComponentContext, RouteId, SinkHandle};
 
 use super::adapter::Spec;
-use super::component::Node;
+use super::component::RuntimeContext;
 use super::config::{SinkConfig, SinkPattern, SourceConfig, SourcePattern};
-use super::demand::Demand;
-use super::dial::{Dials, Link, keep_dialled};
+use super::demand::FilterDemand;
+use super::dial::{ClientEndpoint, LinkState, keep_connected};
 use super::listener::Listener;
 use super::outbound::{PublishSink, Publishers, PushSink, RequestSink};
-use super::pump::{Feed, PullPump, ReplyPump, SubscribePump};
-use crate::topology::RouteView;
+use super::source::{PullSource, ReplySource, SubscribeSource, SubscribedRoute};
+use crate::topology::ComponentRoutes;
 use crate::topology::route::stats::RouteStats;
 use crate::topology::route::{RouteHandle, RouteShared};
 
@@ -27,7 +27,7 @@ type Tasks = Vec<BoxFuture<'static, ()>>;
 #[derive(Default)]
 pub(super) struct RouteChanges {
     /// The routes that keep their tasks.
-    kept: HashSet<RouteId>,
+    unchanged: HashSet<RouteId>,
     sources: Vec<(Arc<RouteHandle>, SourceConfig)>,
     sinks: Vec<(Arc<RouteHandle>, SinkConfig, SinkHandle)>,
     published: Vec<String>,
@@ -39,10 +39,10 @@ impl RouteChanges {
         renewed: &HashSet<RouteId>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
-        let routes =
-            RouteView::of(cx).ok_or_else(|| ComponentError::new("weida ends need a gateway"))?;
+        let routes = ComponentRoutes::from_context(cx)
+            .ok_or_else(|| ComponentError::new("weida ends need a gateway"))?;
         let mut changes = Self {
-            kept: spec
+            unchanged: spec
                 .routes()
                 .filter(|id| !renewed.contains(id))
                 .cloned()
@@ -80,8 +80,8 @@ impl RouteChanges {
 /// The route ends of the active configuration. A sink runs until the engine closes its handle.
 #[derive(Default)]
 pub(super) struct ActiveRoutes {
-    /// Stops the pumps of each route that binds a path.
-    pumps: HashMap<RouteId, DropGuard>,
+    /// Stops the sources of each route that binds a path.
+    source_guards: HashMap<RouteId, DropGuard>,
     destinations: HashMap<RouteId, Arc<Destination>>,
     /// By URL.
     subscriptions: HashMap<Arc<str>, Subscription>,
@@ -91,12 +91,12 @@ pub(super) struct ActiveRoutes {
 struct Destination {
     url: Arc<str>,
     route: Arc<RouteShared>,
-    endpoint: Sender,
-    link: Link,
+    endpoint: ClientSocket,
+    link: LinkState,
     _connected: DropGuard,
 }
 
-enum Sender {
+enum ClientSocket {
     Pusher(Arc<Pusher>),
     Requester(Arc<Requester>),
 }
@@ -104,13 +104,13 @@ enum Sender {
 /// The connection to a publisher, which all routes from its URL share.
 struct Subscription {
     subscriber: Arc<Subscriber>,
-    demand: Arc<Demand>,
-    link: Link,
-    feeds: Vec<Arc<Feed>>,
-    /// The counters of the routes in `feeds`.
+    demand: Arc<FilterDemand>,
+    link: LinkState,
+    routes: Vec<Arc<SubscribedRoute>>,
+    /// The counters of the subscribed routes.
     stats: Arc<ArcSwap<Vec<Arc<RouteStats>>>>,
-    /// Stops the pump of `feeds`.
-    pump: Option<DropGuard>,
+    /// Stops the source of `routes`.
+    source_guard: Option<DropGuard>,
     _connected: DropGuard,
 }
 
@@ -120,49 +120,68 @@ impl ActiveRoutes {
         &mut self,
         changes: RouteChanges,
         listeners: &[Listener],
-        node: &Node,
+        context: &RuntimeContext,
         tasks: &mut Tasks,
     ) {
-        let is_kept = |id: &RouteId| changes.kept.contains(id);
-        // The old pumps hold their paths until the new ones have them.
-        let old_pumps: Vec<_> = self.pumps.extract_if(|id, _| !is_kept(id)).collect();
-        let mut feeds = HashMap::<Arc<str>, Vec<Arc<Feed>>>::new();
+        let is_unchanged = |id: &RouteId| changes.unchanged.contains(id);
+        // The old sources keep their paths bound until the new ones have taken them over.
+        let old_guards: Vec<_> = self
+            .source_guards
+            .extract_if(|id, _| !is_unchanged(id))
+            .collect();
+        let mut added_routes = HashMap::<Arc<str>, Vec<Arc<SubscribedRoute>>>::new();
         for (route, config) in changes.sources {
             if let Some(path) = config.path() {
-                let stop = node.stop_sources.child_token();
-                let pumps = listeners.iter();
-                tasks.extend(pumps.filter_map(|listener| {
-                    pump(&route, path, config.pattern(), listener, node, stop.clone())
+                let stop = context.stop_sources.child_token();
+                let per_listener = listeners.iter();
+                tasks.extend(per_listener.filter_map(|listener| {
+                    source_task(
+                        &route,
+                        path,
+                        config.pattern(),
+                        listener,
+                        context,
+                        stop.clone(),
+                    )
                 }));
-                self.pumps.insert(route.id().clone(), stop.drop_guard());
+                self.source_guards
+                    .insert(route.id().clone(), stop.drop_guard());
             } else {
-                let feed = Arc::new(Feed::new(route, config.filters()));
-                feeds.entry(config.weida.into()).or_default().push(feed);
+                let subscribed = Arc::new(SubscribedRoute::new(route, config.filters()));
+                added_routes
+                    .entry(config.weida.into())
+                    .or_default()
+                    .push(subscribed);
             }
         }
-        drop(old_pumps);
+        drop(old_guards);
 
-        for url in feeds.keys() {
-            let connect = || Subscription::connect(url, node, tasks);
+        for url in added_routes.keys() {
+            let connect = || Subscription::connect(url, context, tasks);
             self.subscriptions
                 .entry(Arc::clone(url))
                 .or_insert_with(connect);
         }
         self.subscriptions.retain(|url, subscription| {
-            let added = feeds.remove(url).unwrap_or_default();
-            let before = subscription.feeds.len();
-            subscription.feeds.retain(|feed| is_kept(feed.route.id()));
-            let is_changed = subscription.feeds.len() < before || !added.is_empty();
-            subscription.feeds.extend(added);
-            if is_changed && !subscription.feeds.is_empty() {
-                tasks.push(subscription.restart_pump(node));
+            let added = added_routes.remove(url).unwrap_or_default();
+            let before = subscription.routes.len();
+            subscription
+                .routes
+                .retain(|subscribed| is_unchanged(subscribed.route.id()));
+            let is_changed = subscription.routes.len() < before || !added.is_empty();
+            subscription.routes.extend(added);
+            if is_changed && !subscription.routes.is_empty() {
+                tasks.push(subscription.restart_source(context));
             }
-            !subscription.feeds.is_empty()
+            !subscription.routes.is_empty()
         });
 
-        let mut old: HashMap<_, _> = self.destinations.extract_if(|id, _| !is_kept(id)).collect();
+        let mut old: HashMap<_, _> = self
+            .destinations
+            .extract_if(|id, _| !is_unchanged(id))
+            .collect();
         for (route, config, sink) in changes.sinks {
-            let stop = node.stop_sinks.clone();
+            let stop = context.stop_sinks.clone();
             if let Some(path) = config.path() {
                 let publishers = listeners.iter();
                 let publishers =
@@ -182,7 +201,7 @@ impl ActiveRoutes {
             let destination = old
                 .remove(route.id())
                 .filter(|old| *old.url == *config.weida && Arc::ptr_eq(&old.route, route.shared()))
-                .unwrap_or_else(|| Destination::connect(&route, &config, node, tasks));
+                .unwrap_or_else(|| Destination::connect(&route, &config, context, tasks));
             self.destinations
                 .insert(route.id().clone(), Arc::clone(&destination));
             tasks.push(Box::pin(destination.deliver(route, sink, stop)));
@@ -191,12 +210,12 @@ impl ActiveRoutes {
 }
 
 /// Binds `path` on `listener`, and returns the task that feeds the route from it.
-fn pump(
+fn source_task(
     route: &Arc<RouteHandle>,
     path: &str,
     pattern: SourcePattern,
     listener: &Listener,
-    node: &Node,
+    context: &RuntimeContext,
     stop: CancellationToken,
 ) -> Option<BoxFuture<'static, ()>> {
     let max_bytes = route.max_message_bytes().min(listener.max_message_bytes);
@@ -207,46 +226,48 @@ fn pump(
     );
     if pattern == SourcePattern::Reply {
         let replier = listener.replier(path)?;
-        let pump = ReplyPump {
+        let task = ReplySource {
             route,
             replier,
             max_bytes,
             acl,
             source,
         };
-        return Some(Box::pin(node.phases.track(pump.run(stop))));
+        return Some(Box::pin(context.phases.track(task.run(stop))));
     }
     let puller = listener.puller(path)?;
-    let pump = PullPump {
+    let task = PullSource {
         route,
         puller,
         max_bytes,
         acl,
         source,
     };
-    Some(Box::pin(node.phases.track(pump.run(stop))))
+    Some(Box::pin(context.phases.track(task.run(stop))))
 }
 
 impl Destination {
     fn connect(
         route: &RouteHandle,
         config: &SinkConfig,
-        node: &Node,
+        context: &RuntimeContext,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
-        let (url, link): (Arc<str>, _) = (config.weida.as_str().into(), Link::new());
-        let stop = node.stop_sinks.child_token();
+        let (url, link): (Arc<str>, _) = (config.weida.as_str().into(), LinkState::new());
+        let stop = context.stop_sinks.child_token();
         let endpoint = match config.pattern() {
             SinkPattern::Request => {
-                Sender::Requester(Arc::new(node.runtime.requester(node.client_tls())))
+                ClientSocket::Requester(Arc::new(context.runtime.requester(context.client_tls())))
             }
             SinkPattern::Push | SinkPattern::Publish => {
-                Sender::Pusher(Arc::new(node.runtime.pusher(node.client_tls())))
+                ClientSocket::Pusher(Arc::new(context.runtime.pusher(context.client_tls())))
             }
         };
         tasks.push(match &endpoint {
-            Sender::Pusher(pusher) => dial(Arc::clone(pusher), &url, &link, route, &stop),
-            Sender::Requester(requester) => dial(Arc::clone(requester), &url, &link, route, &stop),
+            ClientSocket::Pusher(pusher) => dial(Arc::clone(pusher), &url, &link, route, &stop),
+            ClientSocket::Requester(requester) => {
+                dial(Arc::clone(requester), &url, &link, route, &stop)
+            }
         });
         Arc::new(Self {
             url,
@@ -265,7 +286,7 @@ impl Destination {
     ) {
         let (url, link) = (Arc::clone(&self.url), self.link.clone());
         match &self.endpoint {
-            Sender::Pusher(pusher) => {
+            ClientSocket::Pusher(pusher) => {
                 let pusher = Arc::clone(pusher);
                 PushSink {
                     route,
@@ -277,7 +298,7 @@ impl Destination {
                 .run(stop)
                 .await;
             }
-            Sender::Requester(requester) => {
+            ClientSocket::Requester(requester) => {
                 let requester = Arc::clone(requester);
                 RequestSink {
                     route,
@@ -294,15 +315,15 @@ impl Destination {
 }
 
 fn dial(
-    endpoint: impl Dials,
+    endpoint: impl ClientEndpoint,
     url: &Arc<str>,
-    link: &Link,
+    link: &LinkState,
     route: &RouteHandle,
     stop: &CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let stats = Arc::clone(route.stats());
-    let count = move || stats.reached();
-    Box::pin(keep_dialled(
+    let count = move || stats.record_connect();
+    Box::pin(keep_connected(
         endpoint,
         Arc::clone(url),
         link.clone(),
@@ -312,15 +333,15 @@ fn dial(
 }
 
 impl Subscription {
-    fn connect(url: &Arc<str>, node: &Node, tasks: &mut Tasks) -> Self {
-        let stop = node.stop_sinks.child_token();
+    fn connect(url: &Arc<str>, context: &RuntimeContext, tasks: &mut Tasks) -> Self {
+        let stop = context.stop_sinks.child_token();
         let subscription = Self {
-            subscriber: Arc::new(node.runtime.subscriber(node.client_tls())),
-            demand: Arc::new(Demand::new([])),
-            link: Link::new(),
-            feeds: Vec::new(),
+            subscriber: Arc::new(context.runtime.subscriber(context.client_tls())),
+            demand: Arc::new(FilterDemand::new([])),
+            link: LinkState::new(),
+            routes: Vec::new(),
             stats: Arc::default(),
-            pump: None,
+            source_guard: None,
             _connected: stop.clone().drop_guard(),
         };
         let (subscriber, demand) = (
@@ -334,37 +355,42 @@ impl Subscription {
         );
         tasks.push(Box::pin(async move {
             // The runtime remembers the filters, and sends them on every connection.
-            let mut held = demand.begin(&subscriber).await;
-            let count = move || stats.load().iter().for_each(|stats| stats.reached());
+            let mut subscribed_filters = demand.subscribe_initial(&subscriber).await;
+            let count = move || stats.load().iter().for_each(|stats| stats.record_connect());
             tokio::join!(
-                keep_dialled(Arc::clone(&subscriber), url, link, count, stop.clone()),
-                stop.run_until_cancelled(demand.follow(&subscriber, &mut held)),
+                keep_connected(Arc::clone(&subscriber), url, link, count, stop.clone()),
+                stop.run_until_cancelled(demand.maintain(&subscriber, &mut subscribed_filters)),
             );
         }));
         subscription
     }
 
-    /// Subscribes to the filters of `feeds`, stops the previous pump, and returns the next one.
-    fn restart_pump(&mut self, node: &Node) -> BoxFuture<'static, ()> {
-        let stats = self.feeds.iter().map(|feed| Arc::clone(feed.route.stats()));
+    /// Subscribes to the routes' filters, stops the previous source, and returns the task of the
+    /// next one.
+    fn restart_source(&mut self, context: &RuntimeContext) -> BoxFuture<'static, ()> {
+        let stats = self
+            .routes
+            .iter()
+            .map(|subscribed| Arc::clone(subscribed.route.stats()));
         self.stats.store(Arc::new(stats.collect()));
-        self.demand.renew(self.feeds.iter().map(|feed| {
-            feed.route
-                .set_upstream(Arc::<Demand>::downgrade(&self.demand));
-            let reports_interest = feed.route.config().sink.reports_interest;
+        self.demand.set_routes(self.routes.iter().map(|subscribed| {
+            subscribed
+                .route
+                .set_upstream(Arc::<FilterDemand>::downgrade(&self.demand));
+            let reports_interest = subscribed.route.config().sink.reports_interest;
             (
-                feed.route.id().clone(),
-                feed.filters.clone(),
+                subscribed.route.id().clone(),
+                subscribed.filters.clone(),
                 reports_interest,
             )
         }));
-        let pump = SubscribePump {
+        let task = SubscribeSource {
             subscriber: Arc::clone(&self.subscriber),
-            feeds: self.feeds.clone(),
+            routes: self.routes.clone(),
             link: self.link.clone(),
         };
-        let stop = node.stop_sources.child_token();
-        self.pump = Some(stop.clone().drop_guard());
-        Box::pin(node.phases.track(pump.run(stop)))
+        let stop = context.stop_sources.child_token();
+        self.source_guard = Some(stop.clone().drop_guard());
+        Box::pin(context.phases.track(task.run(stop)))
     }
 }

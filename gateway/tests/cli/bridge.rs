@@ -12,9 +12,9 @@ use weida_testkit::{Process, Ready, Signal, free_address};
 use super::{gateway, text};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_weida-gateway");
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A gateway that stands in for a broker. Its two listeners share their topics.
+/// A gateway that acts as a broker. Its two listeners share their topics.
 pub(super) struct Broker {
     public: SocketAddr,
     /// Requires the user `gw` with the password `s3cret`.
@@ -62,7 +62,7 @@ subscribe = ["#"]
             .arg("run")
             .current_dir(folder.path())
             .ready(Ready::Line("ready".to_owned()))
-            .ready_within(PATIENCE);
+            .ready_within(TIMEOUT);
         Self {
             public,
             private,
@@ -88,7 +88,7 @@ async fn send(stream: &mut TcpStream, kind: u8, body: &[u8]) {
 
 /// Returns the body of the next packet, which must be shorter than 128 bytes.
 async fn receive(stream: &mut TcpStream) -> Vec<u8> {
-    let header = timeout(PATIENCE, stream.read_u16()).await.unwrap().unwrap();
+    let header = timeout(TIMEOUT, stream.read_u16()).await.unwrap().unwrap();
     let mut body = vec![0; usize::from(header & 0x7f)];
     stream.read_exact(&mut body).await.unwrap();
     body
@@ -100,12 +100,12 @@ async fn start_bridge(state: &Path, arguments: &str) -> Process {
         .args(arguments.split(' '))
         .env("XDG_STATE_HOME", state)
         .ready(Ready::Line("is running".to_owned()))
-        .ready_within(PATIENCE);
+        .ready_within(TIMEOUT);
     process.spawn().await.unwrap()
 }
 
 async fn expect_line(process: &Process, text: &str) {
-    let line = process.line(text, PATIENCE).await;
+    let line = process.line(text, TIMEOUT).await;
     assert!(
         line.is_some(),
         "{text}: {:?} {:?}",
@@ -140,7 +140,7 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
         }
         assert_eq!(receive(&mut subscriber).await, b"\x00\x05out/x21.5");
         bridge.signal(Signal::Int).unwrap();
-        assert!(bridge.wait(PATIENCE).await.unwrap().unwrap().success());
+        assert!(bridge.wait(TIMEOUT).await.unwrap().unwrap().success());
         expect_line(&bridge, "stopped: received 1, delivered 1").await;
         assert!(
             ![bridge.stdout(), bridge.stderr()]
@@ -154,7 +154,7 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bridges_run_side_by_side_and_say_why_a_broker_is_disconnected() {
+async fn bridges_run_concurrently_and_report_why_a_broker_is_disconnected() {
     let state = tempfile::tempdir().unwrap();
     let arguments =
         |topic| format!("--from mqtt://127.0.0.1:1 --topic {topic} --to nats://127.0.0.1:1");
@@ -166,7 +166,7 @@ async fn bridges_run_side_by_side_and_say_why_a_broker_is_disconnected() {
     )
     .await;
     second.signal(Signal::Hup).unwrap();
-    assert!(second.wait(PATIENCE).await.unwrap().unwrap().success());
+    assert!(second.wait(TIMEOUT).await.unwrap().unwrap().success());
 
     let duplicate = std::process::Command::new(BINARY)
         .arg("bridge")

@@ -78,7 +78,7 @@ token_file = "admin_token"
 }
 
 #[test]
-fn dialog_takes_several_routes_and_skips_an_invalid_one() {
+fn dialog_accepts_several_routes_and_skips_an_invalid_one() {
     let brokers = "mqtt://a\n\nnats://b\n\n\n";
     let (invalid, up, down) = (
         "1\na/#/b\n2\n\n",
@@ -151,7 +151,7 @@ fn flags_give_a_valid_file_for_every_kind_of_broker() {
 }
 
 #[test]
-fn flags_join_each_broker_to_each_other_that_takes_messages() {
+fn flags_create_routes_between_all_compatible_brokers() {
     let between_brokers = |more: &str| {
         let urls = [
             "mqtt://a",
@@ -210,7 +210,7 @@ fn container_binds_all_addresses_only_on_its_own_network() {
 #[test]
 fn open_listeners_are_announced() {
     const ACCESS: &str = "can subscribe and publish on your brokers";
-    for (more, listeners, who) in [
+    for (more, listeners, audience) in [
         ("", 1, "any key): anyone on this machine"),
         ("--image i", 2, "(MQTT): anyone on this machine"),
         (
@@ -223,7 +223,10 @@ fn open_listeners_are_announced() {
     ] {
         let arguments = format!("--broker mqtt://a {more}");
         let (file, messages) = generate(tempfile::tempdir().unwrap().path(), &arguments, "");
-        assert!(messages.contains(&format!("{who} {ACCESS}")), "{messages}");
+        assert!(
+            messages.contains(&format!("{audience} {ACCESS}")),
+            "{messages}"
+        );
         for output in [messages, file] {
             assert_eq!(output.matches(ACCESS).count(), listeners, "{output}");
         }

@@ -22,7 +22,7 @@ fn gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
         .spawn()
         .expect("the binary starts");
     let mut pipe = child.stdin.take().expect("stdin is piped");
-    // A command that reads nothing may be gone already.
+    // A command that does not read its input may have exited already.
     let _: std::io::Result<()> = pipe.write_all(stdin.as_bytes());
     drop(pipe);
     child.wait_with_output().expect("the binary ends")
@@ -43,7 +43,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn identity_init_writes_once_for_the_owner_only() {
+fn identity_init_creates_a_private_key_file_once() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a/b/identity.key");
     let arguments = ["identity", "init", "--key-file", "a/b/identity.key"];
@@ -103,7 +103,7 @@ fn identity_init_does_not_follow_a_dangling_link() {
 }
 
 #[test]
-fn identity_show_of_nothing_fails() {
+fn identity_show_fails_without_a_key() {
     let folder = tempfile::tempdir().unwrap();
     let output = gateway(
         folder.path(),
@@ -118,9 +118,8 @@ fn identity_show_of_nothing_fails() {
     );
 }
 
-/// A file that is not there has no users to list and no password to verify: exit 1, not silence.
 #[test]
-fn passwd_says_when_there_is_no_file() {
+fn passwd_fails_if_the_file_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     for command in [&["list"][..], &["verify", "ann"]] {
         let arguments = [&["passwd", "--file", "none"], command].concat();
@@ -168,7 +167,7 @@ fn passwd_sets_verifies_lists_and_deletes() {
 }
 
 #[test]
-fn passwd_refuses_names_and_passwords_that_no_login_could_use() {
+fn passwd_rejects_invalid_names_and_passwords() {
     let folder = tempfile::tempdir().unwrap();
     let set = |user: &str, password: &str| {
         gateway(
@@ -193,9 +192,9 @@ fn passwd_refuses_names_and_passwords_that_no_login_could_use() {
     assert_eq!(set("alice", &"x".repeat(512)).status.code(), Some(0));
 }
 
-/// A file half understood would lock out, or let in, the wrong people: it is left as it is.
+/// Rewriting a partly parsed file could lock out or admit the wrong users.
 #[test]
-fn passwd_leaves_a_file_with_a_bad_line_alone() {
+fn passwd_does_not_modify_a_malformed_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("passwd");
     for bad in ["alice:plain\n", "\n", "# users\n", "alice\n"] {
@@ -216,7 +215,7 @@ fn passwd_leaves_a_file_with_a_bad_line_alone() {
 }
 
 #[test]
-fn passwd_keeps_the_mode_that_the_owner_chose() {
+fn passwd_preserves_the_file_mode() {
     use std::os::unix::fs::PermissionsExt as _;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("passwd");
@@ -230,9 +229,9 @@ fn passwd_keeps_the_mode_that_the_owner_chose() {
     assert_eq!((output.status.code(), mode(&file)), (Some(0), 0o640));
 }
 
-/// A password never stands in the arguments, where everybody on the machine could read it.
+/// Other users of the machine can read a process's arguments.
 #[test]
-fn passwd_takes_no_password_as_an_argument() {
+fn passwd_rejects_a_password_argument() {
     let folder = tempfile::tempdir().unwrap();
     let output = gateway(
         folder.path(),
@@ -260,17 +259,17 @@ fn passwd_finds_the_file_of_the_configuration() {
 }
 
 #[test]
-fn status_says_when_nobody_answers() {
+fn status_reports_an_unreachable_gateway() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("http://{}", free_address());
     for flags in [&[][..], &["--ready"], &["--live"], &["--json"]] {
         let all = [&["status", "--url", &*url], flags].concat();
         let output = gateway(folder.path(), &all, "");
         assert_eq!(output.status.code(), Some(7), "{flags:?}");
-        let said = text(&output.stderr);
+        let stderr = text(&output.stderr);
         assert!(
-            said.contains("no gateway is reachable at http://127.0.0.1:"),
-            "{said}"
+            stderr.contains("no gateway is reachable at http://127.0.0.1:"),
+            "{stderr}"
         );
     }
 }
@@ -286,7 +285,7 @@ fn completions_are_printed_for_every_shell() {
 }
 
 #[test]
-fn no_arguments_and_wrong_ones_exit_2() {
+fn usage_errors_exit_with_2() {
     let folder = tempfile::tempdir().unwrap();
     for arguments in [
         &[][..],
@@ -306,16 +305,16 @@ fn no_arguments_and_wrong_ones_exit_2() {
     );
 }
 
-/// Whoever asks a running gateway hears it whatever became of its file: a container with a rejected configuration is healthy.
+/// A container must stay healthy after its gateway has rejected a reload.
 #[test]
-fn status_asks_a_gateway_whose_file_is_wrong_by_now() {
+fn status_works_with_an_invalid_configuration_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.toml");
     for rest in [
         "[[route]]\nname = 7\nno_such_key = true\n",
         "[gateway]\ndata_dir = \"data\"\n[[listen]]\nname = \n",
     ] {
-        let (url, served) = answering(vec![(200, "ready\n")]);
+        let (url, server) = fake_admin_server(vec![(200, "ready\n")]);
         let bind = url.strip_prefix("http://").unwrap();
         std::fs::write(&file, format!("[admin]\nbind = \"{bind}\"\n{rest}")).unwrap();
         let output = gateway(
@@ -324,7 +323,7 @@ fn status_asks_a_gateway_whose_file_is_wrong_by_now() {
             "",
         );
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-        assert!(served.join().unwrap()[0].starts_with("GET /readyz "));
+        assert!(server.join().unwrap()[0].starts_with("GET /readyz "));
     }
     std::fs::write(&file, "nonsense").unwrap();
     for (command, code) in [(&["status"][..], 3), (&["routes", "list"][..], 1)] {
@@ -334,29 +333,29 @@ fn status_asks_a_gateway_whose_file_is_wrong_by_now() {
     }
 }
 
-/// `status` never guesses: another gateway may be at the default address.
+/// Another gateway may be running at the default address.
 #[test]
-fn status_asks_only_where_it_was_told_to() {
+fn status_never_falls_back_to_a_default_address() {
     let folder = tempfile::tempdir().unwrap();
     let status = |arguments: &[&str]| {
         let output = gateway(folder.path(), arguments, "");
         (output.status.code(), text(&output.stderr).to_owned())
     };
-    let (code, said) = status(&["-c", "none.toml", "status"]);
-    assert_eq!(code, Some(3), "{said}");
+    let (code, stderr) = status(&["-c", "none.toml", "status"]);
+    assert_eq!(code, Some(3), "{stderr}");
     assert!(
-        said.contains("error[E001]") && said.contains("--url"),
-        "{said}"
+        stderr.contains("error[E001]") && stderr.contains("--url"),
+        "{stderr}"
     );
     std::fs::write(folder.path().join("bad.toml"), "[admin]\nbind = 7\n").unwrap();
-    let (code, said) = status(&["-c", "bad.toml", "status"]);
-    assert_eq!(code, Some(3), "{said}");
+    let (code, stderr) = status(&["-c", "bad.toml", "status"]);
+    assert_eq!(code, Some(3), "{stderr}");
     let good = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/good/smallest.toml");
     let any = std::fs::read_to_string(good).unwrap() + "\n[admin]\nbind = \"127.0.0.1:0\"\n";
     std::fs::write(folder.path().join("any.toml"), any).unwrap();
-    let (code, said) = status(&["-c", "any.toml", "status"]);
-    assert_eq!(code, Some(2), "{said}");
-    assert!(said.contains("pass --url"), "{said}");
+    let (code, stderr) = status(&["-c", "any.toml", "status"]);
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("pass --url"), "{stderr}");
     for url in [
         "127.0.0.1:7480",
         "http://127.0.0.1",
@@ -366,14 +365,13 @@ fn status_asks_only_where_it_was_told_to() {
         "http://:7480",
         "",
     ] {
-        let (code, said) = status(&["status", "--url", url]);
-        assert_eq!(code, Some(2), "{url:?}: {said}");
+        let (code, stderr) = status(&["status", "--url", url]);
+        assert_eq!(code, Some(2), "{url:?}: {stderr}");
     }
 }
 
-/// A result that nobody can have got is no success.
 #[test]
-fn a_full_disk_is_no_success() {
+fn failing_to_write_the_output_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let good = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/good/smallest.toml");
     for format in ["text", "json"] {
@@ -394,9 +392,9 @@ fn a_full_disk_is_no_success() {
     }
 }
 
-/// `--config` stands in the help of every command; one that has its own file says so.
+/// `--config` is a global flag, but `quickstart` uses a built-in configuration.
 #[test]
-fn quickstart_says_that_it_has_its_own_file() {
+fn quickstart_rejects_the_config_flag() {
     let folder = tempfile::tempdir().unwrap();
     let output = gateway(folder.path(), &["-c", "mine.toml", "quickstart"], "");
     assert_eq!(output.status.code(), Some(2));
@@ -404,9 +402,8 @@ fn quickstart_says_that_it_has_its_own_file() {
     assert!(!folder.path().join("weida-gateway-data").exists());
 }
 
-/// A pipe is no terminal: whoever reads it gets no escape sequence.
 #[test]
-fn colours_are_for_terminals() {
+fn piped_output_has_no_colors() {
     let folder = tempfile::tempdir().unwrap();
     let output = gateway(folder.path(), &["-c", "no-such.toml", "check"], "");
     assert!(text(&output.stderr).contains("error[E001]"));
@@ -414,9 +411,9 @@ fn colours_are_for_terminals() {
 }
 
 #[test]
-fn passwd_changes_made_at_once_are_all_kept() {
+fn concurrent_passwd_changes_are_all_kept() {
     let folder = tempfile::tempdir().unwrap();
-    let users: Vec<String> = (0..8).map(|at| format!("user{at}")).collect();
+    let users: Vec<String> = (0..8).map(|index| format!("user{index}")).collect();
     std::thread::scope(|scope| {
         for user in &users {
             scope.spawn(|| {
@@ -432,8 +429,7 @@ fn passwd_changes_made_at_once_are_all_kept() {
     assert_eq!(known, users);
 }
 
-/// What a peer needs to dial this gateway, one address for each listener and path; the lines are complete but for what only
-/// the reader can know.
+/// There is one address per listener and path. A wildcard bind address is shown as `HOST:PORT`.
 #[test]
 fn identity_show_prints_the_addresses_that_peers_dial() {
     let folder = tempfile::tempdir().unwrap();
@@ -475,7 +471,7 @@ to = { listen = "mqtt" }
         "",
     );
     let key = text(&init.stdout).trim().to_owned();
-    // A running gateway has the folder, and the answer is the same.
+    // The command also works while a running gateway holds the data directory's lock.
     let lock = std::fs::File::create(folder.path().join("data/lock")).unwrap();
     lock.lock().unwrap();
     let show = |flags: &[&str]| {
@@ -484,7 +480,7 @@ to = { listen = "mqtt" }
     };
     let output = show(&[]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-    let wanted = [
+    let expected = [
         format!("weida://{key}@[::1]:7443/up"),
         format!("weida://{key}@[::1]:7443/down"),
         format!("weida://{key}@HOST:PORT/up"),
@@ -493,15 +489,14 @@ to = { listen = "mqtt" }
     let lines: Vec<&str> = text(&output.stdout).lines().collect();
     assert_eq!(
         (lines[0], &lines[1..]),
-        (&*key, &wanted.each_ref().map(|it| &**it)[..])
+        (&*key, &expected.each_ref().map(|address| &**address)[..])
     );
     let json: serde_json::Value = serde_json::from_slice(&show(&["--json"]).stdout).unwrap();
-    assert_eq!(json["addresses"], serde_json::json!(wanted));
+    assert_eq!(json["addresses"], serde_json::json!(expected));
 }
 
-/// A key that everybody can read is refused by name, whether a configuration names it or the command line does.
 #[test]
-fn identity_show_refuses_a_key_that_everybody_can_read() {
+fn identity_show_rejects_a_world_readable_key() {
     use std::os::unix::fs::PermissionsExt as _;
     let folder = tempfile::tempdir().unwrap();
     gateway(
@@ -517,48 +512,55 @@ fn identity_show_refuses_a_key_that_everybody_can_read() {
         "",
     );
     assert_eq!(output.status.code(), Some(1));
-    let said = text(&output.stderr);
-    assert!(said.contains("identity.key is world-readable"), "{said}");
-    assert!(said.contains("chmod o-rwx"), "{said}");
+    let stderr = text(&output.stderr);
+    assert!(
+        stderr.contains("identity.key is world-readable"),
+        "{stderr}"
+    );
+    assert!(stderr.contains("chmod o-rwx"), "{stderr}");
     assert!(output.stdout.is_empty());
     let output = gateway(folder.path(), &["identity", "show", "--key-file", "."], "");
     assert_eq!(output.status.code(), Some(1), "a folder is not a key file");
 }
 
-/// What the gateway of a test answers, in order, whatever is asked.
-fn answering(answers: Vec<(u16, &'static str)>) -> (String, std::thread::JoinHandle<Vec<String>>) {
+/// Starts an HTTP server that sends `responses` in order. Returns its URL and a handle that yields
+/// the requests.
+fn fake_admin_server(
+    responses: Vec<(u16, &'static str)>,
+) -> (String, std::thread::JoinHandle<Vec<String>>) {
     use std::io::Read as _;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let served = std::thread::spawn(move || {
-        let mut asked = Vec::new();
-        for (code, body) in answers {
+    let server = std::thread::spawn(move || {
+        let mut requests = Vec::new();
+        for (code, body) in responses {
             let (mut stream, _) = listener.accept().unwrap();
             let mut request = Vec::new();
-            let mut some = [0; 512];
+            let mut buffer = [0; 512];
             while !request.ends_with(b"\r\n\r\n") {
-                let read = stream.read(&mut some).unwrap();
+                let read = stream.read(&mut buffer).unwrap();
                 assert_ne!(read, 0, "incomplete request");
-                request.extend_from_slice(&some[..read]);
+                request.extend_from_slice(&buffer[..read]);
             }
-            let answer = format!("HTTP/1.1 {code} X\r\nconnection: close\r\n\r\n{body}");
-            stream.write_all(answer.as_bytes()).unwrap();
-            asked.push(String::from_utf8(request).unwrap());
+            let response = format!("HTTP/1.1 {code} X\r\nconnection: close\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).unwrap();
+            requests.push(String::from_utf8(request).unwrap());
         }
-        asked
+        requests
     });
-    (url, served)
+    (url, server)
 }
 
-/// Without the token `status` says what everybody may know; with a wrong one it says that it is wrong.
+/// Without a token, `status` shows the public checks and suggests `--token-file`. A wrong token is
+/// an error.
 #[test]
-fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
+fn status_handles_missing_and_wrong_tokens() {
     let folder = tempfile::tempdir().unwrap();
     let ready = r#"{"ready":true,"reasons":[],"checks":{}}"#;
     let page = r#"{"name":"plant-7","routes":[]}"#;
-    let answers = |last| vec![(200, "ok\n"), (200, ready), last];
+    let responses = |last| vec![(200, "ok\n"), (200, ready), last];
     std::fs::write(folder.path().join("token"), "not-the-token\n").unwrap();
-    let ask = |url: &str, flags: &[&str]| {
+    let run_status = |url: &str, flags: &[&str]| {
         gateway(
             folder.path(),
             &[&["status", "--url", url], flags].concat(),
@@ -566,8 +568,8 @@ fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
         )
     };
 
-    let (url, served) = answering(answers((401, "{}")));
-    let output = ask(&url, &[]);
+    let (url, server) = fake_admin_server(responses((401, "{}")));
+    let output = run_status(&url, &[]);
     assert_eq!(output.status.code(), Some(0), "readiness needs no token");
     assert!(text(&output.stdout).contains("ready     yes"));
     assert!(
@@ -575,55 +577,54 @@ fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
         "{}",
         text(&output.stderr)
     );
-    assert!(!served.join().unwrap()[2].contains("Bearer"));
+    assert!(!server.join().unwrap()[2].contains("Bearer"));
 
-    let (url, served) = answering(answers((401, "{}")));
-    let output = ask(&url, &["--token-file", "token"]);
+    let (url, server) = fake_admin_server(responses((401, "{}")));
+    let output = run_status(&url, &["--token-file", "token"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
         text(&output.stderr).contains("rejected the token"),
         "{}",
         text(&output.stderr)
     );
-    assert!(served.join().unwrap()[2].contains("Bearer not-the-token\r\n"));
+    assert!(server.join().unwrap()[2].contains("Bearer not-the-token\r\n"));
 
-    let (url, served) = answering(answers((429, "{}")));
-    let output = ask(&url, &["--token-file", "token"]);
+    let (url, server) = fake_admin_server(responses((429, "{}")));
+    let output = run_status(&url, &["--token-file", "token"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
         text(&output.stderr).contains("try again in a minute"),
         "{}",
         text(&output.stderr)
     );
-    served.join().unwrap();
+    server.join().unwrap();
 
-    let (url, served) = answering(answers((200, page)));
-    let output = ask(&url, &["--token-file", "token", "--json"]);
+    let (url, server) = fake_admin_server(responses((200, page)));
+    let output = run_status(&url, &["--token-file", "token", "--json"]);
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(json["detail"]["status"]["name"], "plant-7");
-    served.join().unwrap();
+    server.join().unwrap();
 
-    // With `metrics_auth` the probes want it too.
+    // With `metrics_auth`, the probes also require the token.
     for flags in [&["--ready"][..], &["--live"]] {
-        let (url, served) = answering(vec![(401, "{}")]);
-        let output = ask(&url, flags);
+        let (url, server) = fake_admin_server(vec![(401, "{}")]);
+        let output = run_status(&url, flags);
         assert_eq!(output.status.code(), Some(1));
         assert!(
             text(&output.stderr).contains("--token-file"),
             "{}",
             text(&output.stderr)
         );
-        served.join().unwrap();
+        server.join().unwrap();
     }
 }
 
-/// A token file that is none, or is not there, is named before anybody is asked.
 #[test]
-fn status_names_a_token_file_that_is_none() {
+fn status_reports_a_missing_or_invalid_token_file() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("two-lines"), "a\nb\n").unwrap();
     std::fs::write(folder.path().join("empty"), "\n").unwrap();
-    for (file, why) in [
+    for (file, expected) in [
         ("none", "No such file"),
         ("two-lines", "printable ASCII"),
         ("empty", "printable ASCII"),
@@ -636,32 +637,35 @@ fn status_names_a_token_file_that_is_none() {
             file,
         ];
         let output = gateway(folder.path(), &arguments, "");
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains(file) && said.contains(why), "{said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(
+            stderr.contains(file) && stderr.contains(expected),
+            "{stderr}"
+        );
     }
 }
 
-/// The next key waits beside the one in force until its time, and both are shown.
+/// The next key is stored beside the active one until the overlap ends, and `show` prints both.
 #[test]
 fn identity_rotate_makes_the_next_key() {
     let folder = tempfile::tempdir().unwrap();
     let run = |words: &[&str]| {
         let words = [&["identity"], words, &["--key-file", "id.key"]].concat();
         let output = gateway(folder.path(), &words, "");
-        let (out, said) = (text(&output.stdout), text(&output.stderr));
-        (output.status.code(), out.to_owned(), said.to_owned())
+        let (out, stderr) = (text(&output.stdout), text(&output.stderr));
+        (output.status.code(), out.to_owned(), stderr.to_owned())
     };
     assert_eq!(run(&["rotate"]).0, Some(1), "there is no key to rotate");
     let (_, first, _) = run(&["init"]);
-    let (code, next, said) = run(&["rotate", "--overlap", "1h"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, next, stderr) = run(&["rotate", "--overlap", "1h"]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(next.starts_with("sha256:") && next != first);
     assert_eq!(mode(&folder.path().join("id.key.next")), 0o600);
     assert_eq!(run(&["rotate"]).0, Some(1), "a rotation is already pending");
-    let (_, shown, said) = run(&["show"]);
+    let (_, shown, stderr) = run(&["show"]);
     assert!(shown.starts_with(first.trim()), "{shown}");
-    assert!(said.contains(next.trim()), "{said}");
+    assert!(stderr.contains(next.trim()), "{stderr}");
 }
 
 #[test]
@@ -679,7 +683,7 @@ fn man_writes_a_page_for_each_command() {
     }
 }
 
-/// Editors read it, so it must say what the loader says.
+/// Editors use the schema, so it must agree with the loader.
 #[test]
 fn check_prints_a_schema_of_the_file() {
     let folder = tempfile::tempdir().unwrap();
@@ -691,23 +695,23 @@ fn check_prints_a_schema_of_the_file() {
     assert_eq!(schema["properties"]["route"]["type"], "array");
 }
 
-/// A page that is made of what the program says of itself. `BLESS=1` writes it anew.
-fn is_up_to_date(page: &str, wanted: &str) {
+/// Asserts that a generated page in `docs/` has the expected content. `BLESS=1` rewrites it.
+fn assert_up_to_date(page: &str, expected: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../docs")
         .join(page);
     if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&file, wanted).unwrap();
+        std::fs::write(&file, expected).unwrap();
     }
     let old = std::fs::read_to_string(&file).unwrap_or_default();
     assert!(
-        old == wanted,
+        old == expected,
         "docs/{page} is out of date: run with BLESS=1"
     );
 }
 
 #[test]
-fn the_page_of_commands_is_up_to_date() {
+fn commands_page_is_up_to_date() {
     let folder = tempfile::tempdir().unwrap();
     let help = |words: &[&str]| {
         let arguments = [words, &["--help"]].concat();
@@ -716,7 +720,7 @@ fn the_page_of_commands_is_up_to_date() {
         let lines = text(&output.stdout).lines();
         lines.map(str::trim_end).collect::<Vec<_>>().join("\n")
     };
-    // `  word  what it does`, below the line `Commands:`.
+    // The lines after `Commands:` have the form `  name  description`.
     let commands = |help: &str| -> Vec<String> {
         let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
         let words = list.take_while(|line| line.starts_with("  "));
@@ -729,18 +733,18 @@ fn the_page_of_commands_is_up_to_date() {
         "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n[Operating the gateway](operating.md) for when to use each one.\n\n```text\n{whole}\n```\n"
     );
     for command in commands(&whole) {
-        let said = help(&[&command]);
-        page += &format!("\n## `{command}`\n\n```text\n{said}\n```\n");
-        for inner in commands(&said) {
-            let said = help(&[&command, &inner]);
-            page += &format!("\n### `{command} {inner}`\n\n```text\n{said}\n```\n");
+        let command_help = help(&[&command]);
+        page += &format!("\n## `{command}`\n\n```text\n{command_help}\n```\n");
+        for inner in commands(&command_help) {
+            let subcommand_help = help(&[&command, &inner]);
+            page += &format!("\n### `{command} {inner}`\n\n```text\n{subcommand_help}\n```\n");
         }
     }
-    is_up_to_date("commands.md", &page);
+    assert_up_to_date("commands.md", &page);
 }
 
 #[test]
-fn the_page_of_the_api_is_up_to_date() {
+fn api_page_is_up_to_date() {
     let description = serde_json::to_value(weida_gateway::admin::description()).unwrap();
     let mut page = "# Admin API\n\n\
         A running gateway serves the full OpenAPI description, with every field, at\n\
@@ -751,7 +755,7 @@ fn the_page_of_the_api_is_up_to_date() {
         for (method, operation) in methods.as_object().unwrap() {
             let about = ["summary", "description"]
                 .iter()
-                .find_map(|it| operation[it].as_str());
+                .find_map(|key| operation[key].as_str());
             let about = about
                 .unwrap_or_default()
                 .replace('\n', " ")
@@ -759,5 +763,5 @@ fn the_page_of_the_api_is_up_to_date() {
             page += &format!("| {} `{path}` | {about} |\n", method.to_uppercase());
         }
     }
-    is_up_to_date("api.md", &page);
+    assert_up_to_date("api.md", &page);
 }

@@ -1,4 +1,5 @@
-//! A newcomer makes a mistake in the twelve-line bridge, and follows the advice.
+//! Makes typical mistakes in the twelve-line example bridge, and checks that following the help
+//! text fixes them.
 
 use weida_gateway::config::{Diagnostic, Severity};
 
@@ -79,7 +80,7 @@ fn assignment_in_the_help_fixes_the_error() {
 }
 
 #[test]
-fn help_names_what_was_meant() {
+fn help_names_the_intended_key_or_value() {
     let with = |line: &str, added: &str| mistake(line, &format!("{line}\n{added}")).1;
     for (error, expected) in [
         (

@@ -126,7 +126,7 @@ fn end<'a, T>(ends: &'a [RouteEndSpec<T>], route: &str) -> &'a RouteEndSpec<T> {
 }
 
 #[test]
-fn amqp_18_the_complete_example_is_good() {
+fn complete_example_is_valid() {
     let config = valid(load_with(EXAMPLE, &[]));
     let rabbit = component::<Amqp091Broker>(&config);
     assert_eq!(
@@ -150,7 +150,7 @@ fn amqp_18_the_complete_example_is_good() {
             .as_str(),
         "out.{topic}"
     );
-    // The route declares this queue, so it knows that the queue is durable.
+    // The route declares this queue, so the queue is known to be durable.
     let across = &end(&rabbit.sinks, "across").spec;
     assert_eq!(across.route.ack_on, AckOn::Stored);
     assert_eq!(across.sink.attempt_timeout, Duration::from_secs(30));
@@ -164,8 +164,8 @@ fn amqp_18_the_complete_example_is_good() {
 }
 
 #[test]
-fn amqp_15_what_cannot_be_kept_is_refused() {
-    for (written, instead, code) in [
+fn invalid_settings_have_the_expected_code() {
+    for (original, replacement, code) in [
         ("prefetch = 64", "prefetch = 0", "E007"),
         // The queue may have no dead letter exchange.
         (
@@ -173,7 +173,7 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
             "prefetch = 64 }\ndead_letter = { to = \"broker\" }",
             "E057",
         ),
-        // Nobody sees what is behind the exchange.
+        // The gateway cannot see which queues are bound to the exchange.
         (", sink_durability = \"stored\"", "", "E037"),
         ("ack_on = \"accepted\"", "ack_on = \"stored\"", "E037"),
         ("queue = \"orders\", ", "", "E009"),
@@ -214,7 +214,7 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
             "idempotent = true\ntimeout",
             "E038",
         ),
-        // At a 1.0 broker.
+        // AMQP 1.0 brokers.
         ("idle_timeout = \"1m\"", "heartbeat = \"5s\"", "E003"),
         ("heartbeat = \"5s\"", "idle_timeout = \"5s\"", "E003"),
         ("idle_timeout = \"1m\"", "mechanism = \"AMQPLAIN\"", "E008"),
@@ -231,7 +231,7 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
             "E036",
         ),
         ("/queues/invoices", "/queues/{subject}", "E036"),
-        // What is sent settled has no outcome.
+        // A pre-settled transfer has no outcome.
         ("settled = false", "settled = true", "E037"),
         ("reply = \"dynamic\"", "reply = \"direct\"", "E008"),
         (
@@ -240,15 +240,15 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
             "E041",
         ),
     ] {
-        assert!(EXAMPLE.contains(written), "{written}");
-        let text = EXAMPLE.replacen(written, instead, 1);
+        assert!(EXAMPLE.contains(original), "{original}");
+        let text = EXAMPLE.replacen(original, replacement, 1);
         let found = codes(load_with(&text, &[]));
-        assert!(found.contains(&code), "{instead}: {found:?}");
+        assert!(found.contains(&code), "{replacement}: {found:?}");
     }
 }
 
 #[test]
-fn amqp_10_a_listener_takes_up_to_a_gibibyte() {
+fn amqp_listener_accepts_messages_up_to_a_gibibyte() {
     for (protocol, is_refused) in [("amqp10", false), ("mqtt", true)] {
         let text = format!(
             "[[listen]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\nauth = [\"anonymous\"]\nmax_message_bytes = \"1GiB\"\n"
@@ -269,19 +269,19 @@ fn codes_with(route: &str) -> Vec<&'static str> {
 #[test]
 fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
     let nats = "[[broker]]\nname = 'nats'\nprotocol = 'nats'\nurl = 'nats://127.0.0.1'";
-    let (keeps, forgets) = (DeliveryClass::AtLeastOnce, DeliveryClass::AtMostOnce);
+    let (at_least_once, at_most_once) = (DeliveryClass::AtLeastOnce, DeliveryClass::AtMostOnce);
     for (from, more, expected) in [
-        ("broker = 'rabbit', queue = 'q'", "", keeps),
-        ("broker = 'bus', address = 'q'", "", keeps),
+        ("broker = 'rabbit', queue = 'q'", "", at_least_once),
+        ("broker = 'bus', address = 'q'", "", at_least_once),
         (
             "broker = 'rabbit', queue = 'q'",
             "delivery = 'at-most-once'",
-            forgets,
+            at_most_once,
         ),
         (
             "broker = 'rabbit', queue = 'q', stream_offset = 'first'",
             "",
-            forgets,
+            at_most_once,
         ),
     ] {
         let ends = format!("from = {{ {from} }}\nto = {{ broker = 'nats', subject = 'a' }}");
@@ -296,9 +296,10 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
     }
 }
 
-/// Only cycles that the configuration shows are errors. Loop marks end the others at run time.
+/// Only cycles that are visible in the configuration are errors. Loop detection stops the others at
+/// run time.
 #[test]
-fn amqp_15_loops_through_a_broker_are_refused() {
+fn loops_through_a_broker_are_rejected() {
     let bound = "queue = 'q', bind = { exchange = 'x', key = ['a.#', 'b'] }";
     for (broker, from, to, is_loop) in [
         (
@@ -342,18 +343,18 @@ fn amqp_15_loops_through_a_broker_are_refused() {
         );
         assert!(codes_with(&format!("{route}allow_cycle = true")).is_empty());
     }
-    let there_and_back = "from = { broker = 'rabbit', queue = 'q' }
+    let two_way = "from = { broker = 'rabbit', queue = 'q' }
         to = { broker = 'bus', address = 'n' }
         [[route]]
         name = 'back'
         from = { broker = 'bus', address = 'n' }
         to = { broker = 'rabbit', exchange = '', routing_key = 'q' }";
-    assert_eq!(codes_with(there_and_back), ["E039"]);
+    assert_eq!(codes_with(two_way), ["E039"]);
 }
 
 #[test]
-fn amqp_15_keys_are_named_with_their_reasons() {
-    for (written, instead, key) in [
+fn errors_name_the_offending_key() {
+    for (original, replacement, key) in [
         (
             "\"publish\" }\ndelivery = \"at-most-once\"",
             "\"publish\" }\ndelivery = \"at-least-once\"",
@@ -389,12 +390,12 @@ fn amqp_15_keys_are_named_with_their_reasons() {
             "durable_terminus",
         ),
     ] {
-        assert!(EXAMPLE.contains(written), "{written}");
-        let Err(report) = load_with(&EXAMPLE.replacen(written, instead, 1), &[]) else {
-            panic!("not rejected: {instead}");
+        assert!(EXAMPLE.contains(original), "{original}");
+        let Err(report) = load_with(&EXAMPLE.replacen(original, replacement, 1), &[]) else {
+            panic!("not rejected: {replacement}");
         };
-        let said = report.to_text(false);
-        assert!(said.contains(key), "{said}");
+        let text = report.to_text(false);
+        assert!(text.contains(key), "{text}");
     }
 }
 
@@ -478,7 +479,7 @@ fn destination_keys_that_contradict_each_other_are_errors() {
 }
 
 #[test]
-fn binding_key_with_foreign_wildcards_gets_a_warning_with_the_right_key() {
+fn binding_key_with_another_protocols_wildcards_gets_a_warning() {
     let load = |key: &str| {
         let from = format!("broker = 'rabbit', exchange = 'amq.topic', topic = '{key}'");
         load_with(&bridge(&from, "broker = 'plant'"), &[])

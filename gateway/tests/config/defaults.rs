@@ -1,4 +1,4 @@
-//! What a route gets when it has only `from` and `to`, and what older files may still say.
+//! The defaults of a route that has only `from` and `to`, and the keys of older versions.
 
 use weida_bridge::adapter::{AnyAdapter, DeadLetterOverflow as OnFull};
 use weida_bridge::engine::{Overflow, Unroutable};
@@ -32,7 +32,7 @@ fn route(from: &str, to: &str, keys: &str) -> RouteConfig {
 }
 
 #[test]
-fn weida_peer_must_accept_by_default_and_receipt_is_warned_of() {
+fn weida_peer_defaults_to_accepted_and_receipt_causes_a_warning() {
     for from in [MQTT, QUEUE, SUBJECT, "socket = 'pull'"] {
         assert_eq!(route(from, TO_PEER, "").route.ack_on, AckOn::Accepted);
     }
@@ -221,7 +221,7 @@ fn every_key_of_version_0_2_still_loads() {
 fn obsolete_key_gets_one_warning() {
     let found = |from: &str, keys| {
         let found = codes(load_with(&file(from, TO_PEER, keys), &[]));
-        // Not every route needs every grant.
+        // Not every route needs every ACL rule.
         let found = found.into_iter().filter(|code| *code != "W010");
         found.collect::<Vec<_>>()
     };

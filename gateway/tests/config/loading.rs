@@ -8,7 +8,7 @@ use weida_bridge::engine::Overflow;
 use weida_bridge::{AckOn, DeliveryClass, Pattern};
 use weida_gateway::config::settings::{REDACTED, Settings};
 use weida_gateway::config::{
-    Config, Input, check_series, defaults, load, load_text, needs_restart, summary,
+    Config, ConfigInput, check_series, defaults, load, load_text, needs_restart, summary,
 };
 
 use super::{BASE, codes, input, load_with, repository, valid};
@@ -318,7 +318,7 @@ fn file_over_one_mebibyte_is_rejected() {
 #[test]
 fn worst_case_memory_is_checked_against_the_machine() {
     let with = |limits: &str, allow_overcommit| {
-        let input = Input {
+        let input = ConfigInput {
             allow_overcommit,
             ..input("/etc/none/gateway.toml".into())
         };

@@ -2,19 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
-use weida_gateway::config::{Config, Diagnostics, Input, load_text};
+use weida_gateway::config::{Config, ConfigInput, Diagnostics, load_text};
 use weida_gateway::registry;
 
 mod acl;
-mod across;
 mod advice;
 mod amqp;
 mod defaults;
+mod direct_routes;
 mod flow;
+mod guarantees;
 mod loading;
 mod nats;
 mod pairs;
-mod promises;
 mod reference;
 mod rules;
 mod sockets;
@@ -55,8 +55,8 @@ fn repository(path: &str) -> PathBuf {
 }
 
 /// Returns an input whose result does not depend on the memory of this machine.
-fn input(file: PathBuf) -> Input {
-    Input {
+fn input(file: PathBuf) -> ConfigInput {
+    ConfigInput {
         file,
         environment: Vec::new(),
         allow_overcommit: true,

@@ -103,7 +103,7 @@ fn nats_topic_is_another_name_for_subject() {
 }
 
 #[test]
-fn foreign_wildcards_in_a_nats_subject_get_a_correction() {
+fn wildcards_of_other_protocols_in_a_nats_subject_get_a_correction() {
     for (written, corrected) in [
         ("plant/#", "plant.>"),
         ("plant.#", "plant.>"),
@@ -125,7 +125,7 @@ fn foreign_wildcards_in_a_nats_subject_get_a_correction() {
 }
 
 #[test]
-fn only_a_nats_consumer_takes_dead_letters_back() {
+fn only_a_nats_consumer_supports_dead_lettering_at_the_broker() {
     let to_broker = "dead_letter = { to = 'broker' }";
     assert_eq!(codes(source(CONSUMER, to_broker)), NONE);
     assert_eq!(codes(source("subject = 'a'", to_broker)), ["E057"]);
@@ -319,7 +319,7 @@ fn nats_broker_has_one_complete_login() {
 }
 
 #[test]
-fn nats_broker_changes_only_with_what_concerns_it() {
+fn nats_broker_spec_ignores_unrelated_changes() {
     let reader = |broker: &str, to: &str| {
         let to = format!("weida = 'weida://hub:7443/{to}', pattern = 'push'");
         route(
@@ -339,7 +339,7 @@ fn nats_broker_changes_only_with_what_concerns_it() {
             .clone()
     };
     assert_eq!(spec(""), spec("[limits]\nmax_retained = 5"));
-    // Both brokers may be the same server, whose default consumers their routes then share out.
+    // Both brokers may be the same server, so their routes must get distinct default consumers.
     assert_ne!(spec(""), spec(&reader("m", "y")));
 }
 

@@ -1,4 +1,4 @@
-//! What the book promises of each pair of protocols is what `check` lets a route say. `[reconciled 4]`
+//! Checks the table of delivery guarantees in `docs/pairs.md` against the configuration loader.
 
 use std::path::Path;
 
@@ -64,7 +64,7 @@ publish = ["/in"]
 name = "r"
 "##;
 
-/// As the rows of the table are called.
+/// The row names of the table, each with a `from` table.
 const SOURCES: [(&str, &str); 7] = [
     (
         "MQTT",
@@ -81,7 +81,7 @@ const SOURCES: [(&str, &str); 7] = [
     ("weida", r#"{ weida = "/in", pattern = "pull" }"#),
 ];
 
-/// As its columns are called; AMQP has one for both.
+/// The column names of the table, each with a `to` table. Both AMQP versions share one column.
 const DESTINATIONS: [(&str, &str); 7] = [
     (
         "To weida",
@@ -109,7 +109,7 @@ fn cells(line: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_table_of_pairs_says_what_check_says() {
+fn documented_guarantees_match_the_loader() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/pairs.md");
     let page = std::fs::read_to_string(page).expect("the page exists");
     let table = page
@@ -124,29 +124,31 @@ fn the_table_of_pairs_says_what_check_says() {
         let row = table.iter().find(|row| row[0].trim_matches('*') == from);
         let row = row.unwrap_or_else(|| panic!("no row for {from}"));
         for (to, destination) in DESTINATIONS {
-            let column = table[0].iter().position(|it| *it == to);
-            let said = row[column.unwrap_or_else(|| panic!("no column {to}"))];
-            if said == "without a gateway" {
+            let column = table[0].iter().position(|heading| *heading == to);
+            let documented = row[column.unwrap_or_else(|| panic!("no column {to}"))];
+            if documented == "without a gateway" {
                 continue;
             }
             let route = |rest: &str| {
                 let text = format!("{ENDS}from = {source}\nto = {destination}\n{rest}\n");
                 let found = codes(load_with(&text, &[])).into_iter();
-                // Not every route needs every grant.
-                found.filter(|it| it.starts_with('E')).collect::<Vec<_>>()
+                // Not every route needs every ACL rule.
+                found
+                    .filter(|code| code.starts_with('E'))
+                    .collect::<Vec<_>>()
             };
-            let forgets = "delivery = \"at-most-once\"\noverflow = \"drop-newest\"";
-            assert_eq!(route(forgets), [""; 0], "{from}, {to}");
-            let wanted = match route("delivery = \"at-least-once\"") {
+            let at_most_once = "delivery = \"at-most-once\"\noverflow = \"drop-newest\"";
+            assert_eq!(route(at_most_once), [""; 0], "{from}, {to}");
+            let actual = match route("delivery = \"at-least-once\"") {
                 found if found.is_empty() => "at least once",
                 found if found.contains(&"E038") => "at most once",
                 found => panic!("{from}, {to}: {found:?}"),
             };
-            assert_eq!(said, wanted, "{from}, {to}");
+            assert_eq!(documented, actual, "{from}, {to}");
             let minimal = format!("{ENDS}from = {source}\nto = {destination}\n");
             let (config, _) = load_with(&minimal, &[]).unwrap();
             let default = config.routes[0].route.delivery.to_string();
-            assert_eq!(said, default.replace('-', " "), "{from}, {to}");
+            assert_eq!(documented, default.replace('-', " "), "{from}, {to}");
             seen += 1;
         }
     }

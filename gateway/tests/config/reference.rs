@@ -34,7 +34,10 @@ fn every_key_is_described_and_common_keys_come_first() {
         ["broker.name", "broker.url"]
     );
     let is_bare = |about: &str| about.starts_with(" Value:") || about.contains(":  Value:");
-    let bare: Vec<_> = keys.iter().filter(|key| is_bare(&key.about)).collect();
+    let bare: Vec<_> = keys
+        .iter()
+        .filter(|key| is_bare(&key.description))
+        .collect();
     assert!(bare.is_empty(), "{bare:#?}");
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weida_bridge::{DropCause, Envelope, GatewayId, Outcome, Refusal, Route, Topic, Via};
-use weida_gateway::topology::route::rules::Rules;
+use weida_gateway::topology::route::rules::RouteRules;
 
 use crate::load_with;
 
@@ -27,10 +27,10 @@ const BROKERS: [(&str, &str); 9] = [
 ];
 
 /// The rules of a gateway's routes.
-struct Gateway(Vec<(Route, Rules)>);
+struct Gateway(Vec<(Route, RouteRules)>);
 
 impl Gateway {
-    /// Takes the name, `from`, `to` and further keys of each route.
+    /// Loads routes, each given as its name, `from`, `to` and further keys.
     fn new(routes: &[[&str; 4]]) -> Self {
         Self::with_id(1, routes)
     }
@@ -51,7 +51,8 @@ impl Gateway {
         }
         let loaded = load_with(&text, &[]);
         let (config, _) = loaded.unwrap_or_else(|report| panic!("{}", report.to_text(false)));
-        let rules = |route| Rules::new(route, &config.routes, GatewayId([id; 8]), Arc::default());
+        let rules =
+            |route| RouteRules::new(route, &config.routes, GatewayId([id; 8]), Arc::default());
         let routes = config.routes.iter();
         Self(
             routes
@@ -60,7 +61,7 @@ impl Gateway {
         )
     }
 
-    fn route(&self, name: &str) -> &(Route, Rules) {
+    fn route(&self, name: &str) -> &(Route, RouteRules) {
         self.0
             .iter()
             .find(|(route, _)| route.id.as_str() == name)
@@ -80,7 +81,7 @@ impl Gateway {
         applied.map_err(|(outcome, _)| outcome)
     }
 
-    /// Passes a message through a route and returns its marks.
+    /// Passes a message through a route and returns its loop markers.
     fn pass(&self, route: &str, topic: &str, via: &Via) -> Result<Via, Outcome> {
         let mut envelope = self.receive(route, topic, via);
         self.apply(route, &mut envelope).map(|()| envelope.via)
@@ -92,7 +93,7 @@ impl Gateway {
 
     fn publish_to_exchange(&self, route: &str, exchange: &str, key: &str) -> Via {
         let mut envelope = self.receive(route, key, &Via::new());
-        envelope.meta.push("amqp.exchange", exchange).unwrap();
+        envelope.headers.push("amqp.exchange", exchange).unwrap();
         self.apply(route, &mut envelope).unwrap();
         envelope.via
     }
@@ -134,19 +135,19 @@ fn entering_a_route_twice_is_filtered_under_any_topic() {
 #[test]
 fn exceeding_the_hop_limit_is_rejected() {
     let gateway = Gateway::new(&[A_TO_B]);
-    let hops = |count| Via::claimed((0..count).map(|hop| GatewayId([hop; 8])));
+    let hops = |count| Via::from_received((0..count).map(|hop| GatewayId([hop; 8])));
     assert!(gateway.pass("ab", "x", &hops(8)).is_ok());
     let rejected = gateway.pass("ab", "x", &hops(9));
     assert_eq!(rejected, Err(Outcome::Dropped(DropCause::Loop)));
 }
 
 #[test]
-fn two_way_bridge_filters_its_echo_but_not_an_answer_with_copied_headers() {
+fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
     let gateway = Gateway::new(&[A_TO_B, B_TO_A]);
     let via = gateway.publish("ab", "jobs/1");
     assert!(gateway.filters("ba", "jobs/1", &via));
-    let answer = gateway.pass("ba", "results/1", &via).unwrap();
-    assert!(gateway.filters("ab", "results/1", &answer));
+    let reply = gateway.pass("ba", "results/1", &via).unwrap();
+    assert!(gateway.filters("ab", "results/1", &reply));
 }
 
 #[test]
@@ -288,8 +289,8 @@ fn stream_echo_needs_the_same_stream_or_subject() {
 fn dead_letter_that_is_moved_back_is_a_new_attempt() {
     let keys = "dead_letter = { to = { broker = 'c', topic = 'dead/{topic}' } }";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
-    let letter = gateway.pass("ab.dead", "x", &gateway.publish("ab", "x"));
-    assert!(!gateway.filters("ab", "x", &letter.unwrap()));
+    let dead_letter = gateway.pass("ab.dead", "x", &gateway.publish("ab", "x"));
+    assert!(!gateway.filters("ab", "x", &dead_letter.unwrap()));
 }
 
 #[test]
@@ -297,8 +298,8 @@ fn route_does_not_read_its_own_dead_letters() {
     let keys = "dead_letter = { to = { broker = 'a', topic = 'dead/{topic}' } }";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
     for via in [gateway.publish("ab", "x"), Via::new()] {
-        let letter = gateway.pass("ab.dead", "x", &via).unwrap();
-        assert!(gateway.filters("ab", "dead/x", &letter));
+        let dead_letter = gateway.pass("ab.dead", "x", &via).unwrap();
+        assert!(gateway.filters("ab", "dead/x", &dead_letter));
     }
 }
 
@@ -308,11 +309,11 @@ fn rejected_message_is_transformed_for_its_replay() {
         set = { content_type = 'new', drop_meta = ['id'], meta = { site = '7' } }";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
     let mut envelope = gateway.receive("ab", "x", &Via::new());
-    envelope.meta.push("id", "42").unwrap();
+    envelope.headers.push("id", "42").unwrap();
     assert!(gateway.apply("ab", &mut envelope).is_err());
     assert_eq!(envelope.content_type.as_deref(), Some("new"));
     assert_eq!(envelope.ordering_key.as_deref(), Some(&b"42"[..]));
-    assert_eq!(envelope.meta.iter().collect::<Vec<_>>(), [("site", "7")]);
+    assert_eq!(envelope.headers.iter().collect::<Vec<_>>(), [("site", "7")]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use weida_bridge::AckOn;
-use weida_gateway::config::{Input, load};
+use weida_gateway::config::{ConfigInput, load};
 use weida_gateway::registry;
 
 use super::{codes, load_with};
@@ -135,11 +135,11 @@ fn example_with_every_pattern_loads_without_diagnostics() {
     };
     write("curve.key", &format!("{KEY}\n"));
     write("curve.allowed", &format!("# the trading floor\n\n{KEY}\n"));
-    let input = Input {
+    let input = ConfigInput {
         file: write("gateway.toml", EXAMPLE),
         allow_overcommit: true,
         adapters: registry::adapters(),
-        ..Input::default()
+        ..ConfigInput::default()
     };
     let (config, report) =
         load(&input).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
@@ -152,7 +152,7 @@ fn example_with_every_pattern_loads_without_diagnostics() {
             .unwrap()
     };
     assert_eq!(route("ticks-in").source.prefixes, ["ticks."]);
-    // A job waits for a worker as long as it takes.
+    // A job waits for a worker indefinitely.
     assert_eq!(route("work-out").route.timeout, None);
     assert_eq!(route("zmq-serve").route.ack_on, AckOn::Reply);
     assert!(route("zmq-ask").route.is_request);
@@ -180,9 +180,9 @@ fn each_socket_pattern_pairs_with_one_weida_pattern() {
         ("pull", "/there", true),
         ("reply", "/there", true),
     ];
-    for (socket, joins) in sockets {
-        for (pattern, place, is_source) in weida {
-            let weida = format!("{{ weida = \"{place}\", pattern = \"{pattern}\" }}");
+    for (socket, matching_pattern) in sockets {
+        for (pattern, address, is_source) in weida {
+            let weida = format!("{{ weida = \"{address}\", pattern = \"{pattern}\" }}");
             let (from, to) = match is_source {
                 true => (weida, "{ socket = \"s\" }".to_owned()),
                 false => ("{ socket = \"s\" }".to_owned(), weida),
@@ -222,11 +222,11 @@ subscribe = [""]
             );
             let mut found = codes(load_with(&text, &[]));
             found.dedup();
-            let wanted: &[&str] = match joins == pattern {
+            let expected: &[&str] = match matching_pattern == pattern {
                 true => &[],
                 false => &["E048"],
             };
-            assert_eq!(found, wanted, "{socket} and {pattern}");
+            assert_eq!(found, expected, "{socket} and {pattern}");
         }
     }
 }

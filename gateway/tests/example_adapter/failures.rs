@@ -1,4 +1,4 @@
-//! What the gateway does when the task of a component fails.
+//! The gateway's reaction to a component whose task fails.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
 use weida_bridge::{Adapter, ComponentContext, WEIDA};
-use weida_gateway::config::{self, Input};
-use weida_gateway::process::{self, Exit};
+use weida_gateway::config::{self, ConfigInput};
+use weida_gateway::process::{self, ExitStatus};
 
-/// An adapter whose task fails in the way that the broker's name says.
+/// An adapter whose task fails in the way selected by the broker's name.
 struct Failing;
 
 impl Adapter for Failing {
@@ -59,10 +59,10 @@ impl Adapter for Failing {
 async fn task_that_ends_by_itself_ends_the_process() {
     for name in ["panics", "returns", "cannot-open"] {
         let folder = tempfile::tempdir().unwrap();
-        let input = Input {
+        let input = ConfigInput {
             file: folder.path().join("gateway.toml"),
             adapters: vec![AnyAdapter::new::<Failing>()],
-            ..Input::default()
+            ..ConfigInput::default()
         };
         let text = format!(
             "admin.bind = '127.0.0.1:0'\nstore.min_free_disk = '0B'\n\
@@ -71,6 +71,6 @@ async fn task_that_ends_by_itself_ends_the_process() {
         let (config, _) = config::load_text(&input, text).unwrap();
         let run = Box::pin(process::start(config, CancellationToken::new(), drop));
         let report = tokio::time::timeout(Duration::from_secs(30), run).await;
-        assert_eq!(report.unwrap().exit, Exit::Fatal, "{name}");
+        assert_eq!(report.unwrap().exit, ExitStatus::Fatal, "{name}");
     }
 }

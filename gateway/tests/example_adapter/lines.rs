@@ -15,12 +15,14 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty, Time};
 use weida_bridge::{
     AckAction, Adapter, ComponentContext, ConnectionState, DeliveryId, DropCause, Envelope,
-    Outcome, ReservedNames, Route, SinkHandle, SourceHandle, Space, Topic,
+    Outcome, ReservedNames, Route, SinkHandle, SourceHandle, Topic, TopicSyntax,
 };
-use weida_net::{BrokerUrl, Connector, Disconnect, DisconnectKind, Link, ServerPool, UrlSyntax};
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, ServerPool, UrlSyntax,
+};
 
 /// Queue names have levels separated by `/`. Spaces and line breaks in them are percent-encoded.
-const SYNTAX: Space = Space::new('/').reserve(" \n");
+const SYNTAX: TopicSyntax = TopicSyntax::new('/').reserve(" \n");
 
 const URLS: UrlSyntax = UrlSyntax {
     plain_scheme: "lines",
@@ -169,7 +171,7 @@ impl Connector for Client<'_> {
             .map(BufReader::new)
     }
 
-    async fn serve(&mut self, mut connection: Connection, link: Link<'_>) -> Disconnect {
+    async fn serve(&mut self, mut connection: Connection, link: OpenConnection<'_>) -> Disconnect {
         self.end.set_state(ConnectionState::Connected);
         let transfer = async {
             match &mut self.end {
@@ -264,7 +266,7 @@ async fn produce(
     Ok(())
 }
 
-/// Sends one line and returns the server's answer.
+/// Sends one line and returns the server's response.
 async fn command(server: &mut Connection, parts: &[&[u8]]) -> io::Result<Vec<u8>> {
     server
         .write_all(&[&parts.concat()[..], b"\n"].concat())

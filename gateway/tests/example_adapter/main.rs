@@ -15,8 +15,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::AnyAdapter;
 use weida_bridge::config::Diagnostics;
-use weida_gateway::config::{self, Config, Input};
-use weida_gateway::process::{self, Exit};
+use weida_gateway::config::{self, Config, ConfigInput};
+use weida_gateway::process::{self, ExitStatus};
 
 /// A server with one queue to read. It reports every other command, and drops the connection at
 /// the first `PUT`.
@@ -32,7 +32,7 @@ impl Server {
         loop {
             let line = lines.next_line().await.ok()??;
             let next = self.queue.lock().unwrap().front().copied();
-            let answer = match (line.split(' ').next(), next) {
+            let response = match (line.split(' ').next(), next) {
                 (Some("GET"), Some(payload)) => payload,
                 (Some("GET"), None) => continue,
                 (Some("PUT"), _)
@@ -50,7 +50,7 @@ impl Server {
             };
             lines
                 .get_mut()
-                .write_all(format!("{answer}\n").as_bytes())
+                .write_all(format!("{response}\n").as_bytes())
                 .await
                 .ok()?;
         }
@@ -64,10 +64,10 @@ fn load(folder: &std::path::Path, port: u16, from: &str) -> Result<Config, Diagn
          [[route]]\nname = 'copy'\nfrom = {{ broker = 'toy', {from} }}\n\
          to = {{ broker = 'toy', queue = 'done/{{topic}}' }}\n"
     );
-    let input = Input {
+    let input = ConfigInput {
         file: folder.join("gateway.toml"),
         adapters: vec![AnyAdapter::new::<lines::Lines>()],
-        ..Input::default()
+        ..ConfigInput::default()
     };
     std::fs::write(&input.file, text).unwrap();
     config::load(&input).map(|(config, _)| config)
@@ -109,7 +109,7 @@ async fn example_adapter_delivers_before_it_acknowledges() {
         Box::pin(process::start(config, stop.clone(), drop)),
         observe
     );
-    assert_eq!(report.exit, Exit::Drained);
+    assert_eq!(report.exit, ExitStatus::Drained);
 }
 
 #[test]

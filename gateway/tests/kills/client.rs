@@ -1,4 +1,4 @@
-//! A client whose connection may end at any moment, and which then goes on where it was.
+//! MQTT clients that resume their sessions after the connection is lost.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -16,37 +16,38 @@ use weida_mqtt::codec::{
     TopicName, Version,
 };
 
-/// The connection is gone; the gateway will be somewhere else.
-pub(crate) struct Lost;
+/// The error for a lost connection.
+pub(crate) struct ConnectionLost;
 
-/// Where the gateway is now.
-pub(crate) type Place = watch::Receiver<SocketAddr>;
+/// The gateway's current address, which changes with every restart.
+pub(crate) type GatewayAddress = watch::Receiver<SocketAddr>;
 
-/// One connection of a session that outlives it.
-pub(crate) struct Link {
+/// One connection of a persistent session.
+pub(crate) struct Connection {
     stream: TcpStream,
     input: BytesMut,
     decoder: Decoder,
 }
 
-impl Link {
-    /// Connects to wherever the gateway is, however long it takes to be there.
-    ///
-    /// `window`: how many messages it takes at once.
-    pub(crate) async fn new(place: &mut Place, id: &str, window: u16) -> Self {
+impl Connection {
+    /// Connects to the gateway's current address, retrying after each restart. `window` is the
+    /// Receive Maximum.
+    pub(crate) async fn new(gateway_address: &mut GatewayAddress, id: &str, window: u16) -> Self {
         loop {
-            let at = *place.borrow_and_update();
-            if let Ok(link) = Self::try_new(at, id, window).await {
-                return link;
+            let address = *gateway_address.borrow_and_update();
+            if let Ok(connection) = Self::try_new(address, id, window).await {
+                return connection;
             }
-            place.changed().await.unwrap();
+            gateway_address.changed().await.unwrap();
         }
     }
 
-    async fn try_new(at: SocketAddr, id: &str, window: u16) -> Result<Self, Lost> {
-        let stream = TcpStream::connect(at).await.map_err(|_| Lost)?;
+    async fn try_new(address: SocketAddr, id: &str, window: u16) -> Result<Self, ConnectionLost> {
+        let stream = TcpStream::connect(address)
+            .await
+            .map_err(|_| ConnectionLost)?;
         stream.set_nodelay(true).unwrap();
-        let mut link = Self {
+        let mut connection = Self {
             stream,
             input: BytesMut::new(),
             decoder: Decoder::client(Version::V5, Limits::default()),
@@ -55,52 +56,56 @@ impl Link {
         connect.clean_start = false;
         connect.properties.session_expiry_secs = Some(3600);
         connect.properties.receive_maximum = NonZeroU16::new(window);
-        link.send(&Packet::Connect(Box::new(connect))).await?;
-        match link.next().await? {
+        connection.send(&Packet::Connect(Box::new(connect))).await?;
+        match connection.next().await? {
             Packet::Connack(connack) => assert_eq!(connack.reason, ReasonCode::Success),
             other => panic!("expected CONNACK, got {other:?}"),
         }
-        Ok(link)
+        Ok(connection)
     }
 
-    /// Says goodbye and waits until it was heard: whoever comes back earlier takes over, and may not do that often.
-    async fn leave(mut self) {
-        let goodbye = Packet::Disconnect(Disconnect::new(ReasonCode::Success));
-        if self.send(&goodbye).await.is_ok() {
+    /// Sends DISCONNECT and waits for the gateway to close the connection. Reconnecting earlier
+    /// would be a session takeover, and those are rate limited.
+    async fn disconnect(mut self) {
+        let packet = Packet::Disconnect(Disconnect::new(ReasonCode::Success));
+        if self.send(&packet).await.is_ok() {
             while self.next().await.is_ok() {}
         }
     }
 
-    pub(crate) async fn send(&mut self, packet: &Packet) -> Result<(), Lost> {
+    pub(crate) async fn send(&mut self, packet: &Packet) -> Result<(), ConnectionLost> {
         let mut bytes = BytesMut::new();
         let encoder = Encoder::new(Version::V5);
         encoder.encode(packet, &mut bytes).unwrap();
-        self.stream.write_all(&bytes).await.map_err(|_| Lost)
+        self.stream
+            .write_all(&bytes)
+            .await
+            .map_err(|_| ConnectionLost)
     }
 
-    pub(crate) async fn next(&mut self) -> Result<Packet, Lost> {
+    pub(crate) async fn next(&mut self) -> Result<Packet, ConnectionLost> {
         loop {
             if let Decoded::Packet(packet) = self.decoder.decode(&mut self.input).unwrap() {
                 return Ok(packet);
             }
             match self.stream.read_buf(&mut self.input).await {
-                Ok(0) | Err(_) => return Err(Lost),
+                Ok(0) | Err(_) => return Err(ConnectionLost),
                 Ok(_) => {}
             }
         }
     }
 }
 
-/// Publishes numbers, one after the other, each until it is acknowledged.
+/// A client that publishes consecutive numbers, and resends each until it is acknowledged.
 pub(crate) struct Publisher {
     name: String,
     qos: QoS,
-    /// Numbers below it were acknowledged.
+    /// The next number. All lower ones were acknowledged.
     next: u32,
     step: Step,
 }
 
-/// How far the exchange of the next number is.
+/// The progress of the current publish.
 #[derive(Clone, Copy, PartialEq)]
 enum Step {
     New,
@@ -118,17 +123,18 @@ impl Publisher {
         }
     }
 
-    /// Publishes until told to stop, then gives how many numbers were acknowledged.
+    /// Publishes until `stop` is set. Returns its name, its QoS and the number of acknowledged
+    /// messages.
     pub(crate) async fn run(
         mut self,
-        mut place: Place,
-        told: impl Fn(),
+        mut gateway_address: GatewayAddress,
+        on_ack: impl Fn(),
         stop: watch::Receiver<bool>,
     ) -> (String, QoS, u32) {
         loop {
-            let mut link = Link::new(&mut place, &self.name, 64).await;
-            while self.one(&mut link).await.is_ok() {
-                told();
+            let mut connection = Connection::new(&mut gateway_address, &self.name, 64).await;
+            while self.publish_next(&mut connection).await.is_ok() {
+                on_ack();
                 if *stop.borrow() {
                     return (self.name, self.qos, self.next);
                 }
@@ -136,7 +142,7 @@ impl Publisher {
         }
     }
 
-    async fn one(&mut self, link: &mut Link) -> Result<(), Lost> {
+    async fn publish_next(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
         let id = u16::try_from(self.next % 60_000).unwrap() + 1;
         let id = PacketId::new(id).unwrap();
         if self.step != Step::Received {
@@ -149,8 +155,8 @@ impl Publisher {
                 ..Publish::default()
             };
             self.step = Step::Sent;
-            link.send(&Packet::Publish(publish)).await?;
-            match link.next().await? {
+            connection.send(&Packet::Publish(publish)).await?;
+            match connection.next().await? {
                 Packet::PubAck(ack) | Packet::PubRec(ack) => {
                     assert_eq!((ack.packet_id, ack.reason), (id, ReasonCode::Success));
                 }
@@ -160,8 +166,8 @@ impl Publisher {
         if self.qos == QoS::ExactlyOnce {
             self.step = Step::Received;
             let pubrel = Ack::new(id, ReasonCode::Success);
-            link.send(&Packet::PubRel(pubrel)).await?;
-            match link.next().await? {
+            connection.send(&Packet::PubRel(pubrel)).await?;
+            match connection.next().await? {
                 Packet::PubComp(ack) => assert_eq!(ack.packet_id, id),
                 other => panic!("expected PUBCOMP, got {other:?}"),
             }
@@ -172,42 +178,42 @@ impl Publisher {
     }
 }
 
-/// A subscriber that remembers what a client has to remember.
+/// A subscriber that keeps its session state across connections.
 pub(crate) struct Subscriber {
     name: &'static str,
-    habits: Habits,
-    /// QoS 2 identifiers that were received and not released.
-    have: HashSet<PacketId>,
-    got: Got,
+    options: SubscriberOptions,
+    /// The QoS 2 packet IDs that were received and not yet released.
+    unreleased: HashSet<PacketId>,
+    received: ReceivedMessages,
 }
 
-/// How a subscriber lives.
+/// The behaviour of a subscriber.
 #[derive(Clone, Copy)]
-pub(crate) struct Habits {
+pub(crate) struct SubscriberOptions {
     pub(crate) filter: &'static str,
-    /// Messages that it takes at once.
+    /// The Receive Maximum.
     pub(crate) window: u16,
-    /// It hangs up after so many packets, and comes back.
-    pub(crate) flees_after: usize,
+    /// The number of packets after which it disconnects and reconnects.
+    pub(crate) disconnect_after: usize,
 }
 
-/// What subscribers got, and how many different messages that were.
+/// The messages that subscribers received, and the number of distinct ones.
 #[derive(Clone, Default)]
-pub(crate) struct Got {
+pub(crate) struct ReceivedMessages {
     pub(crate) numbers: Arc<Mutex<Vec<(String, u32)>>>,
     seen: Arc<Mutex<HashSet<(String, u32)>>>,
-    pub(crate) different: Arc<AtomicUsize>,
+    pub(crate) distinct: Arc<AtomicUsize>,
 }
 
 impl Subscriber {
-    /// A session with its subscription.
+    /// Creates a session and subscribes.
     pub(crate) async fn new(
-        place: &mut Place,
+        gateway_address: &mut GatewayAddress,
         name: &'static str,
-        habits: Habits,
-        got: Got,
+        habits: SubscriberOptions,
+        received: ReceivedMessages,
     ) -> Self {
-        let mut link = Link::new(place, name, habits.window).await;
+        let mut connection = Connection::new(gateway_address, name, habits.window).await;
         let filter = TopicFilter::parse(habits.filter).unwrap();
         let options = SubscribeOptions::new(QoS::ExactlyOnce);
         let subscribe = Subscribe {
@@ -215,55 +221,57 @@ impl Subscriber {
             properties: SubscribeProperties::default(),
             filters: std::iter::once((filter, options)).collect(),
         };
-        let subscribed = link.send(&Packet::Subscribe(subscribe)).await;
+        let subscribed = connection.send(&Packet::Subscribe(subscribe)).await;
         assert!(subscribed.is_ok());
-        assert!(matches!(link.next().await, Ok(Packet::Suback(_))));
+        assert!(matches!(connection.next().await, Ok(Packet::Suback(_))));
         Self {
             name,
-            habits,
-            have: HashSet::new(),
-            got,
+            options: habits,
+            unreleased: HashSet::new(),
+            received,
         }
     }
 
-    /// Takes messages for as long as it is polled.
-    pub(crate) async fn run(mut self, mut place: Place) {
+    /// Receives messages until the future is dropped.
+    pub(crate) async fn run(mut self, mut gateway_address: GatewayAddress) {
         loop {
-            let mut link = Link::new(&mut place, self.name, self.habits.window).await;
-            for _ in 0..self.habits.flees_after {
-                if self.one(&mut link).await.is_err() {
+            let mut connection =
+                Connection::new(&mut gateway_address, self.name, self.options.window).await;
+            for _ in 0..self.options.disconnect_after {
+                if self.handle_packet(&mut connection).await.is_err() {
                     break;
                 }
             }
-            link.leave().await;
+            connection.disconnect().await;
         }
     }
 
-    async fn one(&mut self, link: &mut Link) -> Result<(), Lost> {
-        match link.next().await? {
+    async fn handle_packet(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
+        match connection.next().await? {
             Packet::Publish(publish) => {
                 let id = publish.packet_id.unwrap();
-                let known = publish.qos == QoS::ExactlyOnce && !self.have.insert(id);
+                let known = publish.qos == QoS::ExactlyOnce && !self.unreleased.insert(id);
                 if !known {
                     let number = std::str::from_utf8(&publish.payload).unwrap();
                     let publisher = publish.topic.as_str().strip_prefix("load/").unwrap();
                     let message = (publisher.to_owned(), number.parse().unwrap());
-                    self.got.numbers.lock().unwrap().push(message.clone());
-                    if self.got.seen.lock().unwrap().insert(message) {
-                        self.got.different.fetch_add(1, Ordering::Relaxed);
+                    self.received.numbers.lock().unwrap().push(message.clone());
+                    if self.received.seen.lock().unwrap().insert(message) {
+                        self.received.distinct.fetch_add(1, Ordering::Relaxed);
                     }
                 }
                 let ack = Ack::new(id, ReasonCode::Success);
-                link.send(&match publish.qos {
-                    QoS::ExactlyOnce => Packet::PubRec(ack),
-                    _ => Packet::PubAck(ack),
-                })
-                .await
+                connection
+                    .send(&match publish.qos {
+                        QoS::ExactlyOnce => Packet::PubRec(ack),
+                        _ => Packet::PubAck(ack),
+                    })
+                    .await
             }
             Packet::PubRel(ack) => {
-                self.have.remove(&ack.packet_id);
+                self.unreleased.remove(&ack.packet_id);
                 let pubcomp = Ack::new(ack.packet_id, ReasonCode::Success);
-                link.send(&Packet::PubComp(pubcomp)).await
+                connection.send(&Packet::PubComp(pubcomp)).await
             }
             other => panic!("expected a message, got {other:?}"),
         }

@@ -1,7 +1,7 @@
-//! The real gateway is killed again and again under load. Nothing that it acknowledged is lost, and QoS 2 arrives once.
-//! [mqtt 4.3] [mqtt 18 #24]
+//! Kills a real gateway repeatedly under load. No acknowledged message may be lost, and QoS 2
+//! messages must arrive exactly once.
 //!
-//! Twenty kills; a hundred with `WEIDA_LONG`.
+//! The test kills it 20 times, or 100 times if `WEIDA_LONG` is set.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use weida_mqtt::codec::QoS;
 use weida_testkit::{Process, Ready, eventually};
 
-use client::{Got, Habits, Publisher, Subscriber};
+use client::{Publisher, ReceivedMessages, Subscriber, SubscriberOptions};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIGURATION: &str = r##"
 [gateway]
@@ -46,17 +46,18 @@ max_held_bytes = "1GiB"
 bind = "127.0.0.1:0"
 "##;
 
-/// Starts it on what the last one left; its port is the system's.
+/// Starts a gateway on the existing data in `folder`, and returns it with the port that the system
+/// chose.
 async fn start(folder: &Path) -> (Process, SocketAddr) {
     let process = Process::builder(env!("CARGO_BIN_EXE_weida-gateway"))
         .args(["--config", "gateway.toml", "--log-format", "json", "run"])
         .current_dir(folder)
         .ready(Ready::Line("\"ready\"".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap();
-    let line = process.line("\"listening\"", PATIENCE).await.unwrap();
+    let line = process.line("\"listening\"", TIMEOUT).await.unwrap();
     let (_, rest) = line.split_once("127.0.0.1:").unwrap();
     let port: String = rest.chars().take_while(char::is_ascii_digit).collect();
     let address = SocketAddr::from(([127, 0, 0, 1], port.parse().unwrap()));
@@ -64,37 +65,42 @@ async fn start(folder: &Path) -> (Process, SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_11_mqtt_18_24_kills_under_load_lose_and_double_nothing() {
+async fn kills_under_load_cause_no_loss_and_no_qos2_duplicates() {
     let long = std::env::var_os("WEIDA_LONG").is_some();
     let kills = if long { 100 } else { 20 };
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
     let (mut process, address) = start(folder.path()).await;
-    let (moved, mut place) = watch::channel(address);
+    let (address_tx, mut gateway_address) = watch::channel(address);
     let (stop, stopped) = watch::channel(false);
 
-    // One subscriber is there all the time, the other comes when everything is over.
-    let (here, away, shared) = (Got::default(), Got::default(), Got::default());
-    let alone = Habits {
+    // One subscriber stays connected. The other reconnects only at the end.
+    let (online, offline, shared) = (
+        ReceivedMessages::default(),
+        ReceivedMessages::default(),
+        ReceivedMessages::default(),
+    );
+    let unshared = SubscriberOptions {
         filter: "load/#",
         window: 64,
-        flees_after: usize::MAX,
+        disconnect_after: usize::MAX,
     };
-    let reader = Subscriber::new(&mut place, "here", alone, here.clone()).await;
-    let late = Subscriber::new(&mut place, "away", alone, away.clone()).await;
+    let reader = Subscriber::new(&mut gateway_address, "here", unshared, online.clone()).await;
+    let late = Subscriber::new(&mut gateway_address, "away", unshared, offline.clone()).await;
     let mut readers = JoinSet::new();
-    readers.spawn(reader.run(place.clone()));
-    // Two share a subscription. Their windows are full most of the time, and they come and go, so messages move.
-    for (name, window, flees_after) in [("one", 1, 200), ("two", 3, 300)] {
-        let habits = Habits {
+    readers.spawn(reader.run(gateway_address.clone()));
+    // Two members share a subscription. Their windows are usually full and they reconnect often, so
+    // messages move between them.
+    for (name, window, disconnect_after) in [("one", 1, 200), ("two", 3, 300)] {
+        let options = SubscriberOptions {
             filter: "$share/g/load/#",
             window,
-            flees_after,
+            disconnect_after,
         };
-        let member = Subscriber::new(&mut place, name, habits, shared.clone()).await;
-        readers.spawn(member.run(place.clone()));
+        let member = Subscriber::new(&mut gateway_address, name, options, shared.clone()).await;
+        readers.spawn(member.run(gateway_address.clone()));
     }
-    let told = Arc::new(AtomicUsize::new(0));
+    let acked = Arc::new(AtomicUsize::new(0));
     let mut publishers = JoinSet::new();
     for number in 0..10 {
         let qos = if number % 2 == 0 {
@@ -102,22 +108,22 @@ async fn scenario_11_mqtt_18_24_kills_under_load_lose_and_double_nothing() {
         } else {
             QoS::ExactlyOnce
         };
-        let told = Arc::clone(&told);
+        let acked = Arc::clone(&acked);
         let count = move || {
-            told.fetch_add(1, Ordering::Relaxed);
+            acked.fetch_add(1, Ordering::Relaxed);
         };
         let publisher = Publisher::new(format!("p{number}"), qos);
-        publishers.spawn(publisher.run(place.clone(), count, stopped.clone()));
+        publishers.spawn(publisher.run(gateway_address.clone(), count, stopped.clone()));
     }
     for kill in 0..kills {
-        // At least so much between two kills; where in an exchange each of them hits is left to chance.
-        let enough = told.load(Ordering::Relaxed) + 100 + kill % 7;
-        let busy = eventually(|| told.load(Ordering::Relaxed) >= enough, PATIENCE).await;
+        // Wait for some progress between kills. Each kill hits a random point of an exchange.
+        let target = acked.load(Ordering::Relaxed) + 100 + kill % 7;
+        let busy = eventually(|| acked.load(Ordering::Relaxed) >= target, TIMEOUT).await;
         assert!(busy, "no progress after kill {kill}");
         process.kill().unwrap();
         let (next, address) = start(folder.path()).await;
         process = next;
-        moved.send(address).unwrap();
+        address_tx.send(address).unwrap();
     }
     stop.send(true).unwrap();
     let mut acknowledged = HashMap::new();
@@ -126,26 +132,26 @@ async fn scenario_11_mqtt_18_24_kills_under_load_lose_and_double_nothing() {
         acknowledged.insert(name, (qos, count));
     }
     let all: u32 = acknowledged.values().map(|(_, count)| count).sum();
-    readers.spawn(late.run(place));
-    for (who, got) in [("here", here), ("away", away), ("shared", shared)] {
-        let there = || got.different.load(Ordering::Relaxed);
-        let complete = eventually(|| there() >= all as usize, PATIENCE).await;
-        assert!(complete, "{who} got {} of {all}", there());
+    readers.spawn(late.run(gateway_address));
+    for (subscriber, received) in [("here", online), ("away", offline), ("shared", shared)] {
+        let received_count = || received.distinct.load(Ordering::Relaxed);
+        let complete = eventually(|| received_count() >= all as usize, TIMEOUT).await;
+        assert!(complete, "{subscriber} got {} of {all}", received_count());
         let mut numbers: HashMap<_, Vec<u32>> = HashMap::new();
-        for (publisher, number) in got.numbers.lock().unwrap().drain(..) {
+        for (publisher, number) in received.numbers.lock().unwrap().drain(..) {
             numbers.entry(publisher).or_default().push(number);
         }
         for (publisher, (qos, count)) in &acknowledged {
-            let mut got = numbers.remove(publisher).unwrap_or_default();
-            // Between members there is no order.
-            if *qos == QoS::AtLeastOnce || who == "shared" {
-                got.sort_unstable();
+            let mut sequence = numbers.remove(publisher).unwrap_or_default();
+            // A shared subscription does not preserve order.
+            if *qos == QoS::AtLeastOnce || subscriber == "shared" {
+                sequence.sort_unstable();
             }
             if *qos == QoS::AtLeastOnce {
-                got.dedup();
+                sequence.dedup();
             }
-            let wanted: Vec<u32> = (0..*count).collect();
-            assert_eq!(got, wanted, "{who}, {publisher} at {qos:?}");
+            let expected: Vec<u32> = (0..*count).collect();
+            assert_eq!(sequence, expected, "{subscriber}, {publisher} at {qos:?}");
         }
     }
     println!("{kills} kills, {all} acknowledged, none missing");

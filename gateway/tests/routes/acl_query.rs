@@ -1,10 +1,11 @@
-//! The companion path: a yes or no for who wants to subscribe, which the wire never gives. `[weida S17-10, S17-36]`
+//! The ACL query path, at which a peer can ask whether it may subscribe. The wire protocol does not
+//! report denied subscriptions; see `docs/decisions/0007-subscription-verdicts.md`.
 
 use weida::Error;
 
-use crate::world::{Gate, Peer, within};
+use crate::harness::{Peer, TestGateway, within};
 
-const ASKED: &str = r##"
+const TABLES: &str = r##"
 [[listen]]
 name = "asked"
 protocol = "weida"
@@ -26,17 +27,18 @@ listen = "asked"
 subscribe = ["/events", "/not-there"]
 "##;
 
-/// The answer is what would happen to the subscription, and a path that does not exist looks like one that is not allowed.
+/// The reply predicts the result of subscribing. A path that does not exist looks like a denied
+/// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s17_10_who_may_subscribe_is_told_on_request() {
-    let gate = Gate::start(ASKED).await;
+async fn query_reports_whether_a_peer_may_subscribe() {
+    let gateway = TestGateway::start(TABLES).await;
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gate));
-    let url = gate.url_at(1, "/may-i");
+    let requester = peer.runtime.requester(peer.client(&gateway));
+    let url = gateway.url_at(1, "/may-i");
     within("connect", requester.connect(&url)).await.unwrap();
-    let ask = async |path: &str| {
-        let question = format!(r#"{{"path": "{path}", "filter": "plant.*.#"}}"#);
-        let reply = within("the answer", requester.request(question.as_bytes())).await;
+    let query = async |path: &str| {
+        let request = format!(r#"{{"path": "{path}", "filter": "plant.*.#"}}"#);
+        let reply = within("the answer", requester.request(request.as_bytes())).await;
         let reply = reply.unwrap();
         assert_eq!(
             reply.meta().content_type.as_deref(),
@@ -44,27 +46,26 @@ async fn s17_10_who_may_subscribe_is_told_on_request() {
         );
         String::from_utf8(reply.collect(100).await.unwrap()).unwrap()
     };
-    assert_eq!(ask("/events").await, r#"{"granted":true}"#);
+    assert_eq!(query("/events").await, r#"{"granted":true}"#);
     for path in ["/secrets", "/not-there", "/may-i", ""] {
-        assert_eq!(ask(path).await, r#"{"granted":false}"#, "{path}");
+        assert_eq!(query(path).await, r#"{"granted":false}"#, "{path}");
     }
-    // Nobody was refused anything: it was only a question.
+    // A query does not count as a rejected operation.
     let counted = weida_bridge::metrics::RefusedOp::ALL
         .iter()
-        .map(|op| gate.refused(1, *op, weida_bridge::metrics::RefusedCause::NotAuthorized));
+        .map(|op| gateway.refused(1, *op, weida_bridge::metrics::RefusedCause::NotAuthorized));
     assert_eq!(counted.sum::<u64>(), 0);
 }
 
-/// What is no question is refused, however long it is, and the next one is answered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s17_10_what_is_no_question_is_refused() {
-    let gate = Gate::start(ASKED).await;
+async fn malformed_query_is_rejected_and_the_next_one_succeeds() {
+    let gateway = TestGateway::start(TABLES).await;
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gate));
-    let url = gate.url_at(1, "/may-i");
+    let requester = peer.runtime.requester(peer.client(&gateway));
+    let url = gateway.url_at(1, "/may-i");
     within("connect", requester.connect(&url)).await.unwrap();
     let long = "x".repeat(100_000);
-    for question in [
+    for request in [
         "",
         "{}",
         r#"{"path": "/events"}"#,
@@ -72,39 +73,39 @@ async fn s17_10_what_is_no_question_is_refused() {
         r#"{"path": "/events", "filter": "a", "peer": "sha256:00"}"#,
         &long,
     ] {
-        let answer = within("the answer", requester.request(question.as_bytes())).await;
+        let reply = within("the answer", requester.request(request.as_bytes())).await;
         assert!(
-            matches!(answer, Err(Error::Rejected)),
-            "{question:.40}: {answer:?}"
+            matches!(reply, Err(Error::Rejected)),
+            "{request:.40}: {reply:?}"
         );
     }
     let good = br#"{"path": "/events", "filter": "a"}"#;
     within("the answer", requester.request(good)).await.unwrap();
 }
 
-/// Whoever begins questions and never ends them holds up nobody but itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_9_unfinished_questions_keep_nobody_else_out() {
-    let gate = Gate::start(ASKED).await;
-    let (stalls, asks) = (Peer::new(), Peer::new());
-    let url = gate.url_at(1, "/may-i");
-    let stalling = stalls.runtime.requester(stalls.client(&gate));
+async fn unfinished_queries_do_not_block_other_peers() {
+    let gateway = TestGateway::start(TABLES).await;
+    let (slow_peer, other_peer) = (Peer::new(), Peer::new());
+    let url = gateway.url_at(1, "/may-i");
+    let stalling = slow_peer.runtime.requester(slow_peer.client(&gateway));
     within("connect", stalling.connect(&url)).await.unwrap();
-    let mut begun = Vec::new();
+    let mut unfinished = Vec::new();
     for _ in 0..200 {
         let meta = weida::TransferMeta::default();
-        let (mut question, reply) = within("begin", stalling.open(meta)).await.unwrap();
-        within("a part", question.write_chunk("{")).await.unwrap();
-        begun.push((question, Box::pin(reply.recv())));
+        let (mut request, reply) = within("begin", stalling.open(meta)).await.unwrap();
+        within("a part", request.write_chunk("{")).await.unwrap();
+        unfinished.push((request, Box::pin(reply.recv())));
     }
-    let asking = asks.runtime.requester(asks.client(&gate));
-    within("connect", asking.connect(&url)).await.unwrap();
-    let question = br#"{"path": "/events", "filter": "a"}"#;
-    within("the answer", asking.request(question))
+    let requester = other_peer.runtime.requester(other_peer.client(&gateway));
+    within("connect", requester.connect(&url)).await.unwrap();
+    let request = br#"{"path": "/events", "filter": "a"}"#;
+    within("the answer", requester.request(request))
         .await
         .unwrap();
-    // Each is given up after a while: had the other peer waited for them, half of them would be over.
-    let ended = tokio::time::timeout(std::time::Duration::ZERO, &mut begun[100].1).await;
+    // Unfinished queries time out. If the other peer had waited for them, half would have ended by
+    // now.
+    let ended = tokio::time::timeout(std::time::Duration::ZERO, &mut unfinished[100].1).await;
     assert!(
         ended.is_err(),
         "the query waited behind the unfinished ones"

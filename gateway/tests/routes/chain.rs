@@ -1,4 +1,4 @@
-//! Two gateways, of which the site pushes to the hub.
+//! Two gateways in a chain: a site that pushes to a hub.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use weida_bridge::body::Length;
 use weida_bridge::{Envelope, Outcome, Refusal};
 
-use crate::world::{ANY_PEER, Gate, TestSink, eventually, message, within};
+use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, within};
 
 /// Longer than `attempt_timeout` and the backoff of [`site`].
 const OUTAGE: Duration = Duration::from_millis(600);
@@ -33,7 +33,7 @@ to = {{ listen = "mqtt" }}
     )
 }
 
-pub(crate) fn site_route(hub: &Gate, name: &str, rest: &str) -> String {
+pub(crate) fn site_route(hub: &TestGateway, name: &str, rest: &str) -> String {
     let url = hub.url(&format!("/{name}"));
     format!(
         r##"
@@ -46,18 +46,19 @@ to = {{ weida = "{url}", pattern = "push" }}
     )
 }
 
-async fn hub() -> Gate {
-    Gate::start(&(hub_route("r", "") + ANY_PEER)).await
+async fn hub() -> TestGateway {
+    TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await
 }
 
 /// Starts a site with short timers.
-async fn site(hub: &Gate) -> Gate {
+async fn site(hub: &TestGateway) -> TestGateway {
     let timers = r#"attempt_timeout = "50ms"
 retry = { backoff_min = "5ms", backoff_max = "20ms" }"#;
-    Gate::start(&site_route(hub, "r", timers)).await
+    TestGateway::start(&site_route(hub, "r", timers)).await
 }
 
-/// Numbered messages of one topic, whose sizes make later ones overtake earlier ones on the wire.
+/// Returns numbered messages of one topic. Their sizes vary, so that later ones overtake earlier
+/// ones on the wire.
 pub(crate) fn numbered(count: u32) -> impl Iterator<Item = Envelope> {
     (0..count).map(|number| {
         let mut payload = number.to_be_bytes().to_vec();
@@ -81,9 +82,12 @@ async fn stalled_destination_behind_the_hub_gets_one_copy() {
     let hub = hub().await;
     let site = site(&hub).await;
     let sent = site.offer("r", numbered(20));
-    eventually("delivery to the hub", || hub.row("r").received == 20).await;
+    eventually("delivery to the hub", || hub.counters("r").received == 20).await;
     sleep(OUTAGE).await;
-    assert_eq!((site.row("r").in_flight, hub.row("r").received), (20, 20));
+    assert_eq!(
+        (site.counters("r").in_flight, hub.counters("r").received),
+        (20, 20)
+    );
     expect_in_order(&mut hub.sink("r"), 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
 }
@@ -93,11 +97,11 @@ async fn paused_hub_outlasts_connection_losses_without_rejections() {
     let hub = hub().await;
     let mut sink = hub.sink("r");
     hub.route("r").engine().set_paused(true);
-    let site = Gate::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
+    let site = TestGateway::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
     let sent = site.offer("r", numbered(1));
     for losses in 0..5 {
         let is_resent =
-            || site.route("r").stats().redials() >= losses && site.row("r").in_flight == 1;
+            || site.route("r").stats().reconnects() >= losses && site.counters("r").in_flight == 1;
         eventually("the resend", is_resent).await;
         sleep(Duration::from_millis(50)).await;
         hub.disconnect(site.key);
@@ -116,23 +120,23 @@ async fn paused_hub_outlasts_connection_losses_without_rejections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_route_is_waited_for() {
-    let mut hub = Gate::start(&(hub_route("other", "") + ANY_PEER)).await;
+    let mut hub = TestGateway::start(&(hub_route("other", "") + ANY_PEER)).await;
     let site = site(&hub).await;
     let sent = site.offer("r", numbered(200));
-    let says_why = || site.state("r").1.contains("no route at this path");
-    eventually("the reason", says_why).await;
+    let has_reason = || site.state("r").1.contains("no route at this path");
+    eventually("the reason", has_reason).await;
     sleep(OUTAGE).await;
-    let row = site.row("r");
+    let row = site.counters("r");
     assert_eq!(row.queued + row.in_flight, 200);
     hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
     expect_in_order(&mut hub.sink("r"), 200).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
-    assert_eq!(hub.row("r").received, 200);
+    assert_eq!(hub.counters("r").received, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_grant_rejects_messages_until_it_is_added() {
-    let mut hub = Gate::start(&hub_route("r", "")).await;
+async fn missing_acl_rule_rejects_messages_until_it_is_added() {
+    let mut hub = TestGateway::start(&hub_route("r", "")).await;
     let mut sink = hub.sink("r");
     let site = site(&hub).await;
     let denied = vec![Outcome::Refused(Refusal::NotAuthorized); 20];
@@ -149,19 +153,20 @@ async fn messages_that_a_stopping_hub_holds_stay_at_the_site() {
     let hub = hub().await;
     let site = site(&hub).await;
     let _sent = site.offer("r", numbered(20));
-    eventually("delivery to the hub", || hub.row("r").received == 20).await;
+    eventually("delivery to the hub", || hub.counters("r").received == 20).await;
     hub.close_routes();
     eventually("the refusal", || {
         site.state("r").1.contains("cannot take messages")
     })
     .await;
-    let row = site.row("r");
+    let row = site.counters("r");
     assert_eq!((row.delivered, row.queued + row.in_flight), (0, 20));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_that_the_hub_rejects_holds_up_no_other() {
-    let hub = Gate::start(&(hub_route("r", "max_message_bytes = \"1KiB\"") + ANY_PEER)).await;
+async fn message_that_the_hub_rejects_blocks_no_other() {
+    let hub =
+        TestGateway::start(&(hub_route("r", "max_message_bytes = \"1KiB\"") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let site = site(&hub).await;
     let sent = site.offer(
@@ -177,10 +182,10 @@ async fn message_that_the_hub_rejects_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn higher_level_than_the_hub_reaches_is_settled_by_its_release() {
+async fn ack_level_above_the_hubs_is_settled_when_the_hub_releases_the_message() {
     let hub = hub().await;
     let mut sink = hub.sink("r");
-    let site = Gate::start(&site_route(&hub, "r", "ack_on = \"stored\"")).await;
+    let site = TestGateway::start(&site_route(&hub, "r", "ack_on = \"stored\"")).await;
     for (at_hub, at_site) in [
         (Outcome::Stored, Outcome::Stored),
         (Outcome::Receipt, Outcome::Accepted),
@@ -200,9 +205,9 @@ async fn order_is_kept_without_a_round_trip_per_message() {
         "delivery = \"at-most-once\"\nordering = \"total\"",
     ] {
         let hub = hub().await;
-        let site = Gate::start(&site_route(&hub, "r", rest)).await;
+        let site = TestGateway::start(&site_route(&hub, "r", rest)).await;
         let _sent = site.offer("r", numbered(200));
-        eventually("delivery to the hub", || hub.row("r").received == 200).await;
+        eventually("delivery to the hub", || hub.counters("r").received == 200).await;
         expect_in_order(&mut hub.sink("r"), 200).await;
     }
 }
@@ -239,7 +244,7 @@ async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
             &format!("buffer = {{ messages = 8 }}\nin_flight = 8\nmax_hops = {hops}"),
         ) + ANY_PEER
     };
-    let mut hub = Gate::start(&small(3)).await;
+    let mut hub = TestGateway::start(&small(3)).await;
     let site = site(&hub).await;
     let sent = site.offer("r", numbered(200));
     eventually("backpressure", || {
@@ -250,7 +255,7 @@ async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
     hub.reload(&small(5)).await;
     expect_in_order(&mut hub.sink("r"), 200).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
-    assert_eq!(hub.row("r").received, 200);
+    assert_eq!(hub.counters("r").received, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -259,7 +264,7 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
     let site = site(&hub).await;
     let mut messages = numbered(20);
     let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
-    eventually("delivery to the hub", || hub.row("r").received == 10).await;
+    eventually("delivery to the hub", || hub.counters("r").received == 10).await;
     hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER))
         .await;
     let _rest = site.offer("r", messages);
@@ -269,10 +274,11 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_route_does_not_stall_its_neighbour() {
-    let hub = Gate::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
+    let hub =
+        TestGateway::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
     hub.route("stalled").engine().set_paused(true);
     let stalled = site_route(&hub, "stalled", "buffer = { bytes = \"64MiB\" }");
-    let site = Gate::start(&(stalled + &site_route(&hub, "r", ""))).await;
+    let site = TestGateway::start(&(stalled + &site_route(&hub, "r", ""))).await;
     // More than the flow-control window of a connection.
     let payload = bytes::Bytes::from(vec![0; 1 << 20]);
     let _blocked = site.offer(
@@ -290,11 +296,11 @@ async fn stalled_route_does_not_stall_its_neighbour() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_message_does_not_wait_for_another_key() {
-    let two_places = r#"buffer = { messages = 1 }
+    let capacity_two = r#"buffer = { messages = 1 }
 in_flight = 1
 delivery = "at-most-once"
 overflow = "reject""#;
-    let hub = Gate::start(&(hub_route("r", two_places) + ANY_PEER)).await;
+    let hub = TestGateway::start(&(hub_route("r", capacity_two) + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let site = site(&hub).await;
     let topics = ["plant.a", "plant.held", "plant.refused"];
@@ -302,18 +308,18 @@ overflow = "reject""#;
     let is_refused = || site.state("r").1.contains("cannot take messages");
     eventually("the refusal", is_refused).await;
     sink.accept().await;
-    let held = within("a delivery", sink.next()).await;
-    eventually("the resend", || hub.row("r").queued == 1).await;
-    held.settle(Outcome::Receipt);
+    let pending = within("a delivery", sink.next()).await;
+    eventually("the resend", || hub.counters("r").queued == 1).await;
+    pending.settle(Outcome::Receipt);
     assert_eq!(sink.accept().await.topic.as_str(), "plant.refused");
     assert_eq!(sent.await, vec![Outcome::Accepted; 3]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streamed_body_keeps_its_place_and_delays_no_other_key() {
+async fn streamed_body_keeps_its_order_and_delays_no_other_key() {
     let hub = hub().await;
     let mut sink = hub.sink("r");
-    let site = Gate::start(&format!(
+    let site = TestGateway::start(&format!(
         r#"{AMQP_LISTENER}
 [[route]]
 name = "r"
@@ -325,12 +331,12 @@ max_message_bytes = "2MiB"
     ))
     .await;
     let source = site.route("r").ends().source();
-    let place = source.streaming().unwrap().place().unwrap();
-    let (send_piece, piece) = oneshot::channel();
-    let pieces = futures_util::stream::once(async { Ok(piece.await.unwrap()) });
+    let permit = source.streaming().unwrap().try_acquire().unwrap();
+    let (send_chunk, chunk) = oneshot::channel();
+    let chunks = futures_util::stream::once(async { Ok(chunk.await.unwrap()) });
     let mut streamed = message("plant.7", "");
-    place
-        .body(Length::Exactly(4), pieces)
+    permit
+        .body(Length::Exactly(4), chunks)
         .into_envelope(&mut streamed);
     let (before, after) = (message("plant.7", "before"), message("plant.7", "after"));
     let sent = site.offer("r", [before, streamed, after, message("plant.8", "other")]);
@@ -338,7 +344,7 @@ max_message_bytes = "2MiB"
     assert_eq!(sink.accept().await.payload, "other");
     let _other = site.offer("r", [message("plant.8", "meanwhile")]);
     assert_eq!(sink.accept().await.payload, "meanwhile");
-    send_piece.send("body".into()).unwrap();
+    send_chunk.send("body".into()).unwrap();
     assert_eq!(sink.accept().await.payload, "body");
     assert_eq!(sink.accept().await.payload, "after");
     assert_eq!(sent.await, vec![Outcome::Accepted; 4]);
@@ -348,11 +354,11 @@ max_message_bytes = "2MiB"
 async fn message_that_expires_at_the_hub_is_expired_at_the_site() {
     let hub = hub().await;
     let site = site(&hub).await;
-    site.reached("r").await;
+    site.wait_connected("r").await;
     let mut short_lived = message("plant.7", "x");
     short_lived.expires_at = Some(short_lived.received_at + 4 * OUTAGE);
     assert_eq!(site.send("r", short_lived).await, Outcome::Expired);
-    assert_eq!(hub.row("r").expired, 1);
+    assert_eq!(hub.counters("r").expired, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

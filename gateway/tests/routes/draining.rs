@@ -1,4 +1,4 @@
-//! A weida peer that drains: what it refuses for that is sent to its successor.
+//! Messages that a draining weida peer rejects are resent to its successor.
 
 use tokio::task::JoinSet;
 use weida::{Binding, Drained, Runtime, TransferMeta, Trust};
@@ -6,7 +6,7 @@ use weida_bridge::metrics::RetryCause;
 use weida_bridge::{DropCause, Outcome, Refusal};
 use weida_testkit::UdpRelay;
 
-use crate::world::{Gate, PATIENCE, Peer, eventually, message, within};
+use crate::harness::{Peer, TIMEOUT, TestGateway, eventually, message, within};
 
 fn route(pattern: &str, url: &str, rest: &str) -> String {
     format!(
@@ -20,13 +20,13 @@ to = {{ weida = "{url}", pattern = "{pattern}" }}
     )
 }
 
-/// Keeps a runtime's drain from ending: a finished transfer that its peer never acknowledges.
-struct Stuck {
+/// A finished transfer that its peer never acknowledges. It keeps a runtime's drain from ending.
+struct UnackedTransfer {
     _sink: (Peer, Binding),
     _relay: UdpRelay,
 }
 
-impl Stuck {
+impl UnackedTransfer {
     async fn on(runtime: &Runtime) -> Self {
         let sink = Peer::new();
         let _puller = sink.listener.puller("/sink").unwrap();
@@ -46,46 +46,45 @@ impl Stuck {
     }
 }
 
-/// Drains a runtime for as long as `late` takes, however slow the machine is, and ends it then.
-async fn drain_through(runtime: &Runtime, late: impl Future<Output = ()>) -> Drained {
-    let draining = runtime.clone().drain(PATIENCE * 2);
+/// Drains a runtime while `during` runs, and then shuts it down.
+async fn drain_during(runtime: &Runtime, during: impl Future<Output = ()>) -> Drained {
+    let draining = runtime.clone().drain(TIMEOUT * 2);
     let ended = async {
-        late.await;
+        during.await;
         runtime.clone().shutdown().await;
     };
-    // The drain is polled first: it has begun before anything comes late.
+    // The drain is polled first, so it starts before `during` does.
     let (drained, ()) = within("the drain", async { tokio::join!(draining, ended) }).await;
     drained
 }
 
-/// A push that the peer stops because it drains is not refused: it waits, and its successor has it, once. [weida DR-4]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dr_4_a_push_refused_by_a_draining_peer_reaches_its_successor() {
+async fn push_rejected_by_a_draining_peer_reaches_its_successor_once() {
     let peer = Peer::new();
     let _puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
     let port = binding.local_addr().port();
-    let gate = Gate::start(&route(
+    let gateway = TestGateway::start(&route(
         "push",
         &peer.url(&binding, "/sink"),
         r#"ack_on = "receipt""#,
     ))
     .await;
-    gate.reached("up").await;
-    let _stuck = Stuck::on(&peer.runtime).await;
+    gateway.wait_connected("up").await;
+    let _stuck = UnackedTransfer::on(&peer.runtime).await;
 
-    // Beyond the stream window no receipt can come before the stop. [weida TX-6]
+    // The body exceeds the stream window, so no receipt can arrive before the stop code.
     let body = vec![7; 1024 * 1024];
-    let mut end = None;
-    let late = async {
-        end = Some(gate.offer("up", [message("plant.1", body.clone())]));
+    let mut pending = None;
+    let during = async {
+        pending = Some(gateway.offer("up", [message("plant.1", body.clone())]));
         eventually("the refusal", || {
-            gate.state("up").1.ends_with("is shutting down")
+            gateway.state("up").1.ends_with("is shutting down")
         })
         .await;
     };
-    let drained = drain_through(&peer.runtime, late).await;
-    let end = end.unwrap();
+    let drained = drain_during(&peer.runtime, during).await;
+    let pending = pending.unwrap();
     assert_eq!(drained.outstanding, 1);
 
     let successor = Peer {
@@ -94,47 +93,47 @@ async fn dr_4_a_push_refused_by_a_draining_peer_reaches_its_successor() {
     };
     let puller = successor.listener.puller("/sink").unwrap();
     let _binding = successor.bind(port).await;
-    let taken = async {
-        let got = within("the transfer", puller.recv()).await.unwrap();
-        within("its end", got.collect(1 << 20)).await.unwrap()
+    let receive = async {
+        let received = within("the transfer", puller.recv()).await.unwrap();
+        within("its end", received.collect(1 << 20)).await.unwrap()
     };
-    let (end, got) = tokio::join!(within("the receipt", end), taken);
-    assert_eq!(end, [Outcome::Receipt]);
-    assert_eq!(got, body);
-    let row = gate.row("up");
-    assert_eq!((row.delivered, row.dropped.total()), (1, 0));
+    let (pending, received) = tokio::join!(within("the receipt", pending), receive);
+    assert_eq!(pending, [Outcome::Receipt]);
+    assert_eq!(received, body);
+    let counters = gateway.counters("up");
+    assert_eq!((counters.delivered, counters.dropped.total()), (1, 0));
     assert_eq!(
-        row.duplicates_possible, 0,
+        counters.duplicates_possible, 0,
         "a draining peer accepts nothing"
     );
 }
 
-/// The same for a request, although the route may not repeat one: nothing was taken.
+/// The route never repeats a request, but this one was not executed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dr_4_a_request_refused_by_a_draining_peer_reaches_its_successor() {
+async fn request_rejected_by_a_draining_peer_reaches_its_successor() {
     let peer = Peer::new();
     let _replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
     let port = binding.local_addr().port();
-    let gate = Gate::start(&route(
+    let gateway = TestGateway::start(&route(
         "request",
         &peer.url(&binding, "/ask"),
         r#"delivery = "at-most-once""#,
     ))
     .await;
-    gate.reached("up").await;
-    let _stuck = Stuck::on(&peer.runtime).await;
+    gateway.wait_connected("up").await;
+    let _stuck = UnackedTransfer::on(&peer.runtime).await;
 
-    let mut end = None;
-    let late = async {
-        end = Some(gate.offer("up", [message("plant.1", "open")]));
+    let mut pending = None;
+    let during = async {
+        pending = Some(gateway.offer("up", [message("plant.1", "open")]));
         eventually("the refusal", || {
-            gate.state("up").1.ends_with("is shutting down")
+            gateway.state("up").1.ends_with("is shutting down")
         })
         .await;
     };
-    let drained = drain_through(&peer.runtime, late).await;
-    let end = end.unwrap();
+    let drained = drain_during(&peer.runtime, during).await;
+    let pending = pending.unwrap();
     assert_eq!(drained.outstanding, 1);
 
     let successor = Peer {
@@ -143,44 +142,50 @@ async fn dr_4_a_request_refused_by_a_draining_peer_reaches_its_successor() {
     };
     let replier = successor.listener.replier("/ask").unwrap();
     let _binding = successor.bind(port).await;
-    let mut answers = JoinSet::new();
-    answers.spawn(async move {
+    let mut responder = JoinSet::new();
+    responder.spawn(async move {
         let request = replier.accept().await.unwrap();
         let mut reply = request.reply(TransferMeta::default()).await.unwrap();
         reply.write_all(b"opened").await.unwrap();
         reply.finish().unwrap().delivered().await.unwrap();
     });
-    let outcome = end.await.remove(0);
+    let outcome = pending.await.remove(0);
     let Outcome::Reply(reply) = outcome else {
-        panic!("expected a reply, got {outcome:?}; {:?}", gate.route("up"))
+        panic!(
+            "expected a reply, got {outcome:?}; {:?}",
+            gateway.route("up")
+        )
     };
     assert_eq!(reply.payload, "opened");
-    assert_eq!(gate.row("up").delivered, 1);
+    assert_eq!(gateway.counters("up").delivered, 1);
 }
 
-/// The neighbour: a peer that declines is a refusal, at once and for good.
+/// A peer that rejects a push while it is not draining causes no retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn br_19_a_push_that_a_peer_declines_is_refused_for_good() {
+async fn push_rejected_by_a_peer_is_not_retried() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
-    let gate = Gate::start(&route("push", &peer.url(&binding, "/sink"), "")).await;
-    gate.reached("up").await;
+    let gateway = TestGateway::start(&route("push", &peer.url(&binding, "/sink"), "")).await;
+    gateway.wait_connected("up").await;
     let decline = async {
-        // Dropped unread: REJECTED.
+        // Dropping an unread transfer stops it with REJECTED.
         drop(within("the transfer", puller.recv()).await.unwrap());
     };
-    // Beyond the stream window no receipt can come first. [weida TX-6]
+    // The body exceeds the stream window, so no receipt can arrive first.
     let body = vec![7; 1024 * 1024];
-    let (outcome, ()) = tokio::join!(gate.send("up", message("plant.1", body)), decline);
+    let (outcome, ()) = tokio::join!(gateway.send("up", message("plant.1", body)), decline);
     assert_eq!(outcome, Outcome::Refused(Refusal::Rejected));
     assert_eq!(
-        gate.row("up").dropped.of(DropCause::RefusedByDestination),
+        gateway
+            .counters("up")
+            .dropped
+            .of(DropCause::RefusedByDestination),
         1
     );
     assert!(
         RetryCause::ALL
             .iter()
-            .all(|cause| gate.row("up").retries(*cause) == 0)
+            .all(|cause| gateway.counters("up").retries(*cause) == 0)
     );
 }

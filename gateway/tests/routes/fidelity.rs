@@ -2,14 +2,14 @@
 
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, ExtensionValue, TransferMeta};
-use weida_bridge::{DropCause, Envelope, HeaderType, Meta, Outcome, Reply};
+use weida_bridge::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
 
 use crate::chain::{expect_in_order, hub_route, numbered, site_route};
-use crate::reported::report;
-use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
+use crate::reports::report;
 
-fn headers(count: usize, value_bytes: usize) -> Meta {
-    let mut headers = Meta::new();
+fn headers(count: usize, value_bytes: usize) -> Headers {
+    let mut headers = Headers::new();
     for number in 0..count {
         let kind = [HeaderType::TEXT, HeaderType::from_code(b'I')][number % 2];
         let value = "7".repeat(value_bytes);
@@ -32,7 +32,7 @@ fn samples() -> [(String, Envelope); 4] {
     ]
     .map(|(topic, headers)| {
         let mut envelope = message(&topic, "21.5");
-        envelope.meta = headers;
+        envelope.headers = headers;
         envelope.content_type = Some("text/plain".into());
         (topic, envelope)
     })
@@ -42,12 +42,12 @@ fn assert_unchanged(received: &Envelope, (topic, sent): &(String, Envelope)) {
     assert_eq!(received.topic.as_str(), topic);
     assert_eq!(received.payload, sent.payload);
     assert_eq!(received.content_type, sent.content_type);
-    assert!(received.meta == sent.meta, "the headers differ");
+    assert!(received.headers == sent.headers, "the headers differ");
 }
 
 /// Starts a gateway that publishes with route "up", and one that subscribes with route "down".
-async fn publisher_and_subscriber() -> (Gate, Gate) {
-    let publisher = Gate::start(&format!(
+async fn publisher_and_subscriber() -> (TestGateway, TestGateway) {
+    let publisher = TestGateway::start(&format!(
         r##"
 [[route]]
 name = "up"
@@ -57,7 +57,7 @@ delivery = "at-most-once"
 {ANY_PEER}"##
     ))
     .await;
-    let subscriber = Gate::start(&format!(
+    let subscriber = TestGateway::start(&format!(
         r#"
 [[route]]
 name = "down"
@@ -68,15 +68,15 @@ delivery = "at-most-once"
         publisher.url("/feed")
     ))
     .await;
-    publisher.subscribed(1).await;
+    publisher.wait_for_subscriptions(1).await;
     (publisher, subscriber)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pushed_message_crosses_two_gateways_unchanged() {
-    let hub = Gate::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let hub = TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
-    let site = Gate::start(&site_route(&hub, "r", "")).await;
+    let site = TestGateway::start(&site_route(&hub, "r", "")).await;
     for sample in samples() {
         let sent = site.offer("r", [sample.1.clone()]);
         assert_unchanged(&*sink.accept().await, &sample);
@@ -94,11 +94,11 @@ async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_
     within("connect", plain.connect(&publisher.url("/feed")))
         .await
         .unwrap();
-    publisher.subscribed(2).await;
+    publisher.wait_for_subscriptions(2).await;
     for (index, sample) in samples().iter().enumerate().rev() {
         let (copies, dropped) = if index == 0 { (2, 0) } else { (1, 1) };
         let outcome = publisher.send("up", sample.1.clone()).await;
-        assert_eq!(outcome, Outcome::Fanned { copies, dropped });
+        assert_eq!(outcome, Outcome::Published { copies, dropped });
         assert_unchanged(&*sink.accept().await, sample);
     }
     let copy = within("the copy", plain.recv()).await.unwrap();
@@ -114,7 +114,7 @@ async fn published_messages_keep_their_order_between_gateways() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_and_reply_cross_two_gateways_unchanged() {
-    let hub = Gate::start(&format!(
+    let hub = TestGateway::start(&format!(
         r#"
 [[route]]
 name = "r"
@@ -126,24 +126,24 @@ delivery = "at-most-once"
     .await;
     let mut sink = hub.sink("r");
     let route = site_route(&hub, "r", "delivery = \"at-most-once\"");
-    let site = Gate::start(&route.replace("push", "request")).await;
-    site.reached("r").await;
+    let site = TestGateway::start(&route.replace("push", "request")).await;
+    site.wait_connected("r").await;
     for sample in samples() {
-        let answer = async {
+        let respond = async {
             let request = within("the request", sink.next()).await;
             assert_unchanged(&request.envelope, &sample);
             request.settle(Outcome::Reply(Box::new(Reply {
                 payload: "22".into(),
-                meta: sample.1.meta.clone(),
+                headers: sample.1.headers.clone(),
                 ..Reply::default()
             })));
         };
-        let (outcome, ()) = tokio::join!(site.send("r", sample.1.clone()), answer);
+        let (outcome, ()) = tokio::join!(site.send("r", sample.1.clone()), respond);
         let Outcome::Reply(reply) = outcome else {
             panic!("{outcome:?}");
         };
         assert_eq!(reply.payload, "22");
-        assert!(reply.meta == sample.1.meta, "the headers differ");
+        assert!(reply.headers == sample.1.headers, "the headers differ");
     }
 }
 
@@ -152,7 +152,7 @@ async fn push_that_does_not_fit_is_not_sent_to_a_plain_peer() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
-    let gate = Gate::start(&format!(
+    let gateway = TestGateway::start(&format!(
         r##"
 [[route]]
 name = "up"
@@ -162,24 +162,24 @@ to = {{ weida = "{}", pattern = "push" }}
         peer.url(&binding, "/in")
     ))
     .await;
-    let sent = gate.offer("up", samples().map(|sample| sample.1));
+    let sent = gateway.offer("up", samples().map(|sample| sample.1));
     let transfer = within("the push", puller.recv()).await.unwrap();
     report(transfer, Acknowledgement::Accepted, None).await;
     let causes = [
         DropCause::NameTooLong,
-        DropCause::MetaTooLarge,
-        DropCause::MetaTooLarge,
+        DropCause::HeadersTooLarge,
+        DropCause::HeadersTooLarge,
     ];
     let outcomes = sent.await;
     assert_eq!(outcomes[0], Outcome::Accepted);
     assert_eq!(outcomes[1..], causes.map(Outcome::Dropped));
-    assert!(gate.state("up").1.contains("only a current gateway"));
+    assert!(gateway.state("up").1.contains("only a current gateway"));
     assert!(puller.recv().now_or_never().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_wrapped_message_is_not_delivered() {
-    let hub = Gate::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let hub = TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&hub));
@@ -194,7 +194,7 @@ async fn malformed_wrapped_message_is_not_delivered() {
     }
     assert_eq!(sink.accept().await.payload, "payload");
     eventually("the count", || {
-        hub.row("r").dropped.of(DropCause::BadPayload) == 3
+        hub.counters("r").dropped.of(DropCause::BadPayload) == 3
     })
     .await;
 }

@@ -1,17 +1,18 @@
-//! Routes with a weida end, over real QUIC connections to a peer. The test is the other end.
+//! Tests of routes with a weida end, over real QUIC connections. The test acts as the adapter at
+//! the route's other end.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
+mod acl;
 mod acl_query;
-mod across;
 mod chain;
-mod cut;
+mod connection_loss;
+mod direct_routes;
 mod draining;
 mod fidelity;
-mod grants;
+mod harness;
+mod inbound;
 mod outbound;
-mod pulled;
 mod reload;
-mod reported;
+mod reports;
 mod subscribed;
-mod world;

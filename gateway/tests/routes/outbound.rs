@@ -1,4 +1,4 @@
-//! Foreign to weida: publish, push, request.
+//! Routes to weida: publish, push and request.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Level, Outcome, Refusal, Trace};
 
 use crate::chain::AMQP_LISTENER;
-use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
 
 fn publish_route() -> String {
     format!(
@@ -21,7 +21,7 @@ delivery = "at-most-once"
     )
 }
 
-fn dialled(pattern: &str, url: &str, rest: &str) -> String {
+fn remote_route(pattern: &str, url: &str, rest: &str) -> String {
     format!(
         r##"
 [[route]]
@@ -33,35 +33,36 @@ to = {{ weida = "{url}", pattern = "{pattern}" }}
     )
 }
 
-/// A publish reaches a subscriber with topic, content type and headers; one that nobody wants is filtered.
+/// The subscriber receives the topic, content type and headers. A message without subscribers
+/// counts as filtered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_2_3_publish_reaches_weida_subscribers() {
-    let gate = Gate::start(&publish_route()).await;
-    let nobody = gate.send("up", message("plant.7.temp", "21.5")).await;
-    assert!(nobody.reached_nobody());
+async fn publish_reaches_weida_subscribers() {
+    let gateway = TestGateway::start(&publish_route()).await;
+    let unrouted = gateway.send("up", message("plant.7.temp", "21.5")).await;
+    assert!(unrouted.had_no_subscribers());
 
     let peer = Peer::new();
-    let reader = peer.runtime.subscriber(peer.client(&gate));
+    let reader = peer.runtime.subscriber(peer.client(&gateway));
     reader.subscribe("plant.*.temp").await.unwrap();
-    within("connect", reader.connect(&gate.url("/mqtt")))
+    within("connect", reader.connect(&gateway.url("/mqtt")))
         .await
         .unwrap();
-    let route = gate.route("up");
+    let route = gateway.route("up");
     eventually("the subscription", || route.has_subscribers()).await;
 
-    let mut with_meta = message("plant.7.temp", "21.5");
-    with_meta.content_type = Some("text/plain".into());
-    with_meta.meta.push("site", "plant-7").unwrap();
-    with_meta.expires_at = Some(with_meta.received_at + Duration::from_secs(60));
+    let mut envelope = message("plant.7.temp", "21.5");
+    envelope.content_type = Some("text/plain".into());
+    envelope.headers.push("site", "plant-7").unwrap();
+    envelope.expires_at = Some(envelope.received_at + Duration::from_secs(60));
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-    with_meta.trace = Some(Box::new(Trace {
+    envelope.trace = Some(Box::new(Trace {
         parent: parent.to_owned(),
         state: Some("vendor=1".to_owned()),
     }));
-    let sent = gate.send("up", with_meta).await;
+    let sent = gateway.send("up", envelope).await;
     assert_eq!(
         sent,
-        Outcome::Fanned {
+        Outcome::Published {
             copies: 1,
             dropped: 0
         }
@@ -71,18 +72,18 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
     let meta = copy.meta().clone();
     assert_eq!(meta.topic.as_deref(), Some("plant.7.temp"));
     assert_eq!(meta.content_type.as_deref(), Some("text/plain"));
-    assert_eq!(meta.peer.and_then(|peer| peer.key()), Some(gate.key));
+    assert_eq!(meta.peer.and_then(|peer| peer.key()), Some(gateway.key));
     let trace = meta.trace.map(|trace| trace.to_traceparent());
     assert_eq!(trace.as_deref(), Some(parent));
     assert_eq!(meta.tracestate.as_deref(), Some("vendor=1"));
-    // The keys of gateway.md 8.3, as a peer that knows them reads them.
+    // The gateway's extension keys: hops, loop markers, headers, origin and remaining lifetime.
     let item = |key| match meta.extension(key) {
         Some(ExtensionValue::Item(item)) => Some(item),
         _ => None,
     };
     assert_eq!(item(64), Some(ExtensionItem::Uint(1)));
     let via = meta.extension(65).unwrap();
-    assert!(matches!(via.as_list(), Some([ExtensionItem::Bytes(mark)]) if mark.len() == 8));
+    assert!(matches!(via.as_list(), Some([ExtensionItem::Bytes(marker)]) if marker.len() == 8));
     let site = vec![ExtensionItem::Text("site"), ExtensionItem::Text("plant-7")];
     assert_eq!(meta.extension(66), Some(ExtensionValue::List(site)));
     assert_eq!(item(67), Some(ExtensionItem::Text("mqtt/mqtt")));
@@ -92,62 +93,66 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
     assert!((1..=60_000).contains(&left), "{left} ms");
     assert_eq!(copy.collect(1024).await.unwrap(), b"21.5");
 
-    let row = gate.row("up");
-    assert_eq!((row.received, row.delivered, row.difference()), (2, 1, 0));
-    assert_eq!((row.filtered, row.dropped.total()), (1, 0));
+    let counters = gateway.counters("up");
+    assert_eq!(
+        (counters.received, counters.delivered, counters.difference()),
+        (2, 1, 0)
+    );
+    assert_eq!((counters.filtered, counters.dropped.total()), (1, 0));
 }
 
-/// What a foreign client calls itself is a label: the peer that weida sees is the gateway's key, and the producer key is not
-/// written. [weida S8-31]
+/// A client ID is not authenticated. Subscribers see the gateway's key as the peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s8_31_a_foreign_id_never_becomes_the_peer() {
-    let gate = Gate::start(&publish_route()).await;
+async fn client_id_never_becomes_the_peer_identity() {
+    let gateway = TestGateway::start(&publish_route()).await;
     let peer = Peer::new();
-    let reader = peer.runtime.subscriber(peer.client(&gate));
+    let reader = peer.runtime.subscriber(peer.client(&gateway));
     reader.subscribe("#").await.unwrap();
-    within("connect", reader.connect(&gate.url("/mqtt")))
+    within("connect", reader.connect(&gateway.url("/mqtt")))
         .await
         .unwrap();
-    let route = gate.route("up");
+    let route = gateway.route("up");
     eventually("the subscription", || route.has_subscribers()).await;
     let mut forged = message("plant.1", "x");
-    // Text shaped like another peer's fingerprint.
+    // A client ID that looks like another peer's fingerprint.
     let session = weida_bridge::SessionRef {
-        foreign: peer.key().to_string().into(),
+        client_id: peer.key().to_string().into(),
         ..(**forged.session.as_ref().unwrap()).clone()
     };
     forged.session = Some(session.into());
-    gate.send("up", forged).await;
+    gateway.send("up", forged).await;
     let copy = within("the copy", reader.recv()).await.unwrap();
-    assert_eq!(copy.meta().peer.and_then(|peer| peer.key()), Some(gate.key));
+    assert_eq!(
+        copy.meta().peer.and_then(|peer| peer.key()),
+        Some(gateway.key)
+    );
 }
 
-/// `limits.max_topic_bytes` bounds what a foreign name becomes: one byte more is refused under its own cause.
+/// `limits.max_topic_bytes` applies to the mapped topic.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_10_a_topic_over_the_bound_is_refused() {
+async fn topic_over_the_limit_is_dropped() {
     let limited = format!("{}\n[limits]\nmax_topic_bytes = 12\n", publish_route());
-    let gate = Gate::start(&limited).await;
-    let fits = gate.send("up", message("plant.7.temp", "x")).await;
-    assert!(fits.reached_nobody());
-    let over = gate.send("up", message("plant.7.temps", "x")).await;
+    let gateway = TestGateway::start(&limited).await;
+    let fits = gateway.send("up", message("plant.7.temp", "x")).await;
+    assert!(fits.had_no_subscribers());
+    let over = gateway.send("up", message("plant.7.temps", "x")).await;
     assert_eq!(over, Outcome::Dropped(DropCause::NameTooLong));
-    assert_eq!(gate.row("up").dropped.of(DropCause::NameTooLong), 1);
+    assert_eq!(gateway.counters("up").dropped.of(DropCause::NameTooLong), 1);
 }
 
-/// A push is answered by the receipt of the other side's transport, and not before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn runtime_7_6_push_with_receipt() {
+async fn push_is_acknowledged_by_the_transport_receipt() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
-    let gate = Gate::start(&dialled(
+    let gateway = TestGateway::start(&remote_route(
         "push",
         &peer.url(&binding, "/sink"),
         r#"ack_on = "receipt""#,
     ))
     .await;
-    gate.reached("up").await;
-    let outcome = gate.send("up", message("plant.7.temp", "21.5")).await;
+    gateway.wait_connected("up").await;
+    let outcome = gateway.send("up", message("plant.7.temp", "21.5")).await;
     assert_eq!(outcome, Outcome::Receipt);
     let transfer = within("the transfer", puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.temp"));
@@ -159,15 +164,16 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
     for bytes in [4, 1 << 20] {
         let peer = Peer::new();
         let binding = peer.bind(0).await;
-        let gate = Gate::start(&dialled("push", &peer.url(&binding, "/late"), "")).await;
-        let sent = gate.offer("up", [message("plant.1", vec![7; bytes])]);
+        let gateway =
+            TestGateway::start(&remote_route("push", &peer.url(&binding, "/late"), "")).await;
+        let sent = gateway.offer("up", [message("plant.1", vec![7; bytes])]);
         eventually("the reason", || {
-            gate.state("up").1.contains("no route at this path")
+            gateway.state("up").1.contains("no route at this path")
         })
         .await;
         let puller = peer.listener.puller("/late").unwrap();
         let transfer = within("the push", puller.recv()).await.unwrap();
-        crate::reported::report(transfer, weida::Acknowledgement::Accepted, None).await;
+        crate::reports::report(transfer, weida::Acknowledgement::Accepted, None).await;
         assert_eq!(sent.await, [Outcome::Accepted]);
     }
 }
@@ -178,10 +184,10 @@ async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
     let peer = Peer::new();
     let binding = peer.bind(0).await;
     let url = peer.url(&binding, "/late");
-    let gate = Gate::start(&dialled("push", &url, r#"ack_on = "receipt""#)).await;
-    let sent = gate.offer("up", (0..3).map(|_| message("plant.1", "x")));
-    let says_why = || gate.state("up").1.contains("no route at this path");
-    eventually("the reason", says_why).await;
+    let gateway = TestGateway::start(&remote_route("push", &url, r#"ack_on = "receipt""#)).await;
+    let sent = gateway.offer("up", (0..3).map(|_| message("plant.1", "x")));
+    let has_reason = || gateway.state("up").1.contains("no route at this path");
+    eventually("the reason", has_reason).await;
     let puller = peer.listener.puller("/late").unwrap();
     for _ in 0..3 {
         let transfer = within("the push", puller.recv()).await.unwrap();
@@ -200,20 +206,20 @@ name = "up"
 from = { listen = "amqp", address = "up" }
 to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
 "#;
-        let gate = Gate::start(&[AMQP_LISTENER, route, ANY_PEER].concat()).await;
+        let gateway = TestGateway::start(&[AMQP_LISTENER, route, ANY_PEER].concat()).await;
         // Together they exceed a subscriber's buffer.
         let numbered = (0..12).map(|number| message(topic, vec![number; 1 << 20]));
-        let sent = gate.offer("up", numbered);
-        let says_why = || gate.state("up").1.contains("no matching subscriber");
-        eventually("the reason", says_why).await;
-        let subscriber = Gate::start(&format!(
+        let sent = gateway.offer("up", numbered);
+        let has_reason = || gateway.state("up").1.contains("no matching subscriber");
+        eventually("the reason", has_reason).await;
+        let subscriber = TestGateway::start(&format!(
             r##"
 [[route]]
 name = "down"
 from = {{ weida = "{}", pattern = "subscribe", filter = "#" }}
 to = {{ listen = "mqtt" }}
 "##,
-            gate.url("/feed")
+            gateway.url("/feed")
         ))
         .await;
         let mut sink = subscriber.sink("down");
@@ -224,37 +230,37 @@ to = {{ listen = "mqtt" }}
     }
 }
 
-/// A destination that is connected and does not answer is no idle route. [gateway rule 6]
+/// A destination that is connected but does not acknowledge must not look idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_rule_6_a_silent_destination_is_seen() {
+async fn unresponsive_destination_shows_in_the_route_state() {
     let peer = Peer::new();
-    // Bound, and never read: a payload above the stream window has no receipt.
+    // The puller is never read, so a payload above the stream window gets no receipt.
     let _puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
     let url = peer.url(&binding, "/sink");
     let rest = "attempt_timeout = \"100ms\"\ntimeout = \"60s\"";
-    let gate = Gate::start(&dialled("push", &url, rest)).await;
-    gate.reached("up").await;
-    let _answer = gate.offer("up", [message("plant.1", vec![0; 1 << 20])]);
+    let gateway = TestGateway::start(&remote_route("push", &url, rest)).await;
+    gateway.wait_connected("up").await;
+    let _pending = gateway.offer("up", [message("plant.1", vec![0; 1 << 20])]);
     eventually("the route state", || {
-        gate.state("up").1.contains("has not acknowledged")
+        gateway.state("up").1.contains("has not acknowledged")
     })
     .await;
 }
 
-/// A push with `sent` hands one copy over and waits for nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn runtime_7_6_push_with_sent() {
+async fn push_with_ack_on_sent_does_not_wait() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
     let rest = "delivery = \"at-most-once\"\nack_on = \"sent\"";
-    let gate = Gate::start(&dialled("push", &peer.url(&binding, "/sink"), rest)).await;
-    gate.reached("up").await;
-    let outcome = gate.send("up", message("plant.1", "x")).await;
+    let gateway =
+        TestGateway::start(&remote_route("push", &peer.url(&binding, "/sink"), rest)).await;
+    gateway.wait_connected("up").await;
+    let outcome = gateway.send("up", message("plant.1", "x")).await;
     assert_eq!(
         outcome,
-        Outcome::Fanned {
+        Outcome::Published {
             copies: 1,
             dropped: 0
         }
@@ -274,19 +280,19 @@ fn request_rest() -> &'static str {
     "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"5s\""
 }
 
-/// A request is answered with the reply, its content type, its headers and the level the replier states.
+/// The reply keeps its content type and the level that the replier reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn runtime_7_6_request_is_answered_with_the_reply() {
+async fn request_returns_the_reply() {
     let peer = Peer::new();
     let replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
-    let gate = Gate::start(&dialled(
+    let gateway = TestGateway::start(&remote_route(
         "request",
         &peer.url(&binding, "/ask"),
         request_rest(),
     ))
     .await;
-    gate.reached("up").await;
+    gateway.wait_connected("up").await;
     let serving = async {
         let mut request = replier.accept().await.unwrap();
         assert_eq!(request.meta().topic.as_deref(), Some("plant.q"));
@@ -298,7 +304,7 @@ async fn runtime_7_6_request_is_answered_with_the_reply() {
         reply.write_all(b"21.5").await.unwrap();
         reply.finish().unwrap().delivered().await.unwrap();
     };
-    let (outcome, ()) = tokio::join!(gate.send("up", message("plant.q", "how hot?")), serving);
+    let (outcome, ()) = tokio::join!(gateway.send("up", message("plant.q", "how hot?")), serving);
     let outcome = outcome;
     assert_eq!(outcome.reached(), Some(Level::Accepted));
     let Outcome::Reply(reply) = outcome else {
@@ -309,19 +315,19 @@ async fn runtime_7_6_request_is_answered_with_the_reply() {
     assert_eq!(reply.peer.and_then(|peer| peer.key()), Some(peer.key()));
 }
 
-/// Each way a replier says no keeps its name; one that drops the request leaves the outcome unknown. [weida BR-19]
+/// Each error code maps to its own outcome. A dropped request is indeterminate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn br_19_refused_requests_keep_their_kind() {
+async fn rejected_requests_keep_their_error_code() {
     let peer = Peer::new();
     let replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
-    let gate = Gate::start(&dialled(
+    let gateway = TestGateway::start(&remote_route(
         "request",
         &peer.url(&binding, "/ask"),
         request_rest(),
     ))
     .await;
-    gate.reached("up").await;
+    gateway.wait_connected("up").await;
     for (code, outcome) in [
         (
             Some(ErrorCode::Rejected),
@@ -340,25 +346,25 @@ async fn br_19_refused_requests_keep_their_kind() {
                 None => drop(request),
             }
         };
-        let (answer, ()) = tokio::join!(gate.send("up", message("plant.q", "?")), serving);
-        assert_eq!(answer, outcome);
+        let (actual, ()) = tokio::join!(gateway.send("up", message("plant.q", "?")), serving);
+        assert_eq!(actual, outcome);
     }
 }
 
-/// A replier that never answers costs the requester its timeout and no more; the outcome is unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_a_request_without_an_answer_ends_at_its_timeout() {
+async fn unanswered_request_is_indeterminate_at_its_timeout() {
     let peer = Peer::new();
     let replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
     let rest = "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"300ms\"";
-    let gate = Gate::start(&dialled("request", &peer.url(&binding, "/ask"), rest)).await;
-    gate.reached("up").await;
+    let gateway =
+        TestGateway::start(&remote_route("request", &peer.url(&binding, "/ask"), rest)).await;
+    gateway.wait_connected("up").await;
     let holding = async {
         let request = replier.accept().await.unwrap();
         request.canceled().await;
         drop(request);
     };
-    let (outcome, ()) = tokio::join!(gate.send("up", message("plant.q", "?")), holding);
+    let (outcome, ()) = tokio::join!(gateway.send("up", message("plant.q", "?")), holding);
     assert_eq!(outcome, Outcome::Indeterminate);
 }

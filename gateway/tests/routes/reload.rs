@@ -7,7 +7,7 @@ use weida::{Subscriber, TransferMeta};
 use weida_bridge::Outcome;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 
-use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
 
 const PUBLISH: &str = r#"
 [[route]]
@@ -23,69 +23,72 @@ from = { weida = "/orders" }
 to = { listener = "mqtt" }
 "#;
 
-const SERVED: Outcome = Outcome::Fanned {
+const SERVED: Outcome = Outcome::Published {
     copies: 1,
     dropped: 0,
 };
 
-async fn subscribe(peer: &Peer, gate: &Gate) -> Subscriber {
-    let subscriber = peer.runtime.subscriber(peer.client(gate));
+async fn subscribe(peer: &Peer, gateway: &TestGateway) -> Subscriber {
+    let subscriber = peer.runtime.subscriber(peer.client(gateway));
     subscriber.subscribe("#").await.unwrap();
-    let connected = within("connect", subscriber.connect(&gate.url("/events"))).await;
+    let connected = within("connect", subscriber.connect(&gateway.url("/events"))).await;
     connected.unwrap();
-    gate.subscribed(1).await;
+    gateway.wait_for_subscriptions(1).await;
     subscriber
 }
 
-fn denied_subscriptions(gate: &Gate) -> u64 {
-    gate.refused(0, RefusedOp::Subscribe, RefusedCause::NotAuthorized)
+fn denied_subscriptions(gateway: &TestGateway) -> u64 {
+    gateway.refused(0, RefusedOp::Subscribe, RefusedCause::NotAuthorized)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
-    let (peer, mut gate) = (Peer::new(), Gate::start("").await);
-    let subscriber = subscribe(&peer, &gate).await;
-    gate.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
-    assert_eq!(gate.send("up", message("plant.1", "tick")).await, SERVED);
+    let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
+    let subscriber = subscribe(&peer, &gateway).await;
+    gateway.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
+    assert_eq!(gateway.send("up", message("plant.1", "tick")).await, SERVED);
     let copy = within("the copy", subscriber.recv()).await.unwrap();
     assert_eq!(copy.collect(4).await.unwrap(), b"tick");
-    assert_eq!(denied_subscriptions(&gate), 0);
+    assert_eq!(denied_subscriptions(&gateway), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn existing_subscription_follows_the_acl() {
-    let (peer, mut gate) = (Peer::new(), Gate::start(PUBLISH).await);
-    let _subscriber = subscribe(&peer, &gate).await;
+    let (peer, mut gateway) = (Peer::new(), TestGateway::start(PUBLISH).await);
+    let _subscriber = subscribe(&peer, &gateway).await;
     for (acl, is_served) in [("", false), (ANY_PEER, true), ("", false)] {
-        gate.reload(&format!("{PUBLISH}{acl}")).await;
-        let outcome = gate.send("up", message("plant.1", "tick")).await;
+        gateway.reload(&format!("{PUBLISH}{acl}")).await;
+        let outcome = gateway.send("up", message("plant.1", "tick")).await;
         assert_eq!(outcome == SERVED, is_served, "{outcome:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
-    let (peer, mut gate) = (Peer::new(), Gate::start("").await);
-    let _subscriber = subscribe(&peer, &gate).await;
+    let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
+    let _subscriber = subscribe(&peer, &gateway).await;
     let port = weida_testkit::free_port();
     let next = format!(
         "{PUBLISH}{PULL}{ANY_PEER}[[listener]]\nname = 'new'\nprotocol = 'weida'\nbind = '127.0.0.1:{port}'"
     );
-    let prepared = gate.prepare(&next).await.unwrap();
-    assert_eq!(denied_subscriptions(&gate), 0);
-    assert!(gate.listener(0).0.puller("/orders").is_ok());
+    let prepared = gateway.prepare(&next).await.unwrap();
+    assert_eq!(denied_subscriptions(&gateway), 0);
+    assert!(gateway.listener(0).0.puller("/orders").is_ok());
     drop(prepared);
     drop(UdpSocket::bind(("127.0.0.1", port)).unwrap());
 
-    gate.reload(&next).await;
-    assert_eq!(gate.listener(1).1.local_addr().port(), port);
-    assert_eq!(gate.send("up", message("plant.1", "tick")).await, SERVED);
+    gateway.reload(&next).await;
+    assert_eq!(gateway.listener(1).1.local_addr().port(), port);
+    assert_eq!(gateway.send("up", message("plant.1", "tick")).await, SERVED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_reload_changes_nothing() {
-    let (peer, gate) = (Peer::new(), Gate::start(&format!("{PULL}{ANY_PEER}")).await);
-    let (route, mut sink) = (gate.route("down"), gate.sink("down"));
+    let (peer, gateway) = (
+        Peer::new(),
+        TestGateway::start(&format!("{PULL}{ANY_PEER}")).await,
+    );
+    let (route, mut sink) = (gateway.route("down"), gateway.sink("down"));
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     for (next, expected) in [
@@ -97,13 +100,13 @@ async fn rejected_reload_changes_nothing() {
         ),
         (PUBLISH.replace("/events", "/orders"), "another pattern"),
     ] {
-        let error = gate.prepare(&next).await.unwrap_err().to_string();
+        let error = gateway.prepare(&next).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    assert!(Arc::ptr_eq(&route, &gate.route("down")));
+    assert!(Arc::ptr_eq(&route, &gateway.route("down")));
 
-    let pusher = peer.runtime.pusher(peer.client(&gate));
-    let connected = within("connect", pusher.connect(&gate.url("/orders"))).await;
+    let pusher = peer.runtime.pusher(peer.client(&gateway));
+    let connected = within("connect", pusher.connect(&gateway.url("/orders"))).await;
     connected.unwrap();
     let meta = TransferMeta::default().with_topic("a");
     pusher.send_with(meta, b"order").await.unwrap();
@@ -121,11 +124,11 @@ async fn subscription_with_several_topics_keeps_its_connection_across_a_reload()
             "[[route]]\nname = 'r'\nfrom = {{ weida = '{url}', topic = {topics} }}\nto.listener = 'mqtt'"
         )
     };
-    let mut gate = Gate::start(&route("'a.#'")).await;
+    let mut gateway = TestGateway::start(&route("'a.#'")).await;
     eventually("one filter", || publisher.filter_count() == 1).await;
-    gate.reload(&route("['a.#', 'b.*']")).await;
+    gateway.reload(&route("['a.#', 'b.*']")).await;
     eventually("two filters", || publisher.filter_count() == 2).await;
-    let mut sink = gate.sink("r");
+    let mut sink = gateway.sink("r");
     for topic in ["a.1", "b.1"] {
         assert_eq!(publisher.publish(topic, topic).unwrap(), 1);
         assert_eq!(sink.accept().await.payload, topic);

@@ -1,20 +1,22 @@
-//! Brokers that are late, leave, refuse or do not answer; the test plays them.
+//! Brokers that start late, disconnect, reject messages or do not respond. The test acts as the
+//! broker.
 
 use std::net::TcpListener;
 
 use weida_testkit::free_address;
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
-use crate::world::{Gateway, MQTT, PATIENCE, Wire, until};
+use crate::harness::{Gateway, MQTT, MqttStream, TIMEOUT, until};
 
-/// What clients publish goes to the broker. The texts are more keys of `[gateway]` and of the broker.
-fn toward(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
+/// Starts a gateway that forwards client messages to a broker. The arguments are extra keys for
+/// `[gateway]` and for the broker.
+fn start_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
     let (mut gateway, socket) = configured(gateway, broker);
     gateway.start();
     (gateway, socket)
 }
 
-/// Like [`toward`], with more keys of the route, and more text after the broker's table.
+/// Like [`start_with_broker`], with more keys of the route, and more text after the broker's table.
 pub(crate) fn with_route_keys(keys: &str, more: &str) -> (Gateway, TcpListener) {
     let (mut gateway, socket) = configured("drain_timeout = '1s'", more);
     gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
@@ -25,7 +27,7 @@ pub(crate) fn with_route_keys(keys: &str, more: &str) -> (Gateway, TcpListener) 
 fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
     // Some tests close this socket and expect connections to be refused.
     let socket = TcpListener::bind(free_address()).unwrap();
-    let at = socket.local_addr().unwrap();
+    let address = socket.local_addr().unwrap();
     let text = format!(
         "{gateway}{MQTT}
         [[route]]
@@ -35,7 +37,7 @@ fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
         [[broker]]
         name = 'b'
         protocol = 'mqtt'
-        url = 'mqtt://{at}'
+        url = 'mqtt://{address}'
         reconnect = {{ min = '10ms', max = '100ms' }}
         mqtt = {{ version = '5' }}
         {broker}"
@@ -43,18 +45,18 @@ fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
     (Gateway::new(&text), socket)
 }
 
-pub(crate) fn welcome(socket: &TcpListener) -> Wire {
-    let mut broker = Wire::new(socket.accept().unwrap().0);
-    broker.hear(0x10);
-    broker.say(0x20, &[0, 0, 0]);
+pub(crate) fn accept_mqtt(socket: &TcpListener) -> MqttStream {
+    let mut broker = MqttStream::new(socket.accept().unwrap().0);
+    broker.receive(0x10);
+    broker.send(0x20, &[0, 0, 0]);
     broker
 }
 
 /// Accepts the connection that replaces `old` after a reload has changed a route.
-pub(crate) fn welcome_again(mut old: Wire, socket: &TcpListener) -> Wire {
-    old.hear(0xE0);
+pub(crate) fn accept_replacement(mut old: MqttStream, socket: &TcpListener) -> MqttStream {
+    old.receive(0xE0);
     drop(old);
-    welcome(socket)
+    accept_mqtt(socket)
 }
 
 /// Closes the connections that a stopped gateway left in the backlog.
@@ -64,52 +66,60 @@ pub(crate) fn discard_backlog(socket: &TcpListener) {
     socket.set_nonblocking(false).unwrap();
 }
 
-/// Reads a QoS 1 PUBLISH to `topic`, answers it with `reason` and returns its body.
+/// Reads a QoS 1 PUBLISH to `topic`, acknowledges it with `reason` and returns its body.
 #[track_caller]
-pub(crate) fn answer(broker: &mut Wire, topic: &str, reason: u8) -> Vec<u8> {
-    let publish = broker.hear(0x32);
+pub(crate) fn ack_publish(broker: &mut MqttStream, topic: &str, reason: u8) -> Vec<u8> {
+    let publish = broker.receive(0x32);
     let (name, rest) = publish[2..].split_at(publish[1].into());
     assert_eq!(name, topic.as_bytes());
-    broker.say(0x40, &[rest[0], rest[1], reason]);
+    broker.send(0x40, &[rest[0], rest[1], reason]);
     publish
 }
 
 #[test]
-fn gateway_7_2_readiness_follows_brokers_as_far_as_it_is_told_to() {
-    for (own, broker, before, after) in [
+fn readiness_depends_on_brokers_as_configured() {
+    for (gateway_keys, broker, before, after) in [
         ("", "", "ready", "ready"),
         ("", "required = true", "unready", "ready"),
         ("strict_start = true", "", "unready", "ready"),
         ("readiness = 'strict'", "", "unready", "unready"),
     ] {
-        let (gateway, socket) = toward(own, broker);
-        assert_eq!(gateway.get("status")["state"], before, "{own}{broker}");
-        let connection = welcome(&socket);
+        let (gateway, socket) = start_with_broker(gateway_keys, broker);
+        assert_eq!(
+            gateway.get("status")["state"],
+            before,
+            "{gateway_keys}{broker}"
+        );
+        let connection = accept_mqtt(&socket);
         until(|| gateway.get("brokers/b")["state"] == "running");
         assert_eq!(gateway.get("status")["state"], "ready");
         drop((connection, socket));
         until(|| gateway.get("brokers/b")["state"] != "running");
-        assert_eq!(gateway.get("status")["state"], after, "{own}{broker}");
+        assert_eq!(
+            gateway.get("status")["state"],
+            after,
+            "{gateway_keys}{broker}"
+        );
     }
 }
 
 #[test]
-fn gateway_2_2_a_strict_start_gives_a_broker_up() {
-    let (mut gateway, socket) = toward("strict_start = true", "");
+fn strict_start_fails_if_a_broker_is_unreachable() {
+    let (mut gateway, socket) = start_with_broker("strict_start = true", "");
     drop(socket);
     assert_eq!(gateway.exit_code(), Some(1));
     assert_eq!(gateway.logged("LIF013")["broker"], "b");
 }
 
 #[test]
-fn gateway_7_3_a_broker_that_owes_an_answer_hears_the_goodbye() {
-    let (mut gateway, socket) = toward("drain_timeout = '2s'", "");
-    let mut broker = welcome(&socket);
+fn shutdown_disconnects_a_broker_with_unacknowledged_messages() {
+    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
+    let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     client.publish();
-    broker.hear(0x32);
+    broker.receive(0x32);
     gateway.terminate();
-    broker.hear(0xE0);
+    broker.receive(0xE0);
     drop((broker, client));
     assert_eq!(gateway.exit_code(), Some(0));
     assert_eq!(gateway.logged("LIF004")["requeued"], 1);
@@ -117,10 +127,10 @@ fn gateway_7_3_a_broker_that_owes_an_answer_hears_the_goodbye() {
 
 #[test]
 fn shutdown_that_loses_a_message_exits_with_status_4() {
-    let (mut gateway, socket) = toward("drain_timeout = '2s'", "");
+    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
     drop(socket);
     let mut client = gateway.client("a");
-    client.say(0x30, b"\0\x01t\0x");
+    client.send(0x30, b"\0\x01t\0x");
     until(|| gateway.get("routes/out")["received"] == 1);
     drop(client);
     gateway.terminate();
@@ -130,12 +140,12 @@ fn shutdown_that_loses_a_message_exits_with_status_4() {
 
 #[test]
 fn route_is_failing_when_its_broker_rejects_a_message() {
-    let (gateway, socket) = toward("", "");
-    let (mut broker, mut client) = (welcome(&socket), gateway.client("a"));
+    let (gateway, socket) = start_with_broker("", "");
+    let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
     let mut state_after = |reason: u8| {
         client.publish();
-        answer(&mut broker, "t", reason);
-        client.hear(0x40);
+        ack_publish(&mut broker, "t", reason);
+        client.receive(0x40);
         gateway.get("routes/out")["state"].clone()
     };
     assert_eq!(state_after(0), "flowing");
@@ -149,7 +159,7 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
         gateway
             .lines("log")
             .iter()
-            .any(|it| it["code"] == "RTE014" && it["state"] == "failing")
+            .any(|line| line["code"] == "RTE014" && line["state"] == "failing")
     });
 }
 
@@ -157,26 +167,26 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
 fn circuit_breaker_stays_open_across_a_reload_unless_its_settings_change() {
     const QUOTA_EXCEEDED: u8 = 0x97;
     let (gateway, socket) = with_route_keys("breaker = { failures = 1, open_for = '1h' }", "");
-    let mut broker = welcome(&socket);
+    let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     client.publish();
-    answer(&mut broker, "t", QUOTA_EXCEEDED);
+    ack_publish(&mut broker, "t", QUOTA_EXCEEDED);
     until(|| gateway.get("routes/out")["breaker"] == "open");
 
     gateway.reload_with("name = 'out'", "name = 'out'\nin_flight = 7");
-    let broker = welcome_again(broker, &socket);
+    let broker = accept_replacement(broker, &socket);
     assert_eq!(gateway.get("routes/out")["breaker"], "open");
 
     gateway.reload_with("failures = 1", "failures = 2");
-    let mut broker = welcome_again(broker, &socket);
+    let mut broker = accept_replacement(broker, &socket);
     assert_eq!(gateway.get("routes/out")["breaker"], "closed");
-    answer(&mut broker, "t", 0);
-    assert_eq!(client.hear(0x40).get(2).unwrap_or(&0), &0);
+    ack_publish(&mut broker, "t", 0);
+    assert_eq!(client.receive(0x40).get(2).unwrap_or(&0), &0);
 }
 
 #[test]
 fn renamed_route_starts_when_its_predecessor_has_drained() {
-    let (gateway, socket) = toward("drain_timeout = '1m'", "");
+    let (gateway, socket) = start_with_broker("drain_timeout = '1m'", "");
     // The reload replaces this connection.
     let _unanswered = socket.accept().unwrap();
     let mut client = gateway.client("a");
@@ -184,36 +194,37 @@ fn renamed_route_starts_when_its_predecessor_has_drained() {
     until(|| gateway.get("routes/out")["received"] == 1);
     gateway.reload_with("name = 'out'", "name = 'renamed'");
     assert_eq!(gateway.get("routes/renamed")["state"], "paused");
-    let mut broker = welcome(&socket);
-    answer(&mut broker, "t", 0);
-    client.hear(0x40);
+    let mut broker = accept_mqtt(&socket);
+    ack_publish(&mut broker, "t", 0);
+    client.receive(0x40);
     until(|| gateway.get("routes/renamed")["state"] != "paused");
 }
 
 #[test]
 fn default_client_id_differs_between_installations_and_survives_a_key_rotation() {
     let client_id = |socket: &TcpListener| {
-        let connect = Wire::new(socket.accept().unwrap().0).hear(0x10);
+        let connect = MqttStream::new(socket.accept().unwrap().0).receive(0x10);
         // The client ID follows the properties, whose length is in byte 10.
         connect[11 + usize::from(connect[10])..].to_vec()
     };
-    let ((mut first, socket), (_second, other)) = (toward("", ""), toward("", ""));
+    let ((mut first, socket), (_second, other)) =
+        (start_with_broker("", ""), start_with_broker("", ""));
     let before = client_id(&socket);
     assert_ne!(client_id(&other), before);
     let key = first.get("status")["fingerprint"].clone();
     first.stop();
     discard_backlog(&socket);
-    first.says("identity rotate --overlap 0s");
+    first.stdout_of("identity rotate --overlap 0s");
     first.start();
     assert_eq!(client_id(&socket), before);
     assert_ne!(first.get("status")["fingerprint"], key);
 }
 
-/// ZeroMQ stands for all that get another adapter for it, as AMQP brokers do.
+/// AMQP brokers reconnect in the same way, by replacing the component.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_4_a_zeromq_broker_is_dialled_anew() {
+async fn zeromq_broker_reconnects_on_request() {
     let pull = PullSocket::new(&Context::new()).unwrap();
-    let at = pull.bind("tcp://127.0.0.1:*").unwrap();
+    let address = pull.bind("tcp://127.0.0.1:*").unwrap();
     let gateway = Gateway::run(&format!(
         "{MQTT}
         [[route]]
@@ -225,14 +236,14 @@ async fn gateway_4_a_zeromq_broker_is_dialled_anew() {
         name = 'b'
         protocol = 'zmq'
         pattern = 'push'
-        url = '{at}'"
+        url = '{address}'"
     ));
     let mut client = gateway.client("a");
     until(|| gateway.get("brokers/b")["connects"] == 1);
-    assert_eq!(gateway.ask("POST", "brokers/b:reconnect")["name"], "b");
+    assert_eq!(gateway.request("POST", "brokers/b:reconnect")["name"], "b");
     until(|| gateway.get("brokers/b")["connects"] == 2);
     client.publish();
-    tokio::time::timeout(PATIENCE, pull.recv())
+    tokio::time::timeout(TIMEOUT, pull.recv())
         .await
         .unwrap()
         .unwrap();
@@ -240,25 +251,25 @@ async fn gateway_4_a_zeromq_broker_is_dialled_anew() {
 }
 
 #[test]
-fn gateway_4_a_broker_that_is_back_shows_its_last_error() {
-    let (gateway, socket) = toward("", "");
-    drop(welcome(&socket));
+fn reconnected_broker_shows_its_last_error() {
+    let (gateway, socket) = start_with_broker("", "");
+    drop(accept_mqtt(&socket));
     until(|| {
         let broker = gateway.get("brokers/b");
         broker["connects"] == 1
             && broker["reason"].is_string()
             && broker["last_error"]["message"] == broker["reason"]
     });
-    let _again = welcome(&socket);
+    let _again = accept_mqtt(&socket);
     until(|| gateway.get("brokers/b")["state"] == "running");
     assert!(gateway.get("brokers/b")["last_error"]["at"].is_string());
 }
 
-/// The broker never answers, and the store has room for one of two messages.
+/// The broker never responds, and the store can hold only one of two messages.
 #[test]
-fn gateway_14_a_full_store_is_an_alarm_of_the_route_that_spills() {
+fn full_store_raises_an_alarm_for_the_spilling_route() {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-    let at = socket.local_addr().unwrap();
+    let address = socket.local_addr().unwrap();
     let mut gateway = Gateway::new(&format!(
         "{MQTT}
         [[route]]
@@ -269,17 +280,17 @@ fn gateway_14_a_full_store_is_an_alarm_of_the_route_that_spills() {
         [[broker]]
         name = 'b'
         protocol = 'mqtt'
-        url = 'mqtt://{at}'"
+        url = 'mqtt://{address}'"
     ));
     let text = std::fs::read_to_string(gateway.path("gateway.toml")).unwrap();
     gateway.write("gateway.toml", &format!("store.max_bytes = '1MiB'\n{text}"));
     gateway.start();
     let mut client = gateway.client("a");
     let large = [&b"\0\x01t\0\x01\0"[..], &vec![b'x'; 600 << 10]].concat();
-    client.say(0x32, &large);
-    client.hear(0x40);
+    client.send(0x32, &large);
+    client.receive(0x40);
     assert!(!gateway.has_alarm("store_full", "out"));
-    client.say(0x32, &large);
+    client.send(0x32, &large);
     until(|| gateway.has_alarm("store_full", "out"));
 }
 
@@ -333,7 +344,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     worker.connect(format!("tcp://{address}")).unwrap();
     let receive = async |batch: usize| {
         for number in batch * COUNT..(batch + 1) * COUNT {
-            let received = tokio::time::timeout(PATIENCE, worker.recv()).await.unwrap();
+            let received = tokio::time::timeout(TIMEOUT, worker.recv()).await.unwrap();
             assert_eq!(received.unwrap().first(), &number.to_string());
         }
     };

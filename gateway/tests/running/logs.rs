@@ -1,24 +1,24 @@
-//! What the log looks like, and that nobody waits for it.
+//! The log format, and that a blocked log output does not block the gateway.
 
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use crate::world::{Gateway, MQTT, Wire, until};
+use crate::harness::{Gateway, MQTT, MqttStream, until};
 
 #[test]
-fn gateway_6_1_a_line_is_one_flat_object() {
+fn log_line_is_one_flat_json_object() {
     let mut gateway = Gateway::run(&format!(
         "{MQTT}[telemetry.log]\nrate_limit_per_site = '1/s'"
     ));
-    // Until the burst of this site is spent, and it may write again.
+    // Repeat until the call site has exceeded its rate limit and logs again.
     until(|| {
         let mut client = gateway.client("rude");
-        client.say(0, b"");
-        client.hear(0xE0);
+        client.send(0, b"");
+        client.receive(0xE0);
         gateway
             .lines("log")
             .iter()
-            .any(|it| it["suppressed"].as_u64() > Some(0))
+            .any(|line| line["suppressed"].as_u64() > Some(0))
     });
     gateway.stop();
     let lines = gateway.lines("log");
@@ -26,18 +26,25 @@ fn gateway_6_1_a_line_is_one_flat_object() {
         let [ts, ..] = ["ts", "level", "target", "msg"].map(|key| line[key].as_str().unwrap());
         assert!(humantime::parse_rfc3339(ts).is_ok(), "{line}");
         assert_eq!(ts.len(), "2026-01-01T00:00:00.000000Z".len());
-        assert!(line.as_object().unwrap().values().all(|it| !it.is_object()));
+        assert!(
+            line.as_object()
+                .unwrap()
+                .values()
+                .all(|value| !value.is_object())
+        );
     }
-    let rude = lines.iter().find(|it| it["rule"].is_string()).unwrap();
+    let violation = lines.iter().find(|line| line["rule"].is_string()).unwrap();
     assert!(
-        rude["listener"] == "mqtt" && rude["addr"].is_string() && rude["session"].is_u64(),
-        "{rude}"
+        violation["listener"] == "mqtt"
+            && violation["addr"].is_string()
+            && violation["session"].is_u64(),
+        "{violation}"
     );
     assert_eq!(lines.last().unwrap()["code"], "LIF004");
 }
 
 #[test]
-fn gateway_14_a_log_that_nobody_reads_holds_nothing_up() {
+fn unread_log_does_not_block_the_gateway() {
     let mut gateway = Gateway::new(MQTT);
     gateway.start_as(
         gateway
@@ -45,22 +52,22 @@ fn gateway_14_a_log_that_nobody_reads_holds_nothing_up() {
             .stderr(Stdio::piped()),
     );
     let mut reader = gateway.client("reader");
-    reader.say(0x82, b"\0\x01\0\0\x01t\0");
-    reader.hear(0x90);
+    reader.send(0x82, b"\0\x01\0\0\x01t\0");
+    reader.receive(0x90);
     let address = gateway.address();
-    // Lines at debug are never too many for their site: what is counted found no room.
-    let mut visitors = 0..;
+    // Debug lines are not rate limited, so suppressed lines mean that the log queue is full.
+    let mut client_numbers = 0..;
     until(|| {
-        for number in visitors.by_ref().take(500) {
-            let mut visitor = Wire::new(TcpStream::connect(&address).unwrap());
-            assert_eq!(visitor.connect(&format!("{number:0100}")), 0);
+        for number in client_numbers.by_ref().take(500) {
+            let mut client = MqttStream::new(TcpStream::connect(&address).unwrap());
+            assert_eq!(client.connect(&format!("{number:0100}")), 0);
         }
         gateway.metric("log_suppressed_total") > 0.0
     });
     let mut writer = gateway.client("writer");
     writer.publish();
-    writer.hear(0x40);
-    assert!(reader.hear(0x30).ends_with(b"x"));
+    writer.receive(0x40);
+    assert!(reader.receive(0x30).ends_with(b"x"));
     drop((reader, writer));
     gateway.stop();
 }

@@ -1,10 +1,10 @@
-//! The gateway as a process, and what its operator sees of it. [gateway 4, 6.1, 7, 14]
+//! Tests that run the gateway as a process and observe it as an operator does.
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod brokers;
 mod clients;
+mod harness;
 mod logs;
 mod operators;
 mod reserved;
 mod storage;
-mod world;

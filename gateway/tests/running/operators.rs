@@ -1,4 +1,4 @@
-//! Files, limits and keys of the machine that it runs on.
+//! Certificates, keys, files and machine limits of a running gateway.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use crate::world::{BINARY, Gateway, MQTT, until};
+use crate::harness::{BINARY, Gateway, MQTT, until};
 
 const BROKER: &str = "[[broker]]\nname = 'b'\nprotocol = 'mqtt'\nurl = 'mqtts://127.0.0.1:1'\n";
 
 /// Writes `cert` and `key`.
-fn certify(gateway: &Gateway, days: u32) {
+fn write_certificate(gateway: &Gateway, days: u32) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.not_after = (SystemTime::now() + Duration::from_hours(24) * days).into();
@@ -21,16 +21,16 @@ fn certify(gateway: &Gateway, days: u32) {
 }
 
 #[test]
-fn gateway_14_every_certificate_of_ours_has_its_alarm() {
+fn expiring_certificates_raise_alarms() {
     let files = "cert_file = 'cert'\nkey_file = 'key'";
     let mut gateway = Gateway::new(&format!(
         "{MQTT}{BROKER}[broker.tls]\n{files}\n[identity]\n{files}"
     ));
-    certify(&gateway, 3);
+    write_certificate(&gateway, 3);
     gateway.start();
     until(|| gateway.has_alarm("certificate_ends", "broker.b"));
-    certify(&gateway, 90);
-    assert_eq!(gateway.ask("POST", "reload")["result"], "applied");
+    write_certificate(&gateway, 90);
+    assert_eq!(gateway.request("POST", "reload")["result"], "applied");
     assert_eq!(gateway.logged("ALM002")["subject"], "broker.b");
     assert!(
         gateway.has_alarm("certificate_ends", "identity"),
@@ -39,32 +39,32 @@ fn gateway_14_every_certificate_of_ours_has_its_alarm() {
 }
 
 #[test]
-fn gateway_7_4_the_authorities_of_a_collector_are_read_again() {
+fn reload_rereads_the_otlp_ca_file() {
     let mut gateway = Gateway::new(&format!(
         "{MQTT}[telemetry.otlp]\nendpoint = 'https://127.0.0.1:1'\nca_file = 'cert'"
     ));
-    certify(&gateway, 90);
+    write_certificate(&gateway, 90);
     gateway.start();
-    assert_eq!(gateway.ask("POST", "reload")["result"], "unchanged");
-    certify(&gateway, 90);
-    assert_eq!(gateway.ask("POST", "reload")["result"], "applied");
+    assert_eq!(gateway.request("POST", "reload")["result"], "unchanged");
+    write_certificate(&gateway, 90);
+    assert_eq!(gateway.request("POST", "reload")["result"], "applied");
 }
 
 #[test]
-fn scenario_33_a_damaged_store_is_counted_and_an_alarm() {
+fn damaged_store_is_counted_and_raises_an_alarm() {
     let mut gateway = Gateway::run(MQTT);
     let corrupt = "store_errors_total{kind=\"corrupt\"}";
     let mut client = gateway.client("a");
-    client.say(0x33, b"\0\x01t\0\x01\0retained for long");
-    client.hear(0x40);
+    client.send(0x33, b"\0\x01t\0\x01\0retained for long");
+    client.receive(0x40);
     drop(client);
     assert_eq!(gateway.metric(corrupt), 0.0);
     gateway.stop();
     let file = gateway.path("data/store.redb");
     let mut bytes = std::fs::read(&file).unwrap();
-    for at in 0..bytes.len() {
-        if bytes[at..].starts_with(b"retained for long") {
-            bytes[at] ^= 1;
+    for offset in 0..bytes.len() {
+        if bytes[offset..].starts_with(b"retained for long") {
+            bytes[offset] ^= 1;
         }
     }
     std::fs::write(file, bytes).unwrap();
@@ -74,7 +74,7 @@ fn scenario_33_a_damaged_store_is_counted_and_an_alarm() {
 }
 
 #[test]
-fn gateway_14_few_open_files_refuse_a_start_or_raise_an_alarm() {
+fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
     let limited = |gateway: &Gateway| {
         let mut command = Command::new("sh");
         command
@@ -95,22 +95,25 @@ fn gateway_14_few_open_files_refuse_a_start_or_raise_an_alarm() {
         gateway.metric("process_open_fds") as usize,
         gateway.address(),
     );
-    let crowd: Vec<_> = (open..95)
+    let connections: Vec<_> = (open..95)
         .map(|_| TcpStream::connect(&address).unwrap())
         .collect();
     until(|| gateway.has_alarm("open_files", "process"));
-    drop(crowd);
+    drop(connections);
     until(|| !gateway.has_alarm("open_files", "process"));
     assert!(gateway.get("status")["recent_alarms"][0]["until"].is_string());
 }
 
 #[test]
-fn gateway_3_the_next_key_is_shown_and_its_coming_written_down() {
+fn key_rotation_is_shown_and_audited() {
     let mut gateway = Gateway::run(MQTT);
-    let public = gateway.says("identity export --public");
+    let public = gateway.stdout_of("identity export --public");
     assert!(public.starts_with("-----BEGIN CERTIFICATE") && !public.contains("PRIVATE"));
     let old = gateway.get("status")["fingerprint"].clone();
-    let keys = json!([old, gateway.says("identity rotate --overlap 0s").trim()]);
+    let keys = json!([
+        old,
+        gateway.stdout_of("identity rotate --overlap 0s").trim()
+    ]);
     let shown = gateway.get("identity");
     assert_eq!(shown["fingerprints"], keys);
     assert!(shown["expires"].is_string() && shown["next_from"].is_string());
@@ -120,17 +123,17 @@ fn gateway_3_the_next_key_is_shown_and_its_coming_written_down() {
     }
     gateway.stop();
     let lines = gateway.lines("data/audit.jsonl");
-    let changes = lines.iter().filter(|it| it["event"] == "identity");
+    let changes = lines.iter().filter(|line| line["event"] == "identity");
     assert_eq!(
         changes
-            .map(|it| json!([it["from"], it["to"]]))
+            .map(|change| json!([change["from"], change["to"]]))
             .collect::<Vec<_>>(),
         [keys]
     );
 }
 
 #[test]
-fn gateway_3_status_watches_until_nobody_answers() {
+fn status_watch_runs_until_the_gateway_stops() {
     let mut gateway = Gateway::run(MQTT);
     let mut watch = gateway
         .command("status --watch")
@@ -141,16 +144,16 @@ fn gateway_3_status_watches_until_nobody_answers() {
         .lines()
         .map(Result::unwrap)
         .take(300);
-    assert!(lines.any(|it| it == "state     ready"));
+    assert!(lines.any(|line| line == "state     ready"));
     gateway.write("gateway.toml", "nonsense");
-    assert_eq!(gateway.ask("POST", "reload")["code"], "rejected");
-    assert!(lines.any(|it| it.starts_with("alarm     configuration")));
+    assert_eq!(gateway.request("POST", "reload")["code"], "rejected");
+    assert!(lines.any(|line| line.starts_with("alarm     configuration")));
     gateway.stop();
     assert_eq!(watch.wait().unwrap().code(), Some(7));
 }
 
 #[test]
-fn gateway_2_1_a_secret_may_be_a_credential_of_the_service_manager() {
+fn secret_can_be_a_systemd_credential() {
     let login = "username = 'u'\npassword_file = '${CREDENTIALS_DIRECTORY}/word'";
     let gateway = Gateway::new(&format!("{MQTT}{BROKER}{login}"));
     std::fs::create_dir(gateway.path("given")).unwrap();
@@ -166,7 +169,7 @@ fn gateway_2_1_a_secret_may_be_a_credential_of_the_service_manager() {
 }
 
 #[test]
-fn gateway_10_buffers_count_where_no_client_is_served() {
+fn route_buffers_count_toward_memory_without_listeners() {
     let route = |number| {
         format!(
             "[[route]]
@@ -178,5 +181,5 @@ fn gateway_10_buffers_count_where_no_client_is_served() {
     };
     let routes: String = (0..64).map(route).collect();
     let gateway = Gateway::new(&format!("{BROKER}{routes}"));
-    assert!(gateway.says("check --format json").contains("W014"));
+    assert!(gateway.stdout_of("check --format json").contains("W014"));
 }

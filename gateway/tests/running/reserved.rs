@@ -2,12 +2,12 @@
 
 use std::net::TcpListener;
 
-use crate::world::{Gateway, MQTT, Wire, until};
+use crate::harness::{Gateway, MQTT, MqttStream, until};
 
 #[test]
-fn only_a_route_that_names_a_reserved_space_publishes_there() {
+fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-    let at = socket.local_addr().unwrap();
+    let address = socket.local_addr().unwrap();
     let gateway = Gateway::run(&format!(
         "{MQTT}
         [[route]]
@@ -21,12 +21,12 @@ fn only_a_route_that_names_a_reserved_space_publishes_there() {
         [[broker]]
         name = 'b'
         protocol = 'mqtt'
-        url = 'mqtt://{at}'
+        url = 'mqtt://{address}'
         mqtt = {{ version = '5' }}"
     ));
-    let mut broker = Wire::new(socket.accept().unwrap().0);
-    broker.hear(0x10);
-    broker.say(0x20, &[0, 0, 0]);
+    let mut broker = MqttStream::new(socket.accept().unwrap().0);
+    broker.receive(0x10);
+    broker.send(0x20, &[0, 0, 0]);
     let mut client = gateway.client("a");
     let encoded = |topic: &str| [&[0, topic.len() as u8], topic.as_bytes()].concat();
     for (topic, at_broker) in [
@@ -36,16 +36,16 @@ fn only_a_route_that_names_a_reserved_space_publishes_there() {
         ("up/data/$state", Some("data/$state")),
         ("cloud/things/x", Some("$aws/things/x")),
     ] {
-        client.say(0x32, &[&encoded(topic)[..], b"\0\x01\0x"].concat());
+        client.send(0x32, &[&encoded(topic)[..], b"\0\x01\0x"].concat());
         if let Some(expected) = at_broker {
-            let publish = broker.hear(0x32);
+            let publish = broker.receive(0x32);
             let rest = publish.strip_prefix(&encoded(expected)[..]).unwrap();
-            broker.say(0x40, &rest[..2]);
+            broker.send(0x40, &rest[..2]);
         }
-        client.hear(0x40);
+        client.receive(0x40);
     }
 
-    let dead_letters = gateway.says("routes dead list up");
+    let dead_letters = gateway.stdout_of("routes dead list up");
     assert_eq!(
         dead_letters.matches(" bad_name ").count(),
         3,

@@ -1,33 +1,34 @@
-//! QUIC application codes of CONNECTION_CLOSE, RESET_STREAM and STOP_SENDING. [wire 16.2]
+//! QUIC application error codes for CONNECTION_CLOSE, RESET_STREAM and STOP_SENDING.
 //!
-//! Numbers only, so that the codec stays free of transport types. First free code: 11.
+//! The codes are plain integers so that the codec does not depend on transport types. The next
+//! unassigned code is 11. See `docs/wire-protocol.md#error-codes`.
 
 use crate::error::StopReason;
 
-/// Orderly close by something that is not this protocol.
+/// Graceful close that did not originate in the weida protocol layer.
 pub const NO_ERROR: u64 = 0;
-/// Failure of this side.
+/// Internal error at the sender of the code.
 pub const INTERNAL: u64 = 1;
-/// The peer broke the wire protocol.
+/// The peer violated the wire protocol.
 pub const PROTOCOL_VIOLATION: u64 = 2;
-/// The transfer is no longer wanted.
+/// The transfer was canceled.
 pub const CANCELED: u64 = 3;
 /// No common version, capability or guarantee, or no HELLO in time.
 pub const NEGOTIATION_FAILED: u64 = 4;
-/// A resource limit was passed. Never used for policy. [weida S17-13]
+/// A resource limit was exceeded. Never used for authorization failures.
 pub const LIMIT_EXCEEDED: u64 = 5;
 /// The runtime or binding is closing or draining.
 pub const SHUTDOWN: u64 = 6;
-/// The receiving application declined.
+/// The receiving application rejected the transfer.
 pub const REJECTED: u64 = 7;
-/// Nothing is registered at the path.
+/// No endpoint is registered at the path.
 pub const UNKNOWN_ENDPOINT: u64 = 8;
-/// Something is registered at the path, but it does not serve this kind of stream.
+/// The endpoint at the path does not accept this kind of stream.
 pub const UNSUPPORTED: u64 = 9;
-/// The binding is handed to a successor; the address is served again at once.
+/// The binding is being handed over to a new process; the peer can reconnect immediately.
 pub const RESTARTING: u64 = 10;
 
-/// Name of a code for logs; `"UNKNOWN"` for a number this version does not define.
+/// Returns the name of a code for logging, or `"UNKNOWN"` if the code is not defined.
 pub const fn name(code: u64) -> &'static str {
     match code {
         NO_ERROR => "NO_ERROR",
@@ -45,7 +46,7 @@ pub const fn name(code: u64) -> &'static str {
     }
 }
 
-/// What a STOP_SENDING or RESET_STREAM code tells the other half of the stream.
+/// Converts a STOP_SENDING or RESET_STREAM code to a [`StopReason`].
 pub const fn stop_reason(code: u64) -> StopReason {
     match code {
         REJECTED => StopReason::Rejected,
@@ -64,7 +65,7 @@ mod tests {
     use crate::error::Error;
 
     #[test]
-    fn wire_16_2_codes_are_dense_and_named() {
+    fn every_code_has_a_distinct_name() {
         let names = (0..11).map(name).collect::<std::collections::HashSet<_>>();
         assert_eq!(names.len(), 11);
         assert!(!names.contains("UNKNOWN"));
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn wire_16_2_stop_codes_read_as_typed_outcomes() {
+    fn stop_codes_convert_to_errors() {
         let outcome = |code| Error::from(stop_reason(code)).to_string();
         assert_eq!(outcome(REJECTED), Error::Rejected.to_string());
         assert_eq!(outcome(CANCELED), Error::Canceled.to_string());

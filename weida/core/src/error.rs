@@ -1,7 +1,7 @@
-//! The one error type users of weida match on, and the causes it carries.
+//! The error type of the weida API.
 //!
-//! Variants are shaped by outcome, not by cause: what an application has to know first is whether
-//! the transfer certainly had no effect. [wire 24]
+//! Variants are organized by outcome rather than by cause, so that an application can determine
+//! whether a failed transfer may have had an effect. See [`Error::is_definite_failure`].
 
 use std::{fmt, io, sync::Arc};
 
@@ -10,29 +10,29 @@ use crate::{codes, identity::Fingerprint};
 /// Result of a weida operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Everything that can go wrong in a weida operation.
+/// Error returned by weida operations.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The runtime could not be created or used, for instance without an ambient reactor.
+    /// The runtime could not be created or used, for example outside a tokio runtime.
     #[error("runtime: {0}")]
     Runtime(String),
-    /// A text is not a weida address.
+    /// The string is not a valid weida address.
     #[error("invalid address: {0}")]
     InvalidAddress(String),
-    /// A text is not an endpoint path.
+    /// The string is not a valid endpoint path.
     #[error("invalid endpoint path")]
     InvalidEndpointPath,
-    /// A text is not `sha256:` and 64 hex digits.
+    /// The string is not `sha256:` followed by 64 hex digits.
     #[error("invalid fingerprint: {0:?}")]
     InvalidFingerprint(String),
-    /// Something is registered at this path already.
+    /// An endpoint is already registered at this path.
     #[error("endpoint path is already registered")]
     AlreadyRegistered,
     /// The endpoint has no usable peer.
     #[error("not connected")]
     NotConnected,
-    /// The connection was lost before the local FIN: certainly not delivered.
+    /// The connection was lost before the stream was finished, so the transfer was not delivered.
     #[error("connection lost: {0}")]
     ConnectionLost(LossCause),
     /// No common version, capability or guarantee.
@@ -41,61 +41,65 @@ pub enum Error {
     /// The wire protocol was violated.
     #[error("protocol violation: {0}")]
     Protocol(String),
-    /// The peer refused the transfer.
+    /// The peer rejected the transfer.
     #[error("rejected by the peer")]
     Rejected,
-    /// The peer has nothing at the path.
+    /// The peer has no endpoint at the path.
     #[error("no endpoint at the path")]
     UnknownEndpoint,
-    /// What the peer has at the path does not serve this.
+    /// The peer's endpoint at the path does not support this messaging pattern.
     #[error("the endpoint at the path does not support this messaging pattern")]
     Unsupported,
-    /// A stream toward a local-socket peer was needed and the peer had parked no connection.
+    /// A stream to a Unix socket client could not be opened because it had no spare connection
+    /// parked.
     #[error("the Unix socket peer has no spare connection to receive on")]
     NoParkedConnection,
-    /// The request was accepted and will not be answered. It may have had an effect.
+    /// The peer accepted the request but will not reply. The request may have had an effect.
     #[error("the peer will not reply")]
     NoReply,
     /// The transfer was cancelled by either side.
     #[error("canceled")]
     Canceled,
-    /// The transfer's deadline passed before the peer acknowledged every byte. It may have been read.
+    /// The transfer's deadline passed before the peer acknowledged every byte. It may have been
+    /// read.
     #[error("expired before the peer acknowledged it")]
     Expired,
-    /// The connection was lost after the local FIN: delivered or not, nobody can know.
+    /// The connection was lost after the stream was finished. The transfer may or may not have been
+    /// delivered.
     #[error("outcome unknown: the connection was lost after the transfer was finished")]
     Indeterminate,
-    /// A limit was passed: a local one (`None`), or the peer's, with what it said.
-    #[error("limit exceeded{}", Tail(.0.as_ref()))]
+    /// A limit was exceeded. Contains the peer's close reason if it closed the connection for this.
+    #[error("limit exceeded{}", ReasonSuffix(.0.as_ref()))]
     LimitExceeded(Option<CloseReason>),
-    /// The connection carries no datagrams.
+    /// Datagrams were not negotiated on this connection.
     #[error("datagrams are not enabled on this connection")]
     DatagramsUnavailable,
-    /// A datagram is larger than the connection carries.
+    /// A datagram exceeds the connection's maximum datagram size.
     #[error("datagram is larger than {max} bytes")]
     TooLarge {
-        /// Largest payload the connection carries now, in bytes.
+        /// Current maximum payload size, in bytes.
         max: usize,
     },
-    /// TLS material or the handshake failed, other than by an untrusted key.
+    /// Invalid TLS configuration, or a handshake failure other than an untrusted key.
     #[error("tls: {0}")]
     Tls(String),
-    /// The peer proved a key that is not trusted; this is the key it presented.
+    /// The peer authenticated with a key that is not trusted. Contains that key's fingerprint.
     #[error("untrusted peer key {0}")]
     Untrusted(Fingerprint),
     /// An operating-system I/O failure.
     #[error("i/o: {0}")]
     Io(#[source] io::Error),
-    /// A transport failure without a variant of its own.
+    /// Any other transport failure.
     #[error("transport: {0}")]
     Transport(String),
 }
 
 impl Error {
-    /// Whether this proves that the transfer had no effect at the peer.
+    /// Returns `true` if the transfer certainly had no effect at the peer.
     ///
-    /// False for [`Error::Indeterminate`], [`Error::NoReply`] and [`Error::Expired`], which are
-    /// unknowns, and for configuration and parse errors, which are not outcomes of a transfer.
+    /// Returns `false` for [`Error::Indeterminate`], [`Error::NoReply`] and [`Error::Expired`],
+    /// where the outcome is unknown, and for configuration and parse errors, which do not result
+    /// from a transfer.
     pub const fn is_definite_failure(&self) -> bool {
         matches!(
             self,
@@ -113,7 +117,8 @@ impl Error {
         )
     }
 
-    /// The sentence that came with the close or the violation, where there is one. For logs only.
+    /// Returns the reason phrase of the connection close or protocol violation, if any. For logging
+    /// only.
     pub fn close_reason(&self) -> Option<&str> {
         match self {
             Self::LimitExceeded(Some(reason))
@@ -125,17 +130,17 @@ impl Error {
 }
 
 impl From<io::Error> for Error {
-    /// Gives back the weida error a stream carried through the I/O traits; any other is [`Error::Io`].
+    /// Unwraps a weida error that passed through the I/O traits. Other errors become [`Error::Io`].
     fn from(error: io::Error) -> Self {
         match error.downcast::<Self>() {
-            Ok(ours) => ours,
-            Err(foreign) => Self::Io(foreign),
+            Ok(error) => error,
+            Err(other) => Self::Io(other),
         }
     }
 }
 
 impl From<Error> for io::Error {
-    /// Carries the weida error inside, under the closest I/O kind.
+    /// Wraps the weida error in an I/O error of the closest kind.
     fn from(error: Error) -> Self {
         let kind = match error {
             Error::Io(inner) => return inner,
@@ -186,22 +191,22 @@ impl From<StopReason> for Error {
     }
 }
 
-/// Why a connection is gone. The outcome for what was in flight is the same whichever it is.
+/// Cause of a connection loss. It does not affect the outcome of in-flight transfers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LossCause {
     /// No traffic for the shorter of the two idle timeouts.
     #[error("idle timeout")]
     IdleTimeout,
-    /// The peer closed on purpose; the reason is what it said, if it said anything.
-    #[error("closed by the peer{}", Tail(.0.as_ref()))]
+    /// The peer closed the connection, optionally with a reason.
+    #[error("closed by the peer{}", ReasonSuffix(.0.as_ref()))]
     PeerClosed(Option<CloseReason>),
-    /// The peer's server is being replaced; a redial is due at once.
+    /// The server is being replaced by a new process. The client should reconnect immediately.
     #[error("the peer is restarting")]
     PeerRestarting,
-    /// This side closed it.
+    /// The connection was closed locally.
     #[error("closed locally")]
     LocallyClosed,
-    /// The peer has forgotten the connection.
+    /// The peer sent a stateless reset.
     #[error("stateless reset")]
     Reset,
     /// A QUIC transport error.
@@ -209,7 +214,7 @@ pub enum LossCause {
     TransportError,
 }
 
-/// Code and sentence of a peer's CONNECTION_CLOSE. The sentence is for people, never interpreted.
+/// Error code and reason phrase of a peer's CONNECTION_CLOSE. The phrase is informational only.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CloseReason {
     code: u64,
@@ -217,10 +222,11 @@ pub struct CloseReason {
 }
 
 impl CloseReason {
-    /// Longest sentence kept, in bytes.
+    /// Maximum length of the stored reason phrase, in bytes.
     pub const MAX_TEXT_BYTES: usize = 256;
 
-    /// Keeps at most [`Self::MAX_TEXT_BYTES`] bytes of the phrase, lossily as UTF-8.
+    /// Creates a close reason. The phrase is decoded as lossy UTF-8 and truncated to
+    /// [`Self::MAX_TEXT_BYTES`].
     pub fn new(code: u64, phrase: &[u8]) -> Self {
         let phrase = &phrase[..phrase.len().min(Self::MAX_TEXT_BYTES)];
         let mut text = String::from_utf8_lossy(phrase).into_owned();
@@ -234,19 +240,19 @@ impl CloseReason {
         }
     }
 
-    /// The application code; see [`codes`].
+    /// Returns the application error code; see [`codes`].
     pub const fn code(&self) -> u64 {
         self.code
     }
 
-    /// The sentence, unescaped. Escape it before it reaches a terminal or a log.
+    /// Returns the unescaped reason phrase. Escape it before writing it to a terminal or log.
     pub fn text(&self) -> &str {
         &self.text
     }
 }
 
 impl fmt::Display for CloseReason {
-    /// One line whatever the peer wrote: control characters are escaped.
+    /// Formats the reason on one line, with control characters escaped.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", codes::name(self.code), self.code)?;
         if self.text.is_empty() {
@@ -263,23 +269,23 @@ impl fmt::Debug for CloseReason {
     }
 }
 
-/// Codes of an ERROR frame. [wire 16.1]
+/// Error code of an ERROR frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorCode {
-    /// Nothing is registered at the path.
+    /// No endpoint is registered at the path.
     UnknownEndpoint,
-    /// The receiving side declined.
+    /// The receiver rejected the request.
     Rejected,
-    /// The path serves another pattern.
+    /// The endpoint at the path uses a different messaging pattern.
     Unsupported,
-    /// The receiving side failed.
+    /// Internal error at the receiver.
     Internal,
-    /// Accepted, but no reply will come.
+    /// The request was accepted, but there will be no reply.
     NoReply,
 }
 
 impl ErrorCode {
-    /// The number on the wire.
+    /// Returns the wire value.
     pub const fn to_wire(self) -> u64 {
         match self {
             Self::UnknownEndpoint => 1,
@@ -290,7 +296,8 @@ impl ErrorCode {
         }
     }
 
-    /// The code of a number, if this version defines one. An unknown number is no violation.
+    /// Converts a wire value. Returns `None` for an unknown code, which is not a protocol
+    /// violation.
     pub const fn from_wire(code: u64) -> Option<Self> {
         Some(match code {
             1 => Self::UnknownEndpoint,
@@ -303,18 +310,18 @@ impl ErrorCode {
     }
 }
 
-/// Why a peer stopped or reset one half of a stream. Built by [`codes::stop_reason`].
+/// Reason why the peer stopped or reset a stream. Created by [`codes::stop_reason`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum StopReason {
-    /// The application declined.
+    /// The application rejected the transfer.
     Rejected,
-    /// The peer lost interest.
+    /// The peer canceled the transfer.
     Canceled,
-    /// Nothing at the path.
+    /// No endpoint is registered at the path.
     UnknownEndpoint,
-    /// The path serves another kind of stream.
+    /// The endpoint at the path does not accept this kind of stream.
     Unsupported,
-    /// The endpoint is at a bound, for instance a pair that has its peer.
+    /// The endpoint has reached a limit, for example a pair that already has a peer.
     LimitExceeded,
     /// The peer is draining or closing.
     ShuttingDown,
@@ -322,10 +329,10 @@ pub enum StopReason {
     Other(u64),
 }
 
-/// Prints `: reason` or nothing.
-struct Tail<'a>(Option<&'a CloseReason>);
+/// Formats as `: reason`, or as an empty string if there is no reason.
+struct ReasonSuffix<'a>(Option<&'a CloseReason>);
 
-impl fmt::Display for Tail<'_> {
+impl fmt::Display for ReasonSuffix<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.map_or(Ok(()), |reason| write!(f, ": {reason}"))
     }
@@ -366,20 +373,20 @@ mod tests {
     }
 
     #[test]
-    fn tx_9_every_outcome_survives_io_error() {
-        for (before, again) in every_variant().into_iter().zip(every_variant()) {
+    fn every_variant_round_trips_through_io_error() {
+        for (before, expected) in every_variant().into_iter().zip(every_variant()) {
             let text = before.to_string();
-            let back = Error::from(io::Error::from(before));
-            assert_eq!(back.to_string(), text);
+            let converted = Error::from(io::Error::from(before));
+            assert_eq!(converted.to_string(), text);
             assert_eq!(
-                std::mem::discriminant(&back),
-                std::mem::discriminant(&again)
+                std::mem::discriminant(&converted),
+                std::mem::discriminant(&expected)
             );
         }
     }
 
     #[test]
-    fn definite_failures_are_exactly_the_listed_ones() {
+    fn unknown_outcomes_are_not_definite_failures() {
         let definite = every_variant()
             .iter()
             .filter(|e| e.is_definite_failure())
@@ -391,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn s17_30_the_close_phrase_is_kept_bounded_and_printed_on_one_line() {
+    fn close_reason_is_truncated_and_escaped() {
         let reason = CloseReason::new(codes::LIMIT_EXCEEDED, b"too many\nfilters\x1b[2J");
         assert_eq!(reason.text(), "too many\nfilters\u{1b}[2J");
         let error = Error::LimitExceeded(Some(reason));
@@ -402,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn wire_16_1_error_codes_round_trip() {
+    fn error_codes_round_trip() {
         for number in 1..=5 {
             assert_eq!(ErrorCode::from_wire(number).unwrap().to_wire(), number);
         }

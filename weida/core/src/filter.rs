@@ -1,35 +1,36 @@
-//! Topic filters: exact segments, `*` for one, a last `#` for the rest. [wire 12]
+//! Topic filters: literal segments, `*` for one segment, and a final `#` for all remaining ones.
 //!
-//! A filter and a topic are split on `.` and walked once, left to right. Nothing backtracks and
-//! nothing allocates, so a filter a stranger chose costs at most its own 256 bytes per topic.
+//! Matching splits the filter and the topic on `.` and makes a single pass without backtracking or
+//! allocation, so an untrusted filter cannot make it expensive. See
+//! `docs/wire-protocol.md#topics-and-filters`.
 
 use std::{fmt, ops::Deref};
 
 use crate::{error::Error, text::Text};
 
-/// Longest filter, in bytes.
+/// Maximum length of a filter, in bytes.
 pub const MAX_FILTER_BYTES: usize = 256;
 /// Matches exactly one whole segment, also an empty one.
 pub const ONE_SEGMENT: &str = "*";
 /// Matches zero or more remaining segments; legal only as the last one.
 pub const REST: &str = "#";
-/// What separates segments.
+/// Segment separator.
 pub const SEPARATOR: char = '.';
 
-/// A filter that obeys the grammar; cloning shares the text.
+/// A validated topic filter. Cheap to clone.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Filter(Text);
 
-/// How a text fails to be a filter.
+/// Error returned for an invalid filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FilterError {
     /// Longer than [`MAX_FILTER_BYTES`].
     #[error("filter of {got_bytes} bytes exceeds the limit of {max_bytes}")]
     TooLong {
-        /// Length of the refused text.
+        /// Length of the rejected filter.
         got_bytes: usize,
-        /// The cap.
+        /// Maximum length.
         max_bytes: usize,
     },
     /// `*` or `#` shares its segment with other bytes.
@@ -38,7 +39,7 @@ pub enum FilterError {
         /// Index of the segment, from 0.
         segment: usize,
     },
-    /// `#` stands before the last segment.
+    /// `#` is not the last segment.
     #[error("`#` must be the last segment, but is at index {segment}")]
     RestNotLast {
         /// Index of the segment, from 0.
@@ -50,23 +51,23 @@ impl Filter {
     /// The filter that matches every topic.
     pub const EVERYTHING: Self = Self(Text::from_static(""));
 
-    /// Checks the cap and the grammar and takes the text over.
+    /// Validates the length and syntax of `text` and creates a filter.
     ///
     /// # Errors
     ///
-    /// [`FilterError`] with the rule that was broken.
+    /// Returns a [`FilterError`] if the filter is invalid.
     pub fn new(text: impl Into<Text>) -> Result<Self, FilterError> {
         let text = text.into();
         validate(&text)?;
         Ok(Self(text))
     }
 
-    /// Whether `topic` is selected. The topic is never a pattern.
+    /// Returns `true` if `topic` matches. Wildcard characters in the topic are literals.
     pub fn matches(&self, topic: &str) -> bool {
         matches(topic, self.as_str())
     }
 
-    /// The filter as text.
+    /// Returns the filter as a string slice.
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
@@ -116,17 +117,17 @@ impl fmt::Debug for Filter {
 }
 
 impl From<FilterError> for Error {
-    /// A filter every conforming peer would close the connection over fails locally the same way.
+    /// Maps to a protocol error, since a peer would close the connection on receiving this filter.
     fn from(error: FilterError) -> Self {
         Self::Protocol(error.to_string())
     }
 }
 
-/// Checks a text against the cap and the grammar in one pass.
+/// Validates the length and syntax of a filter.
 ///
 /// # Errors
 ///
-/// [`FilterError`] with the rule that was broken.
+/// Returns a [`FilterError`] if the filter is invalid.
 pub fn validate(filter: &str) -> Result<(), FilterError> {
     if filter.len() > MAX_FILTER_BYTES {
         return Err(FilterError::TooLong {
@@ -149,9 +150,10 @@ pub fn validate(filter: &str) -> Result<(), FilterError> {
     Ok(())
 }
 
-/// Whether `topic` is selected by `filter`, which is taken as already valid.
+/// Returns `true` if `topic` matches `filter`.
 ///
-/// An invalid filter matches something or nothing, but never panics.
+/// The filter is not validated. For an invalid filter the result is unspecified, but the function
+/// does not panic.
 pub fn matches(topic: &str, filter: &str) -> bool {
     if filter.is_empty() {
         return true;
@@ -161,23 +163,23 @@ pub fn matches(topic: &str, filter: &str) -> bool {
         let Some(rest_of_filter) = filter else {
             return topic.is_none();
         };
-        let (wanted, next_filter) = cut(rest_of_filter);
-        if wanted == REST {
+        let (pattern, next_filter) = split_first_segment(rest_of_filter);
+        if pattern == REST {
             return true;
         }
         let Some(rest_of_topic) = topic else {
             return false;
         };
-        let (segment, next_topic) = cut(rest_of_topic);
-        if wanted != ONE_SEGMENT && wanted != segment {
+        let (segment, next_topic) = split_first_segment(rest_of_topic);
+        if pattern != ONE_SEGMENT && pattern != segment {
             return false;
         }
         (topic, filter) = (next_topic, next_filter);
     }
 }
 
-/// First segment, and what follows its separator if there is one.
-fn cut(text: &str) -> (&str, Option<&str>) {
+/// Returns the first segment and, if there is a separator, the text after it.
+fn split_first_segment(text: &str) -> (&str, Option<&str>) {
     match text.split_once(SEPARATOR) {
         Some((segment, rest)) => (segment, Some(rest)),
         None => (text, None),
@@ -188,10 +190,9 @@ fn cut(text: &str) -> (&str, Option<&str>) {
 mod tests {
     use super::*;
 
-    /// The table of [wire 12].
     #[test]
-    fn wire_12_filter_table() {
-        let rows: [(&str, &[&str], &[&str]); 8] = [
+    fn filters_match_by_segment() {
+        let cases: [(&str, &[&str], &[&str]); 8] = [
             ("px.*", &["px.eur", "px.", "px.*"], &["px", "px.eur.x"]),
             ("px.#", &["px", "px.", "px.eur", "px.a.b"], &["pxx"]),
             ("px.", &["px."], &["px.eur", "px"]),
@@ -201,9 +202,9 @@ mod tests {
             ("a.*.c", &["a.b.c", "a..c"], &["a.c"]),
             ("", &["", "a", "a.b"], &[]),
         ];
-        for (filter, selected, others) in rows {
+        for (filter, matching, others) in cases {
             let filter = Filter::new(filter).unwrap();
-            for topic in selected {
+            for topic in matching {
                 assert!(filter.matches(topic), "{filter:?} {topic:?}");
                 assert!(Filter::new("#").unwrap().matches(topic));
             }
@@ -214,12 +215,12 @@ mod tests {
     }
 
     #[test]
-    fn ps_3_illegal_filters_name_the_rule() {
+    fn invalid_filters_are_rejected() {
         for good in ["", "#", "*", "*.#", "a.*.b", "a..b", ".", "x.#"] {
             assert_eq!(validate(good), Ok(()), "{good:?}");
         }
         assert_eq!(validate(&"x".repeat(256)), Ok(()));
-        let rows = [
+        let cases = [
             ("a#", FilterError::WildcardNotAlone { segment: 0 }),
             ("#.b", FilterError::RestNotLast { segment: 0 }),
             ("a*b", FilterError::WildcardNotAlone { segment: 0 }),
@@ -227,9 +228,9 @@ mod tests {
             ("a.**", FilterError::WildcardNotAlone { segment: 1 }),
             ("#.", FilterError::RestNotLast { segment: 0 }),
         ];
-        for (bad, rule) in rows {
-            assert_eq!(validate(bad), Err(rule), "{bad:?}");
-            assert!(matches!(Error::from(rule), Error::Protocol(_)));
+        for (bad, error) in cases {
+            assert_eq!(validate(bad), Err(error), "{bad:?}");
+            assert!(matches!(Error::from(error), Error::Protocol(_)));
         }
         let long = FilterError::TooLong {
             got_bytes: 257,

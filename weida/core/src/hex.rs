@@ -1,25 +1,25 @@
-//! Digests and ids in lowercase hex.
+//! Lowercase hex formatting for digests and IDs.
 
 use std::fmt;
 
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
-/// Octets written at a time.
-const PIECE: usize = 32;
+/// Number of bytes formatted per write.
+const CHUNK_LEN: usize = 32;
 
-/// Octets as lowercase hex digits. Peers are written out once for each message that crosses a gateway, so this takes no detour
-/// through the formatting of numbers.
+/// Formats bytes as lowercase hex. Uses a lookup table instead of integer formatting because a
+/// gateway formats the peer's fingerprint for every message.
 #[derive(Clone, Copy)]
 pub(crate) struct Hex<'a>(pub(crate) &'a [u8]);
 
 impl fmt::Display for Hex<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.chunks(PIECE).try_for_each(|piece| {
-            let mut text = [0; 2 * PIECE];
-            for (pair, byte) in text.chunks_exact_mut(2).zip(piece) {
+        self.0.chunks(CHUNK_LEN).try_for_each(|chunk| {
+            let mut text = [0; 2 * CHUNK_LEN];
+            for (pair, byte) in text.chunks_exact_mut(2).zip(chunk) {
                 pair[0] = DIGITS[usize::from(byte >> 4)];
                 pair[1] = DIGITS[usize::from(byte & 15)];
             }
-            let digits = std::str::from_utf8(&text[..2 * piece.len()]).map_err(|_| fmt::Error)?;
+            let digits = std::str::from_utf8(&text[..2 * chunk.len()]).map_err(|_| fmt::Error)?;
             f.write_str(digits)
         })
     }

@@ -1,20 +1,20 @@
-//! Under which key a per-host ceiling counts a remote address.
+//! Grouping of remote IP addresses for per-host limits.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// How a per-host ceiling counts the peer at one address. Built by [`host_key`].
+/// Key under which per-host limits count a remote address. Created by [`host_key`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostKey {
-    /// The IPv4 address, or the IPv6 address with its low 64 bits cleared. Count under this.
+    /// The IPv4 address, or the `/64` prefix of the IPv6 address.
     pub key: IpAddr,
-    /// Whether the peer is this machine itself; whether to count it then is the caller's choice.
+    /// Whether the address is a loopback address, which callers may exempt from the limit.
     pub loopback: bool,
 }
 
-/// The key for a peer at `ip`.
+/// Returns the per-host key for `ip`.
 ///
-/// An IPv6 host is routed a whole `/64` and picks the rest itself, so it is counted by that prefix;
-/// a v4-mapped address is the IPv4 host it maps.
+/// An IPv6 host usually controls a whole `/64`, so it is counted by that prefix. An IPv4-mapped
+/// address is counted as the IPv4 address.
 pub fn host_key(ip: IpAddr) -> HostKey {
     let canonical = ip.to_canonical();
     let key = match canonical {
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_host_is_one_key() {
+    fn addresses_of_one_host_share_a_key() {
         let key = |text: &str| host_key(text.parse().unwrap());
         assert_eq!(key("2001:db8::1").key, key("2001:db8::ffff:1").key);
         assert_ne!(key("2001:db8:0:1::1").key, key("2001:db8:0:2::1").key);

@@ -1,7 +1,8 @@
-//! The two proofs of who a peer is: a key and a kernel principal.
+//! Peer identities: a public key authenticated by TLS, or a local user reported by the kernel.
 //!
-//! Nothing in this module can be built from text a peer sent. A [`Fingerprint`] is only a value to
-//! compare with; a [`PeerIdentity`] is a statement of fact, and only the transport makes it.
+//! A [`Fingerprint`] is a plain value that can be parsed and compared. A [`PeerIdentity`] is the
+//! result of authentication: only the transport creates one, never from data sent by a peer. See
+//! `docs/decisions/0006-peer-identity.md`.
 
 use std::{fmt, ops::Deref, str::FromStr};
 
@@ -10,10 +11,10 @@ use sha2::{Digest, Sha256};
 use crate::error::Error;
 use crate::hex::Hex;
 
-/// SHA-256 digest of a public key: the DER `SubjectPublicKeyInfo` of a leaf certificate. [wire 3.1]
+/// SHA-256 digest of a public key: the DER `SubjectPublicKeyInfo` of a leaf certificate.
 ///
-/// Text form: `sha256:` and 64 lowercase hex digits. Parsing takes hex of either case, nothing
-/// else. Holding a fingerprint proves nothing; see [`PeerIdentity`].
+/// The text form is `sha256:` followed by 64 lowercase hex digits. Parsing also accepts uppercase
+/// digits. A fingerprint does not imply authentication; see [`PeerIdentity`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint([u8; 32]);
 
@@ -23,12 +24,12 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Digest of a DER `SubjectPublicKeyInfo`, its outer SEQUENCE included.
+    /// Computes the digest of a DER `SubjectPublicKeyInfo`, including its outer SEQUENCE.
     pub fn of_spki(der: &[u8]) -> Self {
         Self(Sha256::digest(der).into())
     }
 
-    /// The raw 32 bytes, as DATA key 7 carries them.
+    /// Returns the 32 digest bytes, as sent in DATA key 7.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -70,28 +71,27 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// A principal the kernel attributed to the process at the other end of a local connection.
+/// Credentials of the process at the other end of a local connection, as reported by the kernel.
 ///
-/// Captured at connect time and fixed for the life of the connection. [wire 20.1]
+/// Captured at connect time and fixed for the lifetime of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LocalPrincipal {
-    /// Effective user id. This is what to authorize on.
+    /// Effective user ID. Use this for authorization.
     pub uid: u32,
-    /// Primary group id.
+    /// Primary group ID.
     pub gid: u32,
-    /// Process id where the platform reports one. An observation; never authorize on it.
+    /// Process ID, if the platform reports one. Informational; do not use it for authorization.
     pub pid: Option<u32>,
 }
 
-/// Who a peer is, once it has been proved. [weida S8-1]
+/// The authenticated identity of a peer.
 ///
-/// Two proofs exist: a key shown in the TLS handshake, and a principal the kernel vouches for. A
-/// peer that proved nothing is `None` wherever a `PeerIdentity` is optional, never an empty value
-/// of this type.
+/// A peer is authenticated by its key in the TLS handshake or by its kernel credentials. An
+/// anonymous peer has no `PeerIdentity` and is represented as `None`.
 ///
-/// The variants can be matched, and what they hold reads like the fingerprint or principal it is,
-/// but [`Proved`] has no constructor outside the transport, so no claim that a foreign client makes
-/// of itself can become one:
+/// The variants can be matched, and their contents dereference to the fingerprint or principal.
+/// [`Proved`] has no public constructor, so an identity that a client merely claims cannot be
+/// turned into a `PeerIdentity`:
 ///
 /// ```compile_fail
 /// # use weida_core::{Fingerprint, PeerIdentity};
@@ -106,13 +106,13 @@ pub struct LocalPrincipal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum PeerIdentity {
-    /// The key whose possession the TLS handshake proved.
+    /// A key authenticated by the TLS handshake.
     Key(Proved<Fingerprint>),
-    /// The principal the kernel proved on a local transport.
+    /// Credentials reported by the kernel on a local transport.
     Local(Proved<LocalPrincipal>),
 }
 
-/// A fact that the transport verified. It reads like the fact itself and is made nowhere else.
+/// A value verified by the transport. Dereferences to `T`; only the transport can create one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Proved<T>(T);
 
@@ -143,10 +143,9 @@ impl<T: fmt::Debug> fmt::Debug for Proved<T> {
 }
 
 impl PeerIdentity {
-    /// States a fact the transport has just verified.
+    /// Creates an identity that the transport has just verified.
     ///
-    /// For the TLS and the local-credential path of the runtime only; `clippy.toml` bans it
-    /// everywhere else.
+    /// Only for the runtime's TLS and Unix credential code; `clippy.toml` disallows it elsewhere.
     #[doc(hidden)]
     pub const fn __from_proof_verified_by_the_transport(proof: TransportProof) -> Self {
         match proof {
@@ -155,7 +154,7 @@ impl PeerIdentity {
         }
     }
 
-    /// The proved key, if a key is what was proved.
+    /// Returns the fingerprint if the peer was authenticated by its key.
     pub const fn key(&self) -> Option<Fingerprint> {
         match self {
             Self::Key(Proved(fingerprint)) => Some(*fingerprint),
@@ -163,7 +162,7 @@ impl PeerIdentity {
         }
     }
 
-    /// The proved local principal, if the kernel is what vouched.
+    /// Returns the local principal if the peer was authenticated by its kernel credentials.
     pub const fn local(&self) -> Option<LocalPrincipal> {
         match self {
             Self::Key(_) => None,
@@ -192,13 +191,13 @@ impl fmt::Display for PeerIdentity {
     }
 }
 
-/// What the transport verified. See [`PeerIdentity`].
+/// Result of the transport's authentication. See [`PeerIdentity`].
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum TransportProof {
-    /// CertificateVerify was checked under this key.
+    /// The peer's CertificateVerify was verified with this key.
     HandshakeKey(Fingerprint),
-    /// `SO_PEERCRED` said so.
+    /// Credentials from `SO_PEERCRED`.
     KernelPrincipal(LocalPrincipal),
 }
 
@@ -219,9 +218,9 @@ mod tests {
 
     const TEXT: &str = "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
 
-    /// The digest of the ASCII text `test`, a public constant.
+    /// `TEXT` is the SHA-256 digest of the string `test`.
     #[test]
-    fn ad_4_text_form_round_trips_and_prints_lower_case() {
+    fn text_form_round_trips_and_prints_lower_case() {
         let fingerprint: Fingerprint = TEXT.parse().unwrap();
         assert_eq!(fingerprint, Fingerprint::of_spki(b"test"));
         assert_eq!(fingerprint.to_string(), TEXT);
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn ad_4_anything_else_is_an_invalid_fingerprint() {
+    fn malformed_fingerprints_are_rejected() {
         assert!(TEXT.parse::<Fingerprint>().is_ok());
         let upper_prefix = TEXT.replace("sha256", "SHA256");
         let long = format!("{TEXT}0");
@@ -247,13 +246,16 @@ mod tests {
             &plus,
             "sha1:9f86",
         ] {
-            let got = bad.parse::<Fingerprint>();
-            assert!(matches!(got, Err(Error::InvalidFingerprint(_))), "{bad:?}");
+            let result = bad.parse::<Fingerprint>();
+            assert!(
+                matches!(result, Err(Error::InvalidFingerprint(_))),
+                "{bad:?}"
+            );
         }
     }
 
     #[test]
-    fn a_proof_is_one_kind_only() {
+    fn identity_is_either_key_or_local() {
         let fingerprint = Fingerprint::of_spki(b"k");
         let principal = LocalPrincipal {
             uid: 1,

@@ -1,26 +1,26 @@
-//! Levels a cursor reports and how often it does. [wire 14]
+//! Cursor levels and report modes. See `docs/wire-protocol.md#cursors`.
 
 use std::cmp::Ordering;
 
 use crate::guarantee::{Acknowledgement, wire_levels};
 
-/// A level a cursor names: one of weida's own, or a stage of the application.
+/// The processing stage that a cursor reports: a standard level or an application-defined one.
 ///
-/// The space is open: 0..=5 are [`Acknowledgement`], 16 and above are carried and never
-/// interpreted, 6..=15 are reserved and a violation on the wire.
+/// Wire values 0..=5 are [`Acknowledgement`] levels. Values from 16 are application-defined and not
+/// interpreted. Values 6..=15 are reserved; receiving one is a protocol violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CursorLevel {
-    /// A level this version defines.
+    /// A standard acknowledgement level.
     Known(Acknowledgement),
     /// An application stage, at least [`Self::APPLICATION_FLOOR`].
     Application(u64),
 }
 
 impl CursorLevel {
-    /// First wire value an application may name.
+    /// Lowest wire value of an application-defined level.
     pub const APPLICATION_FLOOR: u64 = 16;
 
-    /// The wire value.
+    /// Returns the wire value.
     pub const fn to_wire(self) -> u64 {
         match self {
             Self::Known(level) => level.to_wire(),
@@ -28,7 +28,7 @@ impl CursorLevel {
         }
     }
 
-    /// The level of a wire value; `None` in the reserved range.
+    /// Converts a wire value. Returns `None` for the reserved range.
     pub const fn from_wire(value: u64) -> Option<Self> {
         if value >= Self::APPLICATION_FLOOR {
             return Some(Self::Application(value));
@@ -39,7 +39,7 @@ impl CursorLevel {
         }
     }
 
-    /// An application stage; `None` below the floor, which is not an application's to name.
+    /// Creates an application-defined level. Returns `None` below [`Self::APPLICATION_FLOOR`].
     pub const fn application(value: u64) -> Option<Self> {
         if value >= Self::APPLICATION_FLOOR {
             Some(Self::Application(value))
@@ -62,16 +62,16 @@ impl PartialOrd for CursorLevel {
 }
 
 impl Ord for CursorLevel {
-    /// By wire value, which is the order the wire demands.
+    /// Compares by wire value, the order in which levels must be encoded.
     fn cmp(&self, other: &Self) -> Ordering {
         self.to_wire().cmp(&other.to_wire())
     }
 }
 
 wire_levels! {
-    /// How often a reporter emits a record. Two shapes of one report, not two strengths.
+    /// How often a reporter sends cursor records. Neither mode is a stronger guarantee.
     ReportMode {
-        /// As the level advances, at the reporter's own granularity.
+        /// Whenever the level advances, at a granularity that the reporter chooses.
         Progress = 0,
         /// One record per level, at the end.
         FinalOnly = 1,
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wire_14_level_space() {
+    fn reserved_levels_are_rejected() {
         for value in 0..40 {
             let level = CursorLevel::from_wire(value);
             assert_eq!(level.is_none(), (6..=15).contains(&value), "{value}");

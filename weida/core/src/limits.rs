@@ -1,8 +1,8 @@
-//! Bounds of one connection; every one names what a remote could grow. [wire 18]
+//! Per-connection limits on the resources that a remote peer can consume. See `docs/limits.md`.
 
 use std::time::Duration;
 
-/// What `datagram_receive_bytes` is set to where flows are switched on: 64 KiB.
+/// Suggested `datagram_receive_bytes` when datagram flows are enabled: 64 KiB.
 pub const DEFAULT_DATAGRAM_RECEIVE_BYTES: usize = 65_536;
 
 /// Resource limits of one connection.
@@ -10,60 +10,63 @@ pub const DEFAULT_DATAGRAM_RECEIVE_BYTES: usize = 65_536;
 pub struct Limits {
     /// Largest frame header a peer may send, in bytes; advertised in HELLO. Default 16 KiB.
     pub max_header_bytes: u64,
-    /// One-way streams a peer may have open. Default 2048.
+    /// Maximum concurrent unidirectional streams opened by the peer. Default 2048.
     pub max_concurrent_uni_streams: u32,
-    /// Exchanges a peer may have open. Default 1024.
+    /// Maximum concurrent bidirectional streams (requests) opened by the peer. Default 1024.
     pub max_concurrent_bidi_streams: u32,
-    /// Unread bytes per stream. Default 1 MiB.
+    /// Flow control window of each stream, in bytes. Default 1 MiB.
     pub stream_receive_window: u64,
-    /// Unread bytes per connection. Default 16 MiB.
+    /// Flow control window of the connection, in bytes. Default 16 MiB.
     pub connection_receive_window: u64,
-    /// Interval of keep-alive packets; only a dialler sends them. Default 10 s.
+    /// Interval of keep-alive packets, which only the client sends. Default 10 s.
     pub keep_alive: Duration,
-    /// Silence after which the connection is lost; the smaller of both sides holds. Default 30 s.
+    /// Idle timeout. The smaller of the two peers' values applies. Default 30 s.
     pub idle_timeout: Duration,
-    /// Wait for the peer's HELLO, in milliseconds. Default 10 000.
+    /// Timeout for the peer's HELLO, in milliseconds. Default 10 000.
     pub hello_timeout_ms: u64,
-    /// Filters a peer may hold over all paths. Default 256.
+    /// Maximum subscriptions of the peer across all paths. Default 256.
     pub max_subscriptions: usize,
-    /// Payload bytes queued for one subscriber; also the largest whole publish. Default 8 MiB.
+    /// Maximum payload bytes queued for one subscriber. Also limits the size of a buffered
+    /// (non-streaming) publish. Default 8 MiB.
     pub subscriber_buffer_bytes: usize,
-    /// Ordering scopes, drop-table topics and segment topics tracked. Default 1024.
+    /// Maximum entries in each of the tables of ordering scopes, per-topic drop counts and segment
+    /// topics. Default 1024.
     pub max_sequence_scopes: usize,
-    /// Transfers held for reassembly. Default 256.
+    /// Maximum out-of-order transfers buffered for reassembly. Default 256.
     pub max_reorder_hold: usize,
-    /// Live local-socket streams; each is a file descriptor. As many more of one peer
-    /// may wait to be served, and as many may be parked by it. Default 255.
+    /// Maximum open Unix socket streams; each uses a file descriptor. The same limit applies to a
+    /// peer's pending streams and to its parked connections. Default 255.
     pub max_local_streams: usize,
-    /// Connections a subscriber parks at a local-socket peer; what it is let park is
-    /// bounded there by `max_local_streams`. Default 8.
+    /// Number of spare connections that a subscriber parks at a Unix socket server. The server
+    /// limits them with `max_local_streams`. Default 8.
     pub max_parked_reverse: usize,
-    /// Identities remembered for bounded deduplication. Default 4096.
+    /// Maximum message IDs stored for bounded deduplication. Default 4096.
     pub max_dedup_entries: usize,
-    /// Unread datagram bytes; 0 switches flows off, and is the default.
+    /// Size of the datagram receive buffer, in bytes. The default, 0, disables datagram flows.
     pub datagram_receive_bytes: usize,
-    /// Datagram bytes queued for sending. Default 64 KiB.
+    /// Size of the datagram send buffer, in bytes. Default 64 KiB.
     pub datagram_send_bytes: usize,
     /// Whether path reports are exchanged (capability 2). Default off.
     pub path_report: bool,
-    /// Inbound flows that are live or wait to be accepted. Default 64.
+    /// Maximum incoming flows, including those not yet accepted. Default 64.
     pub max_flows: usize,
-    /// Unread bytes per inbound flow. Default 16 KiB.
+    /// Maximum unread bytes per incoming flow. Default 16 KiB.
     pub flow_queue_bytes: usize,
-    /// Bytes held for flow ids that have no flow yet. Default 4 KiB.
+    /// Maximum bytes buffered for datagrams that arrive before their flow's header. Default 4 KiB.
     pub flow_early_bytes: usize,
-    /// How long such bytes are held. Default 1 s.
+    /// How long such early datagrams are buffered. Default 1 s.
     pub flow_early_hold: Duration,
     /// Congestion controller. Default CUBIC.
     pub congestion: Congestion,
-    /// Time a stream has for its preamble, and again for its header, in milliseconds. Default 10 000.
+    /// Timeout for a stream's preamble, and separately for its header, in milliseconds. Default
+    /// 10 000.
     pub header_timeout_ms: u64,
-    /// Streams that read their frame head at once; at least one. Default 64.
+    /// Maximum streams whose headers are read concurrently; 0 is treated as 1. Default 64.
     pub max_header_streams: usize,
 }
 
 impl Limits {
-    /// Streams that may read a frame head at once, never fewer than one.
+    /// Returns the number of streams whose headers may be read concurrently, at least 1.
     pub const fn header_slots(&self) -> usize {
         if self.max_header_streams == 0 {
             1
@@ -72,22 +75,22 @@ impl Limits {
         }
     }
 
-    /// The most raw header bytes one connection can make this side hold.
+    /// Returns the maximum number of header bytes buffered for one connection.
     pub const fn worst_case_header_memory(&self) -> u64 {
         (self.header_slots() as u64).saturating_mul(self.max_header_bytes)
     }
 
-    /// Time a peer has for its HELLO.
+    /// Returns the timeout for the peer's HELLO.
     pub const fn hello_timeout(&self) -> Duration {
         Duration::from_millis(self.hello_timeout_ms)
     }
 
-    /// Time a stream has for its preamble, and again for its header.
+    /// Returns the timeout for a stream's preamble, which applies separately to its header.
     pub const fn header_timeout(&self) -> Duration {
         Duration::from_millis(self.header_timeout_ms)
     }
 
-    /// Whether datagram flows are on (capability 1).
+    /// Returns `true` if datagram flows (capability 1) are enabled.
     pub const fn flows_enabled(&self) -> bool {
         self.datagram_receive_bytes > 0
     }
@@ -141,9 +144,8 @@ pub enum Congestion {
 mod tests {
     use super::*;
 
-    /// [wire 18] and runtime section 15.2, value by value.
     #[test]
-    fn every_default_is_pinned() {
+    fn defaults_match_the_documented_values() {
         let limits = Limits::default();
         let numbers = [
             limits.max_header_bytes,
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_always_reads_one_head() {
+    fn header_slots_is_at_least_one() {
         let limits = Limits {
             max_header_streams: 0,
             ..Limits::default()

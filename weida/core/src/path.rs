@@ -1,17 +1,17 @@
-//! Endpoint paths: opaque, exact names of endpoints. [weida AD-1]
+//! Endpoint paths: opaque names that are matched exactly.
 
 use std::{borrow::Borrow, fmt, ops::Deref};
 
 use crate::{addr::validate_endpoint_path, error::Error, text::Text};
 
-/// A checked endpoint path: `/` first, 1 to 512 bytes, no byte below 0x20; cloning shares the text.
+/// A validated endpoint path: starts with `/`, 1 to 512 bytes, no byte below 0x20. Cheap to clone.
 ///
-/// Everything else is allowed and means nothing: `*`, `..`, `%20` are plain bytes.
+/// `*`, `..` and `%20` have no special meaning.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EndpointPath(Text);
 
 impl EndpointPath {
-    /// Checks the rules of a local path and takes the text over.
+    /// Validates `text` and creates a path.
     ///
     /// # Errors
     ///
@@ -22,12 +22,12 @@ impl EndpointPath {
         Ok(Self(text))
     }
 
-    /// The path as text.
+    /// Returns the path as a string slice.
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
 
-    /// The shared text inside.
+    /// Returns the underlying [`Text`].
     pub fn into_text(self) -> Text {
         self.0
     }

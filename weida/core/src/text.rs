@@ -1,4 +1,4 @@
-//! Immutable text that is cheap to clone and to cut out of a larger piece.
+//! An immutable string that is cheap to clone.
 
 use std::{borrow::Borrow, cmp::Ordering, fmt, hash, ops::Deref, sync::Arc};
 
@@ -18,7 +18,7 @@ impl Text {
         Self(Repr::Static(text))
     }
 
-    /// The text itself.
+    /// Returns the text as a string slice.
     pub fn as_str(&self) -> &str {
         match &self.0 {
             Repr::Static(text) => text,

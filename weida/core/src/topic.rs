@@ -1,30 +1,31 @@
-//! Topics: opaque `.`-separated labels, never patterns. [wire 12]
+//! Topics: strings of `.`-separated segments. See `docs/wire-protocol.md#topics-and-filters`.
 
 use std::{borrow::Borrow, fmt, ops::Deref};
 
 use crate::{error::Error, text::Text};
 
-/// Longest topic, in bytes.
+/// Maximum length of a topic, in bytes.
 pub const MAX_TOPIC_BYTES: usize = 256;
 
-/// A topic of at most [`MAX_TOPIC_BYTES`] bytes; cloning shares the text.
+/// A topic of at most [`MAX_TOPIC_BYTES`] bytes. Cheap to clone.
 ///
-/// Any UTF-8 within the cap is a topic, the empty text included. `*` and `#` are plain bytes.
+/// Any UTF-8 string within the limit is valid, including the empty string. `*` and `#` have no
+/// special meaning.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Topic(Text);
 
-/// A text is too long to be a topic.
+/// Error returned for a topic longer than [`MAX_TOPIC_BYTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("topic of {got_bytes} bytes exceeds the limit of {max_bytes}")]
 pub struct TopicTooLong {
-    /// Length of the refused text.
+    /// Length of the rejected topic.
     pub got_bytes: usize,
-    /// The cap, [`MAX_TOPIC_BYTES`].
+    /// Maximum length, [`MAX_TOPIC_BYTES`].
     pub max_bytes: usize,
 }
 
 impl Topic {
-    /// Checks the cap and takes the text over.
+    /// Validates the length of `text` and creates a topic.
     ///
     /// # Errors
     ///
@@ -41,12 +42,12 @@ impl Topic {
         Ok(Self(text))
     }
 
-    /// The topic as text.
+    /// Returns the topic as a string slice.
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
 
-    /// The shared text inside.
+    /// Returns the underlying [`Text`].
     pub fn into_text(self) -> Text {
         self.0
     }
@@ -56,7 +57,7 @@ impl TryFrom<&str> for Topic {
     type Error = TopicTooLong;
 
     fn try_from(text: &str) -> Result<Self, TopicTooLong> {
-        // Checked before the copy, so that a refused text costs nothing.
+        // Check first, so that an oversized string is not copied.
         if text.len() > MAX_TOPIC_BYTES {
             return Err(TopicTooLong {
                 got_bytes: text.len(),
@@ -112,21 +113,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cap_is_256_bytes() {
+    fn topic_is_limited_to_256_bytes() {
         assert!(Topic::new("x".repeat(256)).is_ok());
-        let refused = TopicTooLong {
+        let too_long = TopicTooLong {
             got_bytes: 257,
             max_bytes: 256,
         };
-        assert_eq!(Topic::new("x".repeat(257)), Err(refused));
-        assert_eq!(Topic::try_from("x".repeat(257).as_str()), Err(refused));
-        // Bytes count, not characters.
+        assert_eq!(Topic::new("x".repeat(257)), Err(too_long));
+        assert_eq!(Topic::try_from("x".repeat(257).as_str()), Err(too_long));
+        // The limit is in bytes, not characters.
         assert!(Topic::new("Ä".repeat(128)).is_ok());
         assert!(Topic::new("Ä".repeat(129)).is_err());
     }
 
     #[test]
-    fn empty_and_starred_topics_are_plain_text() {
+    fn empty_topic_and_wildcard_characters_are_valid() {
         assert_eq!(Topic::new("").unwrap().as_str(), "");
         assert_eq!(Topic::new("px.*").unwrap().as_str(), "px.*");
     }

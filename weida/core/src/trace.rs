@@ -1,13 +1,13 @@
-//! W3C trace context, carried and never made up. [wire 8.2]
+//! W3C Trace Context. weida propagates a trace context but never generates one.
 
 use std::fmt;
 
 use crate::hex::Hex;
 use crate::identity::hex_digit;
 
-/// Longest `traceparent` on the wire, in bytes.
+/// Maximum length of a `traceparent` on the wire, in bytes.
 pub const MAX_TRACEPARENT_BYTES: usize = 128;
-/// Longest `tracestate` on the wire, in bytes.
+/// Maximum length of a `tracestate` on the wire, in bytes.
 pub const MAX_TRACESTATE_BYTES: usize = 512;
 /// The `sampled` bit of [`TraceContext::flags`].
 pub const FLAG_SAMPLED: u8 = 0x01;
@@ -15,21 +15,22 @@ pub const FLAG_SAMPLED: u8 = 0x01;
 /// A W3C `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TraceContext {
-    /// Trace id, never all zero when it was parsed or checked.
+    /// Trace ID. The constructors reject all zeros.
     pub trace_id: [u8; 16],
-    /// Span id of the sender, never all zero when it was parsed or checked.
+    /// Span ID of the sender. The constructors reject all zeros.
     pub span_id: [u8; 8],
     /// Flags; bit 0 is `sampled`.
     pub flags: u8,
 }
 
-/// Why a text is not a `traceparent`. Never a violation: an unparsable one counts as absent.
+/// Error parsing a `traceparent`. Receivers treat an invalid value as absent, not as a protocol
+/// violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TraceError {
     /// Not 55 bytes.
     #[error("traceparent must be 55 bytes long")]
     Length,
-    /// Hyphens are not where they belong.
+    /// The hyphens are misplaced.
     #[error("traceparent must have hyphens at offsets 2, 35 and 52")]
     Layout,
     /// A byte is not a lowercase hex digit.
@@ -44,7 +45,7 @@ pub enum TraceError {
 }
 
 impl TraceContext {
-    /// A context from raw ids; `None` if either is all zero.
+    /// Creates a context from raw IDs. Returns `None` if either is all zeros.
     pub const fn new(trace_id: [u8; 16], span_id: [u8; 8], flags: u8) -> Option<Self> {
         if u128::from_ne_bytes(trace_id) == 0 || u64::from_ne_bytes(span_id) == 0 {
             return None;
@@ -60,46 +61,46 @@ impl TraceContext {
     ///
     /// # Errors
     ///
-    /// [`TraceError`] with the first rule that is broken.
+    /// Returns a [`TraceError`] if the value is malformed.
     pub fn parse_traceparent(value: &str) -> Result<Self, TraceError> {
         let bytes: &[u8; 55] = value
             .as_bytes()
             .try_into()
             .map_err(|_| TraceError::Length)?;
-        if [2, 35, 52].iter().any(|&at| bytes[at] != b'-') {
+        if [2, 35, 52].iter().any(|&index| bytes[index] != b'-') {
             return Err(TraceError::Layout);
         }
-        let [version] = hex(&bytes[..2])?;
-        let trace_id = hex(&bytes[3..35])?;
-        let span_id = hex(&bytes[36..52])?;
-        let [flags] = hex(&bytes[53..])?;
+        let [version] = parse_hex(&bytes[..2])?;
+        let trace_id = parse_hex(&bytes[3..35])?;
+        let span_id = parse_hex(&bytes[36..52])?;
+        let [flags] = parse_hex(&bytes[53..])?;
         if version == 0xFF {
             return Err(TraceError::ForbiddenVersion);
         }
         Self::new(trace_id, span_id, flags).ok_or(TraceError::ZeroId)
     }
 
-    /// The version 00 text, 55 bytes.
+    /// Formats the context as a version 00 `traceparent` of 55 bytes.
     pub fn to_traceparent(&self) -> String {
         self.to_string()
     }
 
-    /// Trace id as 32 lowercase hex digits.
+    /// Returns the trace ID as 32 lowercase hex digits.
     pub fn trace_id_hex(&self) -> String {
         Hex(&self.trace_id).to_string()
     }
 
-    /// Span id as 16 lowercase hex digits.
+    /// Returns the span ID as 16 lowercase hex digits.
     pub fn span_id_hex(&self) -> String {
         Hex(&self.span_id).to_string()
     }
 
-    /// Whether the `sampled` flag is set.
+    /// Returns `true` if the `sampled` flag is set.
     pub const fn is_sampled(&self) -> bool {
         self.flags & FLAG_SAMPLED != 0
     }
 
-    /// The same trace under another span; `None` for an all-zero span id.
+    /// Returns a copy with a different span ID, or `None` if `span_id` is all zeros.
     pub const fn with_span_id(&self, span_id: [u8; 8]) -> Option<Self> {
         Self::new(self.trace_id, span_id, self.flags)
     }
@@ -117,7 +118,8 @@ impl fmt::Display for TraceContext {
     }
 }
 
-/// As much of a `tracestate` as fits [`MAX_TRACESTATE_BYTES`]: whole entries, from the left. `None` when not even the first one does.
+/// Truncates a `tracestate` to the leading entries that fit in [`MAX_TRACESTATE_BYTES`]. Returns
+/// `None` if the first entry is too long.
 ///
 /// ```
 /// use weida_core::trace::fit_tracestate;
@@ -134,12 +136,12 @@ pub fn fit_tracestate(state: &str) -> Option<&str> {
     state.get(..head.iter().rposition(|byte| *byte == b',')?)
 }
 
-fn hex<const N: usize>(digits: &[u8]) -> Result<[u8; N], TraceError> {
+fn parse_hex<const N: usize>(digits: &[u8]) -> Result<[u8; N], TraceError> {
     let mut bytes = [0; N];
     for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        let digit = |at: usize| {
-            hex_digit(pair[at])
-                .filter(|_| !pair[at].is_ascii_uppercase())
+        let digit = |index: usize| {
+            hex_digit(pair[index])
+                .filter(|_| !pair[index].is_ascii_uppercase())
                 .ok_or(TraceError::NotHex)
         };
         *byte = digit(0)? << 4 | digit(1)?;
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_has_its_error() {
+    fn malformed_traceparents_are_rejected() {
         let parse = TraceContext::parse_traceparent;
         assert!(parse(TEXT).is_ok());
         assert_eq!(parse(&TEXT[1..]), Err(TraceError::Length));

@@ -1,16 +1,16 @@
-//! The one-pass matcher against the plainest recursive reading of the grammar. [wire 12]
+//! Property tests that compare the filter matcher with a naive recursive implementation.
 
 use proptest::prelude::*;
 use weida_core::filter;
 
-/// Segments against segments, straight from the text of the rule.
+/// Reference implementation of filter matching.
 fn naive(topic: &[&str], filter: &[&str]) -> bool {
     match (filter.split_first(), topic.split_first()) {
         (Some((&"#", [])), _) => true,
         (None, None) => true,
         (Some((&"*", filter)), Some((_, topic))) => naive(topic, filter),
-        (Some((wanted, filter)), Some((segment, topic))) => {
-            wanted == segment && naive(topic, filter)
+        (Some((pattern, filter)), Some((segment, topic))) => {
+            pattern == segment && naive(topic, filter)
         }
         (None, Some(_)) | (Some(_), None) => false,
     }
@@ -45,22 +45,20 @@ proptest! {
         prop_assert_eq!(filter::matches(&topic, &filter), expected);
     }
 
-    /// An exact filter selects its own text and nothing else.
     #[test]
     fn a_filter_without_wildcards_is_equality(topic in segments(), filter in segments()) {
         prop_assume!(!filter.is_empty());
         prop_assert_eq!(filter::matches(&topic, &filter), topic == filter);
     }
 
-    /// Any text is a filter or an error, and matching it never panics.
     #[test]
-    fn validate_and_match_are_total(topic in ".{0,40}", filter in "[*#.a-c]{0,40}") {
-        let by_rule = filter.split('.').enumerate().all(|(at, segment)| {
+    fn arbitrary_input_never_panics(topic in ".{0,40}", filter in "[*#.a-c]{0,40}") {
+        let is_valid = filter.split('.').enumerate().all(|(index, segment)| {
             segment == "*"
-                || (segment == "#" && at + 1 == filter.split('.').count())
+                || (segment == "#" && index + 1 == filter.split('.').count())
                 || !segment.contains(['*', '#'])
         });
-        prop_assert_eq!(filter::validate(&filter).is_ok(), by_rule);
+        prop_assert_eq!(filter::validate(&filter).is_ok(), is_valid);
         let _: bool = filter::matches(&topic, &filter);
     }
 }

@@ -1,6 +1,6 @@
-//! Header cost per message: what a 64-byte push pays besides its payload.
+//! Benchmarks of header encoding and decoding, the fixed cost of each message.
 //!
-//! Aims on a desktop core: 60 ns to decode the smallest initiating header, 100 ns to encode one.
+//! Targets on a desktop core: 60 ns to decode a minimal DATA header, 100 ns to encode one.
 
 use std::hint::black_box;
 
@@ -39,46 +39,46 @@ fn frame(header: &DataHeader<'_>) -> Vec<u8> {
     out
 }
 
-fn headers(bench: &mut Criterion) {
+fn headers(criterion: &mut Criterion) {
     for (name, header) in [
         ("minimal", minimal()),
         ("published", published()),
         ("traced", traced()),
     ] {
         let bytes = frame(&header);
-        let at = bytes.len() - {
+        let header_start = bytes.len() - {
             let mut map = Vec::new();
             weida_protocol::FrameHeader::encode(&header, &mut map).expect("the header is legal");
             map.len()
         };
-        bench.bench_function(&format!("decode/{name}"), |run| {
-            run.iter(|| DataHeader::decode(black_box(&bytes[at..])));
+        criterion.bench_function(&format!("decode/{name}"), |bencher| {
+            bencher.iter(|| DataHeader::decode(black_box(&bytes[header_start..])));
         });
-        bench.bench_function(&format!("decode_frame/{name}"), |run| {
-            run.iter(|| decode_head(black_box(&bytes), 16_384));
+        criterion.bench_function(&format!("decode_frame/{name}"), |bencher| {
+            bencher.iter(|| decode_head(black_box(&bytes), 16_384));
         });
         let mut out = Vec::with_capacity(1024);
-        bench.bench_function(&format!("encode_frame/{name}"), |run| {
-            run.iter(|| {
+        criterion.bench_function(&format!("encode_frame/{name}"), |bencher| {
+            bencher.iter(|| {
                 out.clear();
                 encode_frame(FrameKind::Data, black_box(&header), &mut out)
             });
         });
     }
     let chunk = Bytes::from([frame(&minimal()), vec![0; 64]].concat());
-    bench.bench_function("feed/minimal", |run| {
-        run.iter(|| HeadDecoder::new(16_384).feed(&mut black_box(chunk.clone())));
+    criterion.bench_function("feed/minimal", |bencher| {
+        bencher.iter(|| HeadDecoder::new(16_384).feed(&mut black_box(chunk.clone())));
     });
     let mut out = Vec::with_capacity(1024);
-    bench.bench_function("encode_frame/subscribe", |run| {
-        run.iter(|| {
+    criterion.bench_function("encode_frame/subscribe", |bencher| {
+        bencher.iter(|| {
             out.clear();
             let header = SubscriptionHeader::new(black_box("/md"), black_box("px.*"));
             encode_frame(FrameKind::Subscribe, &header, &mut out)
         });
     });
-    bench.bench_function("filter/match", |run| {
-        run.iter(|| {
+    criterion.bench_function("filter/match", |bencher| {
+        bencher.iter(|| {
             filter::matches(
                 black_box("plant.7.line.3.temp"),
                 black_box("plant.*.line.#"),

@@ -1,33 +1,37 @@
-//! Datagrams: what a DATAGRAM frame carries, a radio's segment inside it, and the records that
-//! stand in for both on a local transport. [wire 15.2, 15.3, 20.5]
+//! Encoding of flow datagrams.
+//!
+//! Over QUIC, each datagram is prefixed with its flow ID. Local transports send datagrams as
+//! length-prefixed records on the FLOW stream instead. In the radio/dish pattern, the payload
+//! starts with a segment number. See `docs/wire-protocol.md#flows-and-datagrams`.
 //!
 //! ```text
-//! DATAGRAM frame    varint flow    | payload
-//! local FLOW stream varint length  | payload | varint length | payload ... FIN
-//! payload of a dish varint segment | bytes
+//! DATAGRAM frame     varint flow    | payload
+//! local FLOW stream  varint length  | payload | varint length | payload ... FIN
+//! radio/dish payload varint segment | bytes
 //! ```
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
 use crate::{error::EncodeError, frame::Decoded, varint};
 
-/// Largest datagram a local transport carries in one record, in bytes. [wire 20.5]
+/// Maximum size of a datagram on a local transport, in bytes.
 pub const LOCAL_MAX_DATAGRAM: usize = 1200;
 
-/// The prefix of a flow's datagrams in a fixed buffer, and its length.
+/// Encodes a flow ID as a datagram prefix. Returns the buffer and the number of bytes used.
 ///
 /// # Errors
 ///
-/// [`EncodeError::VarintRange`] above 2^62 - 1, which a counter never reaches.
+/// [`EncodeError::VarintRange`] if `flow` exceeds 2^62 - 1.
 pub fn flow_prefix(flow: u64) -> Result<([u8; varint::MAX_ENCODED_LEN], usize), EncodeError> {
     let mut prefix = [0; varint::MAX_ENCODED_LEN];
     varint::encode_varint(flow, &mut prefix.as_mut_slice())?;
     Ok((prefix, varint::varint_len(flow)))
 }
 
-/// Flow id and payload of a received datagram.
+/// Splits a received datagram into flow ID and payload.
 ///
-/// `None` when it ends inside the id: dropped and counted like an unknown flow, no error.
+/// Returns `None` if the ID is truncated. This is not a protocol violation: the receiver drops and
+/// counts the datagram, as for an unknown flow.
 pub fn split_flow_datagram(datagram: &[u8]) -> Option<(u64, &[u8])> {
     match varint::decode_varint(datagram) {
         Decoded::Value { value, consumed } => Some((value, datagram.get(consumed..)?)),
@@ -35,22 +39,22 @@ pub fn split_flow_datagram(datagram: &[u8]) -> Option<(u64, &[u8])> {
     }
 }
 
-/// A radio's datagram as a flow carries it: its segment number and its bytes. [wire 15.3]
+/// Encodes a radio datagram: the segment number followed by the payload.
 ///
 /// # Errors
 ///
 /// [`EncodeError::VarintRange`] for a number above 2^62 - 1.
 pub fn segment_datagram(segment: u64, payload: &[u8]) -> Result<Bytes, EncodeError> {
-    let room = varint::MAX_ENCODED_LEN.saturating_add(payload.len());
-    let mut datagram = BytesMut::with_capacity(room);
+    let capacity = varint::MAX_ENCODED_LEN.saturating_add(payload.len());
+    let mut datagram = BytesMut::with_capacity(capacity);
     varint::encode_varint(segment, &mut datagram)?;
     datagram.put_slice(payload);
     Ok(datagram.freeze())
 }
 
-/// Segment number and bytes of what a dish's flow carried; without a copy.
+/// Splits a radio datagram into segment number and payload without copying.
 ///
-/// `None` when it ends inside the number.
+/// Returns `None` if the segment number is truncated.
 pub fn split_segment_datagram(mut datagram: Bytes) -> Option<(u64, Bytes)> {
     match varint::decode_varint(&datagram) {
         Decoded::Value { value, consumed } => {
@@ -79,34 +83,35 @@ pub fn encode_datagram_record(payload: &[u8], out: &mut impl BufMut) -> Result<(
     Ok(())
 }
 
-/// A record longer than [`LOCAL_MAX_DATAGRAM`]: a violation.
+/// Error for a record longer than [`LOCAL_MAX_DATAGRAM`], which is a protocol violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("datagram record of {got_bytes} bytes exceeds the limit of {LOCAL_MAX_DATAGRAM}")]
 pub struct RecordTooLong {
-    /// Its length as announced.
+    /// Declared length of the record.
     pub got_bytes: u64,
 }
 
-/// Takes the records of a local FLOW stream apart, whatever the reads they arrive in.
+/// Incremental decoder for the records of a local FLOW stream.
 ///
-/// It holds what was fed and not taken: with every whole record taken out, at most one that is
-/// not whole.
+/// Once all complete records have been taken, it buffers at most one partial record.
 #[derive(Clone, Debug, Default)]
 pub struct DatagramRecords {
     buffer: BytesMut,
 }
 
 impl DatagramRecords {
-    /// Adds what was read.
+    /// Appends received bytes to the buffer.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole record, a copy that keeps nothing else alive; `None` wants more bytes.
+    /// Returns the next complete record, or `None` if more input is needed. The record is copied so
+    /// that it does not keep the buffer alive.
     ///
     /// # Errors
     ///
-    /// [`RecordTooLong`], as soon as the length is there, and again for every later call.
+    /// Returns [`RecordTooLong`] as soon as the length prefix is available, and on every later
+    /// call.
     pub fn take(&mut self) -> Result<Option<Bytes>, RecordTooLong> {
         let Decoded::Value { value, consumed } = varint::decode_varint(&self.buffer) else {
             return Ok(None);
@@ -126,12 +131,13 @@ impl DatagramRecords {
         Ok(Some(record))
     }
 
-    /// Whether the stream ended inside a record: a violation.
-    pub fn is_cut(&self) -> bool {
+    /// Returns `true` if undecoded bytes remain. At the end of the stream, this is a protocol
+    /// violation.
+    pub fn has_partial_record(&self) -> bool {
         !self.buffer.is_empty()
     }
 
-    /// Bytes held.
+    /// Returns the number of buffered bytes.
     pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }

@@ -1,11 +1,11 @@
-//! What a peer did wrong, and what this side may not write.
+//! Decoding and encoding errors.
 
 use weida_core::{Error, FilterError, GuaranteeError, codes};
 
-/// Why bytes of a peer are refused. Every variant is a violation of the wire protocol.
+/// A violation of the wire protocol by the peer.
 ///
-/// On a stream a peer opened it closes the connection; on the reply half of an exchange it fails
-/// that exchange only. [wire 17]
+/// On a stream opened by the peer, the error closes the connection. On a reply stream, it fails
+/// only that request. See `docs/wire-protocol.md#malformed-input`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
@@ -15,30 +15,30 @@ pub enum DecodeError {
         /// The byte found.
         got: u8,
     },
-    /// A frame kind this version does not define; kinds are never skipped.
+    /// An undefined frame kind. Unknown kinds are never skipped.
     #[error("unknown frame kind {kind}")]
     UnknownKind {
         /// The kind byte.
         kind: u8,
     },
-    /// A frame kind stands where it may not.
+    /// A frame kind that is not allowed on this type of stream.
     #[error("frame kind {kind} is not allowed on this stream")]
     MisplacedKind {
         /// The kind byte.
         kind: u8,
     },
-    /// A header is announced longer than this side accepts.
+    /// The declared header length exceeds the local limit.
     #[error("header of {header_bytes} bytes exceeds the limit of {max_bytes}")]
     HeaderTooLarge {
-        /// Announced length.
+        /// Declared length.
         header_bytes: u64,
-        /// The local cap.
+        /// The local limit.
         max_bytes: u64,
     },
     /// A stream ended before its preamble was complete.
     #[error("stream ends inside the preamble")]
     EndInsidePreamble,
-    /// A stream of records ended inside one.
+    /// A stream ended in the middle of a record.
     #[error("stream ends inside a record")]
     EndInsideRecord,
     /// A header is not a CBOR map.
@@ -47,7 +47,7 @@ pub enum DecodeError {
     /// Bytes that are not well-formed CBOR.
     #[error("malformed CBOR")]
     Malformed,
-    /// The header ends inside an item.
+    /// The header ends in the middle of an item.
     #[error("header ends inside an item")]
     Truncated,
     /// An indefinite-length item.
@@ -62,13 +62,13 @@ pub enum DecodeError {
     /// A map key is not an unsigned integer.
     #[error("map key is not an unsigned integer")]
     NonUintKey,
-    /// A key came twice in a row.
+    /// A key is repeated.
     #[error("duplicate key {key}")]
     DuplicateKey {
         /// The key.
         key: u64,
     },
-    /// A key is smaller than the one before.
+    /// A key is smaller than the previous one.
     #[error("key {key} is out of order")]
     UnorderedKey {
         /// The key.
@@ -80,83 +80,83 @@ pub enum DecodeError {
         /// The key.
         key: u64,
     },
-    /// A known key's value has another type.
+    /// The value of a known key has the wrong type.
     #[error("value of key {key} has the wrong type")]
     WrongType {
         /// The key.
         key: u64,
     },
-    /// A text is not UTF-8.
+    /// A string is not valid UTF-8.
     #[error("text of key {key} is not UTF-8")]
     NotUtf8 {
-        /// The key, of the outermost map.
+        /// The key in the outermost map.
         key: u64,
     },
-    /// A text is over its cap.
+    /// A string exceeds its length limit.
     #[error("text of key {key} has {got_bytes} bytes; the limit is {max_bytes}")]
     StringTooLong {
         /// The key.
         key: u64,
-        /// Announced length.
+        /// Declared length.
         got_bytes: usize,
-        /// The cap.
+        /// The limit.
         max_bytes: usize,
     },
-    /// A list is over its cap.
+    /// A list exceeds its length limit.
     #[error("list of key {key} has {got} items; the limit is {max}")]
     ListTooLong {
         /// The key.
         key: u64,
-        /// Announced item count.
+        /// Declared item count.
         got: usize,
-        /// The cap.
+        /// The limit.
         max: usize,
     },
-    /// A skipped value nests too deep.
+    /// The value of an unknown key is nested too deeply.
     #[error("skipped value nests deeper than {max} containers")]
     DepthExceeded {
-        /// The bound.
+        /// The nesting limit.
         max: usize,
     },
     /// Bytes follow the map inside the header or record.
     #[error("{bytes} trailing bytes after the map")]
     TrailingBytes {
-        /// How many.
+        /// Number of trailing bytes.
         bytes: usize,
     },
-    /// A value outside its enumeration.
+    /// An undefined enumeration value.
     #[error("unknown {dimension} value {value}")]
     UnknownLevel {
-        /// Which enumeration.
+        /// Name of the enumeration.
         dimension: &'static str,
         /// The value.
         value: u64,
     },
-    /// A guarantee set combines what excludes each other.
+    /// A guarantee set contains an invalid combination of levels.
     #[error("invalid guarantee set")]
     InvalidGuarantees(#[source] GuaranteeError),
-    /// A HELLO requires more than it offers itself.
+    /// A HELLO requires stronger guarantees than it offers.
     #[error("HELLO requires guarantees that it does not offer")]
     RequiredExceedsOffered,
-    /// A filter breaks the grammar.
+    /// A filter has invalid syntax.
     #[error("invalid filter")]
     InvalidFilter(#[source] FilterError),
-    /// A producer name is not 32 bytes.
+    /// A producer ID is not 32 bytes long.
     #[error("producer name must be 32 bytes, got {got_bytes}")]
     ProducerLength {
-        /// Announced length.
+        /// Declared length.
         got_bytes: usize,
     },
-    /// Levels are ordered without a report id.
+    /// Report levels are requested without a report ID.
     #[error("report levels without a report id")]
     ReportWithoutId,
-    /// A report id without levels.
+    /// A report ID is present without report levels.
     #[error("report id {report_id} without levels")]
     IdWithoutReport {
-        /// The id.
+        /// The report ID.
         report_id: u64,
     },
-    /// Report levels do not strictly ascend.
+    /// Report levels are not in strictly ascending order.
     #[error("report level {level} is not in ascending order")]
     LevelNotAscending {
         /// The level that is not above its predecessor.
@@ -180,18 +180,18 @@ pub enum DecodeError {
         /// The layer.
         layer: u8,
     },
-    /// A record is over its cap.
+    /// A record exceeds its length limit.
     #[error("record of {got_bytes} bytes exceeds the limit of {max_bytes}")]
     RecordTooLong {
-        /// Announced length.
+        /// Declared length.
         got_bytes: u64,
-        /// The cap.
+        /// The limit.
         max_bytes: usize,
     },
 }
 
 impl DecodeError {
-    /// The application code the connection is closed with.
+    /// Returns the application error code with which to close the connection.
     pub const fn close_code(&self) -> u64 {
         codes::PROTOCOL_VIOLATION
     }
@@ -200,37 +200,37 @@ impl DecodeError {
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Self {
         Self::Protocol(match error {
-            DecodeError::InvalidGuarantees(rule) => format!("{error}: {rule}"),
-            DecodeError::InvalidFilter(rule) => format!("{error}: {rule}"),
+            DecodeError::InvalidGuarantees(source) => format!("{error}: {source}"),
+            DecodeError::InvalidFilter(source) => format!("{error}: {source}"),
             _ => error.to_string(),
         })
     }
 }
 
-/// Why a header is not written: every conforming peer would close the connection over it.
+/// Error for a header that cannot be encoded because the peer would reject it.
 ///
-/// Nothing has been appended to the buffer when an encoder returns this.
+/// When an encoder returns this error, it has not modified the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// A text is over its cap.
+    /// A string exceeds its length limit.
     #[error("{field} of {got_bytes} bytes exceeds the limit of {max_bytes}")]
     TooLong {
-        /// Which field.
+        /// Name of the field.
         field: &'static str,
-        /// Its length.
+        /// Actual length.
         got_bytes: usize,
-        /// The cap.
+        /// The limit.
         max_bytes: usize,
     },
-    /// A list is over its cap.
+    /// A list exceeds its length limit.
     #[error("{got} {field} exceed the limit of {max}")]
     TooMany {
-        /// Which field.
+        /// Name of the field.
         field: &'static str,
         /// Item count.
         got: usize,
-        /// The cap.
+        /// The limit.
         max: usize,
     },
     /// The header is longer than the peer accepts.
@@ -238,13 +238,13 @@ pub enum EncodeError {
     HeaderTooLarge {
         /// Encoded length.
         header_bytes: usize,
-        /// What the peer's HELLO said.
+        /// The limit from the peer's HELLO.
         max_bytes: u64,
     },
-    /// A filter breaks the grammar.
+    /// A filter has invalid syntax.
     #[error("invalid filter")]
     InvalidFilter(#[source] FilterError),
-    /// Report levels and report id must come together.
+    /// Only one of the report levels and the report ID is set.
     #[error("report levels and report id must be set together")]
     ReportIdMismatch,
     /// A level in the reserved range 6..=15.
@@ -262,13 +262,13 @@ pub enum EncodeError {
     /// A layer without a segment.
     #[error("a layer needs a segment")]
     LayerWithoutSegment,
-    /// A guarantee set combines what excludes each other.
+    /// A guarantee set contains an invalid combination of levels.
     #[error("invalid guarantee set")]
     InvalidGuarantees(#[source] GuaranteeError),
     /// A HELLO must offer what it requires.
     #[error("HELLO requires guarantees that it does not offer")]
     RequiredExceedsOffered,
-    /// A number has no varint form.
+    /// A value is too large for a varint.
     #[error("{value} exceeds the varint maximum of 2^62-1")]
     VarintRange {
         /// The number.
@@ -277,14 +277,15 @@ pub enum EncodeError {
 }
 
 impl From<EncodeError> for Error {
-    /// What is too long or too many is a limit; what is wrong is a protocol error.
+    /// Maps size errors to [`Error::LimitExceeded`], and invalid values to protocol or negotiation
+    /// errors.
     fn from(error: EncodeError) -> Self {
         match error {
             EncodeError::TooLong { .. }
             | EncodeError::TooMany { .. }
             | EncodeError::HeaderTooLarge { .. } => Self::LimitExceeded(None),
-            EncodeError::InvalidFilter(rule) => rule.into(),
-            EncodeError::InvalidGuarantees(rule) => rule.into(),
+            EncodeError::InvalidFilter(source) => source.into(),
+            EncodeError::InvalidGuarantees(source) => source.into(),
             other => Self::Protocol(other.to_string()),
         }
     }

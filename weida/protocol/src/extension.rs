@@ -1,8 +1,8 @@
-//! Private keys of a DATA header, 64 and above. [wire 7.2], [weida S17-28]
+//! Extension keys of a DATA header: keys 64 and above.
 //!
-//! The protocol never allocates them and every peer that does not know one steps over it. Keys
-//! ascend, so they are the tail of the map: a decoded header keeps that tail as a slice and reads
-//! it only when somebody asks. A header without any pays nothing.
+//! The protocol never assigns these keys, and peers skip those that they do not recognize. Because
+//! keys are in ascending order, extensions form the end of the map. A decoded header keeps them as
+//! a byte slice and parses it on demand.
 
 use crate::{
     caps::{FIRST_EXTENSION_KEY, MAX_EXTENSION_ITEMS},
@@ -19,21 +19,22 @@ pub struct Extensions<'a> {
     pairs: usize,
 }
 
-/// Extension keys on their way into a header; canonical whatever the order of insertion.
+/// Owned extension keys for an outgoing header. The encoding is canonical regardless of insertion
+/// order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtensionsBuf {
     raw: Vec<u8>,
     pairs: usize,
 }
 
-/// A value that is not a list.
+/// A scalar extension value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtensionItem<'a> {
-    /// A number.
+    /// An unsigned integer.
     Uint(u64),
-    /// A text.
+    /// A UTF-8 string.
     Text(&'a str),
-    /// Bytes.
+    /// A byte string.
     Bytes(&'a [u8]),
 }
 
@@ -46,17 +47,17 @@ pub enum ExtensionValue<'a> {
     List(Vec<ExtensionItem<'a>>),
 }
 
-/// Why an extension is not taken.
+/// Error returned by [`ExtensionsBuf::insert`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExtensionError {
-    /// The key belongs to the protocol.
+    /// The key is reserved for the protocol.
     #[error("key {key} is reserved; extension keys start at 64")]
     ReservedKey {
         /// The key.
         key: u64,
     },
-    /// The key is set already.
+    /// The key is already set.
     #[error("key {key} is already set")]
     Duplicate {
         /// The key.
@@ -67,7 +68,7 @@ pub enum ExtensionError {
     ListTooLong {
         /// Item count.
         got: usize,
-        /// The cap.
+        /// The limit.
         max: usize,
     },
 }
@@ -75,31 +76,31 @@ pub enum ExtensionError {
 // === impl Extensions ===
 
 impl<'a> Extensions<'a> {
-    /// No extension at all.
+    /// The empty set of extensions.
     pub const NONE: Self = Self { raw: &[], pairs: 0 };
 
-    /// `raw` holds `pairs` pairs that a strict reader has stepped over already.
+    /// Wraps `pairs` key-value pairs that the CBOR reader has already validated.
     pub(crate) const fn from_checked(raw: &'a [u8], pairs: usize) -> Self {
         Self { raw, pairs }
     }
 
-    /// Pairs, also those whose value no [`ExtensionValue`] can hold.
+    /// Returns the number of keys, including those whose value is not a valid [`ExtensionValue`].
     pub const fn len(&self) -> usize {
         self.pairs
     }
 
-    /// Whether there is none.
+    /// Returns `true` if there are no extension keys.
     pub const fn is_empty(&self) -> bool {
         self.pairs == 0
     }
 
-    /// The value of `key`, if it is there and of a shape this build hands up.
+    /// Returns the value of `key`, or `None` if it is absent or has an unsupported type.
     pub fn get(&self, key: u64) -> Option<ExtensionValue<'a>> {
         self.iter()
             .find_map(|(found, value)| (found == key).then_some(value))
     }
 
-    /// Keys and values in ascending order; other shapes are stepped over.
+    /// Iterates over the entries in ascending key order, skipping values of unsupported types.
     pub fn iter(&self) -> impl Iterator<Item = (u64, ExtensionValue<'a>)> + use<'a> {
         let mut reader = Reader::new(self.raw);
         std::iter::from_fn(move || {
@@ -107,9 +108,9 @@ impl<'a> Extensions<'a> {
                 let Ok(Header::Positive(key)) = reader.pull() else {
                     return None;
                 };
-                let mut ahead = reader;
-                if let Some(value) = read_value(&mut ahead, key) {
-                    reader = ahead;
+                let mut lookahead = reader;
+                if let Some(value) = read_value(&mut lookahead, key) {
+                    reader = lookahead;
                     return Some((key, value));
                 }
                 reader.skip(key).ok()?;
@@ -126,7 +127,7 @@ impl<'a> Extensions<'a> {
 // === impl ExtensionsBuf ===
 
 impl ExtensionsBuf {
-    /// No extension yet.
+    /// Creates an empty buffer.
     pub const fn new() -> Self {
         Self {
             raw: Vec::new(),
@@ -134,11 +135,12 @@ impl ExtensionsBuf {
         }
     }
 
-    /// Adds one key.
+    /// Inserts a key.
     ///
     /// # Errors
     ///
-    /// [`ExtensionError`]; nothing is added then.
+    /// Returns an [`ExtensionError`] and leaves the buffer unchanged if the key or value is
+    /// invalid.
     pub fn insert(&mut self, key: u64, value: &ExtensionValue<'_>) -> Result<(), ExtensionError> {
         if key < FIRST_EXTENSION_KEY {
             return Err(ExtensionError::ReservedKey { key });
@@ -151,19 +153,19 @@ impl ExtensionsBuf {
                 max: MAX_EXTENSION_ITEMS,
             });
         }
-        let at = self.position_of(key)?;
-        // Written behind the others, which is where it nearly always belongs.
-        let behind = self.raw.len().saturating_sub(at);
-        self.raw.reserve(most_bytes(value));
+        let offset = self.position_of(key)?;
+        // Append, then rotate into position. Keys are usually inserted in order, so nothing moves.
+        let tail_len = self.raw.len().saturating_sub(offset);
+        self.raw.reserve(estimated_len(value));
         write_pair(&mut self.raw, key, value);
-        if let Some(moved) = self.raw.get_mut(at..) {
-            moved.rotate_left(behind);
+        if let Some(tail) = self.raw.get_mut(offset..) {
+            tail.rotate_left(tail_len);
         }
         self.pairs = self.pairs.saturating_add(1);
         Ok(())
     }
 
-    /// The form a header takes and reads from.
+    /// Borrows the extensions for use in a header.
     pub fn as_extensions(&self) -> Extensions<'_> {
         Extensions {
             raw: &self.raw,
@@ -171,28 +173,29 @@ impl ExtensionsBuf {
         }
     }
 
-    /// Byte offset at which `key` belongs.
+    /// Returns the byte offset at which to insert `key`.
     fn position_of(&self, key: u64) -> Result<usize, ExtensionError> {
         let mut reader = Reader::new(&self.raw);
         loop {
-            let at = self.raw.len().saturating_sub(reader.rest().len());
+            let offset = self.raw.len().saturating_sub(reader.rest().len());
             match reader.pull() {
                 Ok(Header::Positive(found)) if found == key => {
                     return Err(ExtensionError::Duplicate { key });
                 }
                 Ok(Header::Positive(found)) if found < key && reader.skip(found).is_ok() => {}
-                _ => return Ok(at),
+                _ => return Ok(offset),
             }
         }
     }
 }
 
 impl From<Extensions<'_>> for ExtensionsBuf {
-    /// Keeps what can be handed up, in canonical form.
+    /// Copies the values of supported types, in canonical form.
     fn from(borrowed: Extensions<'_>) -> Self {
         let mut owned = Self::new();
         owned.raw.reserve(borrowed.raw.len());
-        // They ascend and are capped already. Whoever looked for the place of each would take minutes for what one header can hold.
+        // The keys are already sorted and validated. Calling `insert` for each would be quadratic
+        // and take minutes for a header of maximum size.
         for (key, value) in borrowed.iter() {
             write_pair(&mut owned.raw, key, &value);
             owned.pairs = owned.pairs.saturating_add(1);
@@ -201,8 +204,8 @@ impl From<Extensions<'_>> for ExtensionsBuf {
     }
 }
 
-/// Room for a key and its value, where no number and no length is above 65 535.
-fn most_bytes(value: &ExtensionValue<'_>) -> usize {
+/// Estimates the encoded size of an entry. An upper bound if no integer or length exceeds 65 535.
+fn estimated_len(value: &ExtensionValue<'_>) -> usize {
     const HEAD_BYTES: usize = 3;
     let items = match value {
         ExtensionValue::Item(item) => std::slice::from_ref(item),
@@ -231,7 +234,7 @@ fn write_pair(out: &mut Vec<u8>, key: u64, value: &ExtensionValue<'_>) {
 // === impl ExtensionValue ===
 
 impl<'a> ExtensionValue<'a> {
-    /// The number, if it is one.
+    /// Returns the value if it is an unsigned integer.
     pub const fn as_uint(&self) -> Option<u64> {
         match self {
             Self::Item(ExtensionItem::Uint(value)) => Some(*value),
@@ -239,7 +242,7 @@ impl<'a> ExtensionValue<'a> {
         }
     }
 
-    /// The text, if it is one.
+    /// Returns the value if it is a string.
     pub const fn as_text(&self) -> Option<&'a str> {
         match self {
             Self::Item(ExtensionItem::Text(text)) => Some(text),
@@ -247,7 +250,7 @@ impl<'a> ExtensionValue<'a> {
         }
     }
 
-    /// The bytes, if they are that.
+    /// Returns the value if it is a byte string.
     pub const fn as_bytes(&self) -> Option<&'a [u8]> {
         match self {
             Self::Item(ExtensionItem::Bytes(bytes)) => Some(bytes),
@@ -255,7 +258,7 @@ impl<'a> ExtensionValue<'a> {
         }
     }
 
-    /// The items of a list.
+    /// Returns the items if the value is a list.
     pub fn as_list(&self) -> Option<&[ExtensionItem<'a>]> {
         match self {
             Self::List(items) => Some(items),
@@ -296,7 +299,7 @@ fn write_item<B: bytes::BufMut>(writer: &mut Writer<'_, B>, item: &ExtensionItem
     }
 }
 
-/// `None` for a shape that is not handed up.
+/// Reads a value. Returns `None` if its type is not supported.
 fn read_value<'a>(reader: &mut Reader<'a>, key: u64) -> Option<ExtensionValue<'a>> {
     let head = reader.pull().ok()?;
     if let Header::Array(Some(len)) = head {

@@ -1,7 +1,7 @@
-//! What the fuzz targets run, and the normal tests replay: one function per decoder.
+//! Fuzzing entry points, one per decoder.
 //!
-//! Each takes any bytes, returns nothing, and panics when a law is broken. Hidden, because it is no
-//! part of the codec; here, because target and replay must not drift apart.
+//! Each function accepts arbitrary bytes and panics if an invariant is violated. They live in this
+//! crate so that the fuzz targets and the corpus replay tests run the same code. Not public API.
 
 use bytes::Bytes;
 use weida_core::{Address, TraceContext, filter};
@@ -16,7 +16,7 @@ use crate::{
 
 const HEADER_CAP: u64 = 16_384;
 
-/// One stream half: the whole-slice decoder and the chunked one agree, and buffers stay bounded.
+/// Checks that slice and incremental head decoding agree, and that buffering is bounded.
 pub fn frame_head(data: &[u8]) {
     let whole = decode_head(data, HEADER_CAP);
     // The first byte doubles as the chunk size, so that splits vary with the input.
@@ -47,42 +47,45 @@ pub fn frame_head(data: &[u8]) {
     }
 }
 
-/// A local connection: the opening, then chunks, whole and in any reads.
+/// Checks that the preface round-trips and that chunk decoding is independent of read boundaries.
 pub fn local_chunks(data: &[u8]) {
-    let rest = match local::Opening::decode(data) {
+    let rest = match local::ConnectionPreface::decode(data) {
         Ok(Decoded::Value { value, consumed }) => {
-            let mut again = Vec::new();
-            value.encode(&mut again);
-            assert_eq!(Some(&again[..]), data.get(..consumed));
+            let mut reencoded = Vec::new();
+            value.encode(&mut reencoded);
+            assert_eq!(Some(&reencoded[..]), data.get(..consumed));
             data.get(consumed..).unwrap_or_default()
         }
         Ok(Decoded::NeedMore(missing)) => {
-            assert!(missing > 0 && missing <= local::MAX_OPENING_LEN);
+            assert!(missing > 0 && missing <= local::MAX_PREFACE_LEN);
             return;
         }
-        // The chunks are looked at all the same.
+        // Exercise the chunk decoder anyway.
         Err(_) => data,
     };
     let step = usize::from(data.first().copied().unwrap_or(1) % 7).saturating_add(1);
-    let whole = chunks(std::iter::once(rest));
+    let whole = decode_chunks(std::iter::once(rest));
     assert_eq!(
         whole,
-        chunks(rest.chunks(step)),
+        decode_chunks(rest.chunks(step)),
         "read boundaries do not affect the result"
     );
 }
 
-/// The payload of a stream of chunks, and how it ended.
-fn chunks<'a>(
+/// Decodes a chunked stream and returns its payload and final event.
+fn decode_chunks<'a>(
     reads: impl Iterator<Item = &'a [u8]>,
-) -> (Vec<u8>, Result<Option<local::Piece>, local::UnknownKind>) {
+) -> (
+    Vec<u8>,
+    Result<Option<local::ChunkEvent>, local::UnknownKind>,
+) {
     let mut decoder = local::ChunkDecoder::new();
     let mut payload = Vec::new();
     for read in reads {
         let mut input = Bytes::copy_from_slice(read);
         loop {
             match decoder.next(&mut input) {
-                Ok(Some(local::Piece::Payload(bytes))) => {
+                Ok(Some(local::ChunkEvent::Payload(bytes))) => {
                     assert!(!bytes.is_empty(), "payload events are never empty");
                     payload.extend_from_slice(&bytes);
                 }
@@ -98,7 +101,7 @@ fn chunks<'a>(
     (payload, Ok(None))
 }
 
-/// One header, its kind chosen by the first byte.
+/// Checks that a header round-trips. The first byte selects the frame kind.
 pub fn header(data: &[u8]) {
     if let Some((&kind, bytes)) = data.split_first()
         && let Some(kind) = FrameKind::from_u8(kind % 9)
@@ -107,78 +110,78 @@ pub fn header(data: &[u8]) {
     }
 }
 
-/// Two HELLOs: both sides come to compatible verdicts.
+/// Checks that negotiation between two HELLOs yields the same result on both sides.
 pub fn negotiation(data: &[u8]) {
-    let Some((&cut, rest)) = data.split_first() else {
+    let Some((&split, rest)) = data.split_first() else {
         return;
     };
-    let (first, second) = rest.split_at(usize::from(cut).min(rest.len()));
+    let (first, second) = rest.split_at(usize::from(split).min(rest.len()));
     let (Ok(first), Ok(second)) = (Hello::decode(first), Hello::decode(second)) else {
         return;
     };
-    if let (Ok(here), Ok(there)) = (negotiate(&first, &second), negotiate(&second, &first)) {
+    if let (Ok(local), Ok(remote)) = (negotiate(&first, &second), negotiate(&second, &first)) {
         assert_eq!(
-            (here.version, here.guarantees),
-            (there.version, there.guarantees)
+            (local.version, local.guarantees),
+            (remote.version, remote.guarantees)
         );
         assert_eq!(
-            (here.datagrams, here.path_report),
-            (there.datagrams, there.path_report)
+            (local.datagrams, local.path_report),
+            (remote.datagrams, remote.path_report)
         );
-        assert!(here.guarantees.reaches(&first.required));
-        assert!(here.guarantees.reaches(&second.required));
+        assert!(local.guarantees.reaches(&first.required));
+        assert!(local.guarantees.reaches(&second.required));
     }
 }
 
-/// A cursor stream after its head.
+/// Checks that cursor records round-trip.
 pub fn cursor_records(mut data: &[u8]) {
     while let Ok(Decoded::Value { value, consumed }) = decode_cursor_record(data) {
-        let mut again = Vec::new();
-        assert_eq!(encode_cursor_record(value, &mut again), Ok(()));
+        let mut reencoded = Vec::new();
+        assert_eq!(encode_cursor_record(value, &mut reencoded), Ok(()));
         let whole = Decoded::Value {
             value,
-            consumed: again.len(),
+            consumed: reencoded.len(),
         };
-        assert_eq!(decode_cursor_record(&again), Ok(whole));
+        assert_eq!(decode_cursor_record(&reencoded), Ok(whole));
         assert!(
-            consumed > 0 && again.len() <= consumed,
+            consumed > 0 && reencoded.len() <= consumed,
             "the canonical form is the shortest"
         );
         data = data.get(consumed..).unwrap_or_default();
     }
 }
 
-/// A report stream after its head.
+/// Checks that path report records round-trip.
 pub fn report_records(mut data: &[u8]) {
     while let Ok(Decoded::Value { value, consumed }) = PathRecord::decode(data) {
-        let mut again = Vec::new();
-        value.encode(&mut again);
+        let mut reencoded = Vec::new();
+        value.encode(&mut reencoded);
         let whole = Decoded::Value {
             value,
-            consumed: again.len(),
+            consumed: reencoded.len(),
         };
-        assert_eq!(PathRecord::decode(&again), Ok(whole));
-        assert!(consumed > 0 && again.len() <= consumed.max(caps::MAX_PATH_RECORD_BYTES));
+        assert_eq!(PathRecord::decode(&reencoded), Ok(whole));
+        assert!(consumed > 0 && reencoded.len() <= consumed.max(caps::MAX_PATH_RECORD_BYTES));
         data = data.get(consumed..).unwrap_or_default();
     }
 }
 
-/// A local FLOW stream after its head, whole and in any reads; each record as a datagram of a flow
-/// and as a segment.
+/// Checks that datagram records decode independently of read boundaries, and that each record
+/// round-trips as a flow datagram and as a segment.
 pub fn datagrams(data: &[u8]) {
     let step = usize::from(data.first().copied().unwrap_or(1) % 7).saturating_add(1);
-    let whole = records(std::iter::once(data));
+    let whole = decode_records(std::iter::once(data));
     assert_eq!(
         whole,
-        records(data.chunks(step)),
+        decode_records(data.chunks(step)),
         "read boundaries do not affect the result"
     );
     for record in whole.0 {
         assert!(record.len() <= LOCAL_MAX_DATAGRAM);
-        let mut again = Vec::new();
-        assert_eq!(encode_datagram_record(&record, &mut again), Ok(()));
+        let mut reencoded = Vec::new();
+        assert_eq!(encode_datagram_record(&record, &mut reencoded), Ok(()));
         assert_eq!(
-            records(std::iter::once(&again[..])),
+            decode_records(std::iter::once(&reencoded[..])),
             (vec![record.clone()], false)
         );
         let payload = split_flow_datagram(&record).map(|(flow, payload)| (flow, payload.to_vec()));
@@ -190,22 +193,22 @@ pub fn datagrams(data: &[u8]) {
                 .map(|(number, bytes)| (number, bytes.to_vec()))
         );
         if let Some((number, bytes)) = segment {
-            let again = segment_datagram(number, &bytes).map(split_segment_datagram);
-            assert_eq!(again, Ok(Some((number, bytes))));
+            let reencoded = segment_datagram(number, &bytes).map(split_segment_datagram);
+            assert_eq!(reencoded, Ok(Some((number, bytes))));
         }
     }
 }
 
-/// The records of a stream, and whether it ended inside one or broke.
-fn records<'a>(reads: impl Iterator<Item = &'a [u8]>) -> (Vec<Bytes>, bool) {
-    let (mut decoder, mut taken) = (DatagramRecords::default(), Vec::new());
+/// Decodes datagram records. The flag is `true` if the stream is truncated or invalid.
+fn decode_records<'a>(reads: impl Iterator<Item = &'a [u8]>) -> (Vec<Bytes>, bool) {
+    let (mut decoder, mut decoded) = (DatagramRecords::default(), Vec::new());
     for read in reads {
         decoder.feed(read);
         loop {
             match decoder.take() {
-                Ok(Some(record)) => taken.push(record),
+                Ok(Some(record)) => decoded.push(record),
                 Ok(None) => break,
-                Err(_) => return (taken, true),
+                Err(_) => return (decoded, true),
             }
         }
         assert!(
@@ -213,20 +216,23 @@ fn records<'a>(reads: impl Iterator<Item = &'a [u8]>) -> (Vec<Bytes>, bool) {
             "at most one partial record is buffered"
         );
     }
-    (taken, decoder.is_cut())
+    (decoded, decoder.has_partial_record())
 }
 
-/// Any text: what parses prints to a text that parses to the same.
+/// Checks that a parsed address round-trips through its text form.
 pub fn address(data: &[u8]) {
     if let Ok(text) = str::from_utf8(data)
         && let Ok(address) = Address::parse(text)
     {
-        let again = Address::parse(&address.to_string());
-        assert!(again.is_ok_and(|again| again == address), "{address:?}");
+        let reencoded = Address::parse(&address.to_string());
+        assert!(
+            reencoded.is_ok_and(|reencoded| reencoded == address),
+            "{address:?}"
+        );
     }
 }
 
-/// Any text as a `traceparent`: what parses prints as version 00 of itself.
+/// Checks that a parsed `traceparent` is formatted unchanged, except for the version.
 pub fn traceparent(data: &[u8]) {
     let Ok(text) = str::from_utf8(data) else {
         return;
@@ -239,7 +245,8 @@ pub fn traceparent(data: &[u8]) {
     }
 }
 
-/// Filter and topic, cut at the first NUL: validation and matching are total.
+/// Checks that filter validation and matching never panic. The first NUL separates filter and
+/// topic.
 pub fn topic_filter(data: &[u8]) {
     let Ok(text) = str::from_utf8(data) else {
         return;
@@ -251,7 +258,7 @@ pub fn topic_filter(data: &[u8]) {
     }
 }
 
-/// What decodes encodes, and decodes to the same again.
+/// Checks that a decoded header can be encoded again.
 fn decode_header(kind: FrameKind, bytes: &[u8]) {
     match kind {
         FrameKind::Hello => round_trip(kind, bytes, Hello::decode),
@@ -287,11 +294,11 @@ fn round_trip<'a, H>(
         Ok(()),
         "{header:?}"
     );
-    let mut again = Vec::new();
-    assert_eq!(header.encode(&mut again), Ok(()));
-    assert!(frame.ends_with(&again));
+    let mut reencoded = Vec::new();
+    assert_eq!(header.encode(&mut reencoded), Ok(()));
+    assert!(frame.ends_with(&reencoded));
     assert!(
-        again.len() <= bytes.len(),
+        reencoded.len() <= bytes.len(),
         "the canonical form is the shortest"
     );
 }

@@ -47,12 +47,12 @@ pub use datagram::{
 pub use error::{DecodeError, EncodeError};
 pub use extension::{ExtensionError, ExtensionItem, ExtensionValue, Extensions, ExtensionsBuf};
 pub use frame::{
-    Decoded, FrameKind, Head, HeadDecoder, HeadRef, MAGIC, MAX_PREAMBLE_LEN, Position, Preamble,
-    decode_head, decode_preamble, encode_frame,
+    Decoded, FrameHead, FrameHeadRef, FrameKind, FramePosition, HeadDecoder, MAGIC,
+    MAX_PREAMBLE_LEN, Preamble, decode_head, decode_preamble, encode_frame,
 };
 pub use header::{
-    CreditHeader, CursorHeader, CursorRecord, DataHeader, ErrorHeader, FlowHeader, FrameHeader,
-    Hello, MAX_CURSOR_RECORD_LEN, Out, PathRecord, ReportHead, SubscriptionHeader,
+    CreditHeader, CursorHeader, CursorRecord, DataHeader, EncodeBuf, ErrorHeader, FlowHeader,
+    FrameHeader, Hello, MAX_CURSOR_RECORD_LEN, PathRecord, ReportHead, SubscriptionHeader,
     decode_cursor_record, encode_cursor_record,
 };
 pub use negotiate::{
@@ -60,9 +60,9 @@ pub use negotiate::{
 };
 pub use weida_core::{codes, filter};
 
-/// The ALPN token of application traffic.
+/// ALPN protocol ID for application traffic.
 pub const ALPN: &[u8] = b"weida/0";
-/// The ALPN token of consensus traffic: same frames, never on one connection with the other.
+/// ALPN protocol ID for consensus traffic, which uses the same frames on separate connections.
 pub const RAFT_ALPN: &[u8] = b"weida-raft/0";
-/// The protocol version spoken here.
+/// The protocol version that this crate implements.
 pub const VERSION: u64 = 0;

@@ -1,16 +1,16 @@
-//! What local sockets carry around the frames: an opening, then chunks.
+//! Framing on local sockets. Each connection starts with a preface, followed by chunks.
 //!
 //! ```text
-//! opening   01                  control: the peer
-//!           02 | token (16)     transfer: one stream, dialler to server
-//!           03 | token (16)     reverse: parked for one stream back
+//! preface   01                  control: represents the peer
+//!           02 | token (16)     transfer: one stream opened by the client
+//!           03 | token (16)     reverse: parked until the server opens a stream
 //! chunk     00 | length u32 LE | bytes
 //!           01                  FIN
 //!           02 | code u64 LE    RESET
 //! ```
 //!
-//! Chunk boundaries carry no meaning. What ends without FIN or RESET is a
-//! failed stream, never a whole payload. [wire 20.2, 20.3]
+//! Chunk boundaries carry no meaning. A stream that ends without FIN or RESET has failed, and its
+//! payload is incomplete. See `docs/wire-protocol.md#local-transports`.
 
 use bytes::{Buf, Bytes};
 
@@ -18,9 +18,9 @@ use crate::frame::Decoded;
 
 /// Length of a group token.
 pub const TOKEN_LEN: usize = 16;
-/// Longest opening: kind and token.
-pub const MAX_OPENING_LEN: usize = 1 + TOKEN_LEN;
-/// Length of a payload chunk's head.
+/// Maximum length of a preface: kind and token.
+pub const MAX_PREFACE_LEN: usize = 1 + TOKEN_LEN;
+/// Length of a payload chunk's header.
 pub const CHUNK_HEAD_LEN: usize = 5;
 /// The FIN chunk.
 pub const FIN: [u8; 1] = [KIND_FIN];
@@ -32,28 +32,28 @@ const KIND_REVERSE: u8 = 3;
 const KIND_PAYLOAD: u8 = 0;
 const KIND_FIN: u8 = 1;
 const KIND_RESET: u8 = 2;
-/// Kind and the eight bytes of a code.
+/// Length of a RESET chunk: kind and an 8-byte code.
 const RESET_LEN: usize = 9;
 
-/// Names a group. It groups connections and proves nothing: the kernel's word
-/// about the peer is compared beside it. [weida TR-4, TR-7]
+/// Identifies the group of socket connections that belong to one peer. The token alone does not
+/// authenticate a connection: the server also compares kernel credentials.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Token([u8; TOKEN_LEN]);
+pub struct GroupToken([u8; TOKEN_LEN]);
 
-impl Token {
+impl GroupToken {
     /// Wraps random bytes.
     pub const fn from_bytes(bytes: [u8; TOKEN_LEN]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes as they travel.
+    /// Returns the wire bytes.
     pub const fn as_bytes(&self) -> &[u8; TOKEN_LEN] {
         &self.0
     }
 }
 
-impl std::fmt::Debug for Token {
-    /// Shows nothing: whoever reads a log must not be able to join a group.
+impl std::fmt::Debug for GroupToken {
+    /// Redacts the token, so that it cannot be taken from a log and used to join the group.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Token(..)")
     }
@@ -61,31 +61,31 @@ impl std::fmt::Debug for Token {
 
 /// The first bytes of a local connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opening {
-    /// The control connection, which is the peer.
+pub enum ConnectionPreface {
+    /// The control connection, whose lifetime is that of the peer.
     Control,
-    /// One stream the dialler opens.
-    Transfer(Token),
-    /// Parked for one stream the server opens.
-    Reverse(Token),
+    /// Carries one stream opened by the client.
+    Transfer(GroupToken),
+    /// Parked until the server uses it to open one stream.
+    Reverse(GroupToken),
 }
 
-/// An opening or chunk kind that does not exist.
+/// Error for an undefined preface or chunk kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown local connection kind {0}")]
 pub struct UnknownKind(pub u8);
 
-impl Opening {
-    /// Reads an opening off the front of `bytes`.
+impl ConnectionPreface {
+    /// Decodes a preface from the start of `bytes`.
     ///
     /// # Errors
     ///
-    /// [`UnknownKind`] as soon as the first byte says so.
+    /// [`UnknownKind`] if the first byte is not a preface kind.
     pub fn decode(bytes: &[u8]) -> Result<Decoded<Self>, UnknownKind> {
         let Some((&kind, rest)) = bytes.split_first() else {
             return Ok(Decoded::NeedMore(1));
         };
-        let opening = match kind {
+        let preface = match kind {
             KIND_CONTROL => {
                 return Ok(Decoded::Value {
                     value: Self::Control,
@@ -99,13 +99,13 @@ impl Opening {
         match rest.first_chunk::<TOKEN_LEN>() {
             None => Ok(Decoded::NeedMore(TOKEN_LEN.saturating_sub(rest.len()))),
             Some(token) => Ok(Decoded::Value {
-                value: opening(Token(*token)),
-                consumed: MAX_OPENING_LEN,
+                value: preface(GroupToken(*token)),
+                consumed: MAX_PREFACE_LEN,
             }),
         }
     }
 
-    /// Appends the opening as it travels.
+    /// Appends the encoded preface.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Control => out.push(KIND_CONTROL),
@@ -121,104 +121,103 @@ impl Opening {
     }
 }
 
-/// The head of a payload chunk of `len` bytes.
+/// Encodes the header of a payload chunk of `len` bytes.
 pub const fn chunk_head(len: u32) -> [u8; CHUNK_HEAD_LEN] {
     let [a, b, c, d] = len.to_le_bytes();
     [KIND_PAYLOAD, a, b, c, d]
 }
 
-/// A RESET chunk.
+/// Encodes a RESET chunk.
 pub const fn reset(code: u64) -> [u8; RESET_LEN] {
     let [a, b, c, d, e, f, g, h] = code.to_le_bytes();
     [KIND_RESET, a, b, c, d, e, f, g, h]
 }
 
-/// What a stream of chunks says next.
+/// An event decoded from a chunked stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum ChunkEvent {
     /// Payload bytes; never empty.
     Payload(Bytes),
-    /// The payload is whole.
+    /// The payload is complete.
     Fin,
-    /// The writer abandoned it with this code.
+    /// The sender reset the stream with this code.
     Reset(u64),
 }
 
-/// Takes chunks apart, whatever the reads they arrive in.
+/// Incremental decoder for a chunked stream.
 ///
-/// It holds no payload, only the head of a chunk that is not whole yet, so an
-/// announced length commits no memory. [wire 20.3]
+/// It buffers only a partial chunk header and never payload, so a declared length causes no
+/// allocation.
 #[derive(Clone, Debug, Default)]
 pub struct ChunkDecoder {
-    /// Payload bytes of the current chunk still to come.
-    left: u32,
-    /// A chunk head that arrived in part.
+    /// Remaining payload bytes of the current chunk.
+    remaining: u32,
+    /// Buffer for a partially received chunk header.
     head: [u8; RESET_LEN],
-    held: usize,
+    head_len: usize,
     ended: bool,
 }
 
 impl ChunkDecoder {
-    /// A decoder at the start of a stream.
+    /// Creates a decoder for a new stream.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next piece off the front of `input`; `None` wants more bytes,
-    /// of which every one was taken. Nothing follows the end: what is left of
-    /// `input` then is ignored.
+    /// Decodes the next event from `input`. Returns `None` once all input is consumed. Input after
+    /// FIN or RESET is ignored.
     ///
     /// # Errors
     ///
-    /// [`UnknownKind`], and again for every later call.
-    pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Piece>, UnknownKind> {
+    /// Returns [`UnknownKind`] for an undefined chunk kind, and on every later call.
+    pub fn next(&mut self, input: &mut Bytes) -> Result<Option<ChunkEvent>, UnknownKind> {
         while !self.ended && !input.is_empty() {
-            if self.left > 0 {
-                let there = u32::try_from(input.len()).unwrap_or(u32::MAX);
-                let taken = self.left.min(there);
-                self.left = self.left.saturating_sub(taken);
-                return Ok(Some(Piece::Payload(input.split_to(taken as usize))));
+            if self.remaining > 0 {
+                let available = u32::try_from(input.len()).unwrap_or(u32::MAX);
+                let count = self.remaining.min(available);
+                self.remaining = self.remaining.saturating_sub(count);
+                return Ok(Some(ChunkEvent::Payload(input.split_to(count as usize))));
             }
-            if let Some(piece) = self.head(input)? {
+            if let Some(event) = self.read_head(input)? {
                 self.ended = true;
-                return Ok(Some(piece));
+                return Ok(Some(event));
             }
         }
         Ok(None)
     }
 
-    /// Takes bytes of a chunk head; a piece if the head is one of itself.
-    fn head(&mut self, input: &mut Bytes) -> Result<Option<Piece>, UnknownKind> {
-        if self.held == 0 {
-            self.take(input, 1);
+    /// Consumes chunk header bytes. Returns an event for a complete FIN or RESET.
+    fn read_head(&mut self, input: &mut Bytes) -> Result<Option<ChunkEvent>, UnknownKind> {
+        if self.head_len == 0 {
+            self.fill_head(input, 1);
         }
         let [kind, ..] = self.head;
-        let want = match kind {
+        let needed = match kind {
             KIND_PAYLOAD => CHUNK_HEAD_LEN,
-            KIND_FIN => return Ok(Some(Piece::Fin)),
+            KIND_FIN => return Ok(Some(ChunkEvent::Fin)),
             KIND_RESET => RESET_LEN,
             unknown => return Err(UnknownKind(unknown)),
         };
-        self.take(input, want.saturating_sub(self.held));
-        if self.held < want {
+        self.fill_head(input, needed.saturating_sub(self.head_len));
+        if self.head_len < needed {
             return Ok(None);
         }
-        self.held = 0;
+        self.head_len = 0;
         let [_, a, b, c, d, e, f, g, h] = self.head;
         if kind == KIND_RESET {
             let code = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-            return Ok(Some(Piece::Reset(code)));
+            return Ok(Some(ChunkEvent::Reset(code)));
         }
-        self.left = u32::from_le_bytes([a, b, c, d]);
+        self.remaining = u32::from_le_bytes([a, b, c, d]);
         Ok(None)
     }
 
-    fn take(&mut self, input: &mut Bytes, want: usize) {
-        let taken = want.min(input.len());
-        let end = self.held.saturating_add(taken);
-        if let Some(room) = self.head.get_mut(self.held..end) {
-            input.copy_to_slice(room);
-            self.held = end;
+    fn fill_head(&mut self, input: &mut Bytes, needed: usize) {
+        let count = needed.min(input.len());
+        let end = self.head_len.saturating_add(count);
+        if let Some(target) = self.head.get_mut(self.head_len..end) {
+            input.copy_to_slice(target);
+            self.head_len = end;
         }
     }
 }

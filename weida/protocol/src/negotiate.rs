@@ -1,20 +1,22 @@
-//! Negotiation: a pure function of the two HELLOs, run by each side alone. [wire 5.2]
+//! Connection negotiation. Each peer computes the result independently from the two HELLOs.
+//!
+//! See `docs/wire-protocol.md#connection-setup`.
 
 use weida_core::{Error, GuaranteeError, GuaranteeSet, codes};
 
 use crate::{error::EncodeError, header::Hello};
 
-/// Capability 1: the side reads DATAGRAM frames and FLOW streams.
+/// Capability 1: the peer accepts DATAGRAM frames and FLOW streams.
 pub const CAPABILITY_DATAGRAM: u64 = 1;
-/// Capability 2: the side reads and sends one REPORT stream; QUIC only.
+/// Capability 2: the peer sends and accepts one REPORT stream. QUIC only.
 pub const CAPABILITY_PATH_REPORT: u64 = 2;
 
-/// What holds on a connection.
+/// The negotiated parameters of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
-    /// Highest version both speak.
+    /// Highest version that both peers support.
     pub version: u64,
-    /// Largest header the peer accepts, in bytes; bounds what is sent, not what is received.
+    /// Largest header that the peer accepts, in bytes. Limits outgoing headers only.
     pub send_max_header_bytes: u64,
     /// The weaker of the two offers.
     pub guarantees: GuaranteeSet,
@@ -24,35 +26,35 @@ pub struct Agreed {
     pub path_report: bool,
 }
 
-/// Why two sides cannot talk. The connection is closed with NEGOTIATION_FAILED.
+/// Error for incompatible peers. The connection is closed with NEGOTIATION_FAILED.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NegotiateError {
     /// No version in common.
     #[error("no common protocol version")]
     NoCommonVersion,
-    /// The peer requires a capability this side does not list.
+    /// The peer requires a capability that is not supported locally.
     #[error("the peer requires capability {capability}")]
     UnsupportedRequiredCapability {
-        /// Its code.
+        /// The capability code.
         capability: u64,
     },
-    /// A dimension without a weaker of two differs.
+    /// The peers differ in a guarantee dimension whose values are not ordered.
     #[error("incompatible guarantees")]
     Incomparable(#[source] GuaranteeError),
-    /// What both can honour does not reach what one requires.
+    /// The intersection of the offers is weaker than one peer requires.
     #[error("the guarantees that both peers offer are weaker than {} requires", if *.peers_requirement { "the remote peer" } else { "this peer" })]
     GuaranteeNotOffered {
-        /// Whether it is the peer's requirement.
+        /// `true` if the unmet requirement is the remote peer's.
         peers_requirement: bool,
     },
 }
 
-/// Evaluates both HELLOs. Both sides come to the same verdict.
+/// Negotiates the connection parameters from the local and the remote HELLO.
 ///
 /// # Errors
 ///
-/// [`NegotiateError`], the first step that fails.
+/// Returns a [`NegotiateError`] for the first incompatibility found.
 pub fn negotiate(ours: &Hello, theirs: &Hello) -> Result<Agreed, NegotiateError> {
     let common = ours
         .versions
@@ -84,7 +86,7 @@ pub fn negotiate(ours: &Hello, theirs: &Hello) -> Result<Agreed, NegotiateError>
 }
 
 impl Agreed {
-    /// Refuses a header the peer would close the connection over.
+    /// Checks a header's length against the peer's limit.
     ///
     /// # Errors
     ///
@@ -101,7 +103,7 @@ impl Agreed {
 }
 
 impl NegotiateError {
-    /// The application code the connection is closed with.
+    /// Returns the application error code with which to close the connection.
     pub const fn close_code(&self) -> u64 {
         codes::NEGOTIATION_FAILED
     }
@@ -110,7 +112,7 @@ impl NegotiateError {
 impl From<NegotiateError> for Error {
     fn from(error: NegotiateError) -> Self {
         Self::Negotiation(match error {
-            NegotiateError::Incomparable(rule) => format!("{error}: {rule}"),
+            NegotiateError::Incomparable(source) => format!("{error}: {source}"),
             _ => error.to_string(),
         })
     }

@@ -1,4 +1,4 @@
-//! QUIC variable-length integers. [QUIC 9000 16], [wire 1]
+//! QUIC variable-length integers (RFC 9000 §16).
 //!
 //! ```text
 //! 00vvvvvv                      6 bits
@@ -7,7 +7,7 @@
 //! 11vvvvvv + 7 bytes           62 bits
 //! ```
 //!
-//! Written in the shortest form; read in any form, as the standard demands.
+//! The encoder writes the shortest form. The decoder accepts every form, as the RFC requires.
 
 use bytes::BufMut;
 
@@ -15,10 +15,10 @@ use crate::{error::EncodeError, frame::Decoded};
 
 /// Largest value: 2^62 - 1.
 pub const MAX: u64 = (1 << 62) - 1;
-/// Longest form, in bytes.
+/// Maximum encoded length, in bytes.
 pub const MAX_ENCODED_LEN: usize = 8;
 
-/// Bytes of the shortest form of `value`. Values above [`MAX`] count as 8.
+/// Returns the encoded length of `value`. Returns 8 for values above [`MAX`].
 pub const fn varint_len(value: u64) -> usize {
     match value {
         0..=0x3F => 1,
@@ -45,7 +45,7 @@ pub fn encode_varint(value: u64, out: &mut impl BufMut) -> Result<(), EncodeErro
     Ok(())
 }
 
-/// Reads a varint off the front of `input`.
+/// Decodes a varint from the start of `input`.
 pub fn decode_varint(input: &[u8]) -> Decoded<u64> {
     let Some(&first) = input.first() else {
         return Decoded::NeedMore(1);
@@ -57,7 +57,7 @@ pub fn decode_varint(input: &[u8]) -> Decoded<u64> {
     let value = bytes
         .iter()
         .fold(0u64, |value, &byte| value << 8 | u64::from(byte));
-    // The two length bits are on top of whatever width was read.
+    // Mask off the two length bits.
     let bits = len.saturating_mul(8).saturating_sub(2);
     Decoded::Value {
         value: value & (u64::MAX >> 64usize.saturating_sub(bits)),
@@ -69,10 +69,9 @@ pub fn decode_varint(input: &[u8]) -> Decoded<u64> {
 mod tests {
     use super::*;
 
-    /// The list under [wire 25.1].
     #[test]
-    fn wire_25_1_varint_vectors() {
-        let rows: [(u64, &[u8]); 8] = [
+    fn boundary_values_round_trip() {
+        let cases: [(u64, &[u8]); 8] = [
             (0, &[0x00]),
             (63, &[0x3F]),
             (64, &[0x40, 0x40]),
@@ -82,7 +81,7 @@ mod tests {
             (1_073_741_824, &[0xC0, 0, 0, 0, 0x40, 0, 0, 0]),
             (MAX, &[0xFF; 8]),
         ];
-        for (value, bytes) in rows {
+        for (value, bytes) in cases {
             let mut out = Vec::new();
             encode_varint(value, &mut out).unwrap();
             assert_eq!((out.as_slice(), varint_len(value)), (bytes, bytes.len()));
@@ -93,10 +92,14 @@ mod tests {
                     consumed: bytes.len()
                 }
             );
-            for cut in 0..bytes.len() {
-                let missing = if cut == 0 { 1 } else { bytes.len() - cut };
+            for prefix_len in 0..bytes.len() {
+                let missing = if prefix_len == 0 {
+                    1
+                } else {
+                    bytes.len() - prefix_len
+                };
                 assert_eq!(
-                    decode_varint(bytes.get(..cut).unwrap()),
+                    decode_varint(bytes.get(..prefix_len).unwrap()),
                     Decoded::NeedMore(missing)
                 );
             }
@@ -110,15 +113,15 @@ mod tests {
             );
         }
         let mut out = Vec::new();
-        let refused = encode_varint(MAX + 1, &mut out);
+        let result = encode_varint(MAX + 1, &mut out);
         assert_eq!(
-            (refused, out.len()),
+            (result, out.len()),
             (Err(EncodeError::VarintRange { value: MAX + 1 }), 0)
         );
     }
 
     #[test]
-    fn longer_forms_are_read() {
+    fn non_minimal_encodings_are_accepted() {
         for bytes in [
             &[0x40, 5][..],
             &[0x80, 0, 0, 5],

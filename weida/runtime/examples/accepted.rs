@@ -16,7 +16,7 @@ const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 
 /// The outcome of a message as seen by the sender.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Outcome {
     /// The application accepted the message.
     Accepted,
     /// The transport received the message, but the application did not acknowledge it.
@@ -24,7 +24,7 @@ pub(crate) enum Fate {
 }
 
 /// Pushes `body` and waits up to `timeout` for the acknowledgement.
-async fn push(pusher: &Pusher, body: &[u8], timeout: Duration) -> Result<Fate> {
+async fn push(pusher: &Pusher, body: &[u8], timeout: Duration) -> Result<Outcome> {
     // Request only the final report, without progress updates.
     let meta = TransferMeta::default()
         .with_report([ACCEPTED])
@@ -38,18 +38,18 @@ async fn push(pusher: &Pusher, body: &[u8], timeout: Duration) -> Result<Fate> {
         // `None` means that the report has ended.
         while let Some(report) = cursors.changed().await {
             if report.offset(ACCEPTED) == Some(body.len() as u64) {
-                return Fate::Accepted;
+                return Outcome::Accepted;
             }
         }
-        Fate::Unknown
+        Outcome::Unknown
     };
     Ok(tokio::time::timeout(timeout, acknowledged)
         .await
-        .unwrap_or(Fate::Unknown))
+        .unwrap_or(Outcome::Unknown))
 }
 
 /// Stores and acknowledges each message that is valid UTF-8.
-async fn work(puller: &Puller, ledger: &mut Vec<String>) -> Result<()> {
+async fn store_orders(puller: &Puller, orders: &mut Vec<String>) -> Result<()> {
     loop {
         let message = puller.recv().await?;
         // Get the reporter before `collect` consumes the message. It is `None` if the sender did
@@ -64,7 +64,7 @@ async fn work(puller: &Puller, ledger: &mut Vec<String>) -> Result<()> {
             continue;
         };
         let bytes = order.len() as u64;
-        ledger.push(order);
+        orders.push(order);
         if let Some(mut reporter) = reporter {
             reporter.report(ACCEPTED, bytes).await?;
             reporter.finish().await?;
@@ -73,7 +73,7 @@ async fn work(puller: &Puller, ledger: &mut Vec<String>) -> Result<()> {
 }
 
 /// Sends two valid messages and an invalid one. Returns their outcomes and the stored orders.
-pub(crate) async fn run() -> Result<(Vec<Fate>, Vec<String>)> {
+pub(crate) async fn run() -> Result<(Vec<Outcome>, Vec<String>)> {
     let identity = Identity::generate()?;
     let key = identity.fingerprint()?;
     let server = Runtime::new(RuntimeConfig::default())?;
@@ -88,30 +88,30 @@ pub(crate) async fn run() -> Result<(Vec<Fate>, Vec<String>)> {
         let client = Runtime::new(RuntimeConfig::default())?;
         let pusher = client.pusher(Trust::by_address());
         pusher.connect(&url).await?;
-        let mut fates = Vec::new();
+        let mut outcomes = Vec::new();
         for body in [&b"one coffee"[..], b"\xFF\xFE", b"two teas"] {
-            fates.push(push(&pusher, body, Duration::from_secs(10)).await?);
+            outcomes.push(push(&pusher, body, Duration::from_secs(10)).await?);
         }
-        Ok::<_, weida::Error>(fates)
+        Ok::<_, weida::Error>(outcomes)
     };
-    let mut ledger = Vec::new();
-    let fates = tokio::select! {
-        fates = sending => fates?,
-        ended = work(&puller, &mut ledger) => {
-            ended?;
+    let mut orders = Vec::new();
+    let outcomes = tokio::select! {
+        outcomes = sending => outcomes?,
+        result = store_orders(&puller, &mut orders) => {
+            result?;
             Vec::new()
         }
     };
-    Ok((fates, ledger))
+    Ok((outcomes, orders))
 }
 
 #[cfg_attr(test, expect(dead_code, reason = "the test calls run itself"))]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let (fates, ledger) = run().await?;
+    let (outcomes, orders) = run().await?;
     #[expect(clippy::print_stdout, reason = "the example prints its result")]
     {
-        println!("outcomes: {fates:?}, stored orders: {ledger:?}");
+        println!("outcomes: {outcomes:?}, stored orders: {orders:?}");
     }
     Ok(())
 }

@@ -12,10 +12,10 @@ use weida::{
 };
 
 /// Decides whether a client key may receive published messages.
-type Allowed = Arc<dyn Fn(Option<Fingerprint>) -> bool + Send + Sync>;
+type AccessCheck = Arc<dyn Fn(Option<Fingerprint>) -> bool + Send + Sync>;
 
 /// Replies `yes` or `no` to each request, depending on the client's key.
-async fn answer(replier: &Replier, allowed: &Allowed) -> Result<()> {
+async fn serve_queries(replier: &Replier, allowed: &AccessCheck) -> Result<()> {
     loop {
         let request = replier.accept().await?;
         let peer = request.meta().peer.as_ref().and_then(PeerIdentity::key);
@@ -29,33 +29,33 @@ async fn answer(replier: &Replier, allowed: &Allowed) -> Result<()> {
 /// Runs an authorized and an unauthorized client. Returns the reply that each one got and the
 /// number of messages published to it.
 pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
-    let (server, welcome, stranger) = (
+    let (server, authorized, unauthorized) = (
         Identity::generate()?,
         Identity::generate()?,
         Identity::generate()?,
     );
-    let only = welcome.fingerprint()?;
-    let allowed: Allowed = Arc::new(move |peer| peer == Some(only));
+    let authorized_key = authorized.fingerprint()?;
+    let allowed: AccessCheck = Arc::new(move |peer| peer == Some(authorized_key));
 
     let runtime = Runtime::new(RuntimeConfig::default())?;
     let listener = runtime.listener();
     let key = server.fingerprint()?;
     let tls = ServerTls::new(server).require_client(ClientTrust::AnyKey);
     let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), tls).await?;
-    let screen = Arc::clone(&allowed);
+    let is_allowed = Arc::clone(&allowed);
     let publisher = listener
         .publisher("/prices")?
-        .with_admission(
-            move |request| match screen(request.peer.and_then(PeerIdentity::key)) {
+        .with_admission(move |request| {
+            match is_allowed(request.peer.and_then(PeerIdentity::key)) {
                 true => Admission::Record,
                 false => Admission::DeclineCopies,
-            },
-        );
+            }
+        });
     let replier = listener.replier("/prices/may-i")?;
 
-    let ask_and_listen = async {
-        let mut heard = Vec::new();
-        for identity in [welcome, stranger] {
+    let run_clients = async {
+        let mut results = Vec::new();
+        for identity in [authorized, unauthorized] {
             let client = Runtime::new(RuntimeConfig::default())?;
             let tls = ClientTls::new(Trust::by_address()).with_identity(identity);
             let address = format!("weida://{key}@{}", binding.local_addr());
@@ -77,7 +77,7 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
                     .await;
             }
             // Both subscriptions are recorded, but only the authorized one gets the message.
-            heard.push((verdict, publisher.publish("px.eur", "1.08")?));
+            results.push((verdict, publisher.publish("px.eur", "1.08")?));
             client.shutdown().await;
             while publisher.filter_count() != 0 {
                 runtime
@@ -86,14 +86,14 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
                     .await;
             }
         }
-        Ok::<_, weida::Error>(heard)
+        Ok::<_, weida::Error>(results)
     };
-    let heard = tokio::select! {
-        heard = ask_and_listen => heard?,
-        stopped = answer(&replier, &allowed) => return stopped.map(|()| Vec::new()),
+    let results = tokio::select! {
+        results = run_clients => results?,
+        stopped = serve_queries(&replier, &allowed) => return stopped.map(|()| Vec::new()),
     };
     runtime.shutdown().await;
-    Ok(heard)
+    Ok(results)
 }
 
 #[cfg_attr(test, expect(dead_code, reason = "the test calls run itself"))]

@@ -6,7 +6,7 @@
 use weida::{Identity, Limits, Requester, Result, Runtime, RuntimeConfig, TransferMeta};
 
 /// Sends `body` and reads the reply concurrently.
-pub(crate) async fn ask(
+pub(crate) async fn request_concurrently(
     requester: &Requester,
     body: &[u8],
     max_reply_bytes: usize,
@@ -17,15 +17,15 @@ pub(crate) async fn ask(
         request.finish().map(drop)
     };
     let read = async { reply.recv().await?.collect(max_reply_bytes).await };
-    let (written, answer) = tokio::join!(write, read);
+    let (written, response) = tokio::join!(write, read);
     // Check the reply first: if both directions failed, its error is the more specific one.
-    let answer = answer?;
+    let response = response?;
     written?;
-    Ok(answer.to_vec())
+    Ok(response.to_vec())
 }
 
 /// Returns a configuration with small receive windows, so that a few MiB exceed them.
-pub(crate) fn narrow() -> RuntimeConfig {
+pub(crate) fn small_windows() -> RuntimeConfig {
     RuntimeConfig {
         limits: Limits {
             stream_receive_window: 64 << 10,
@@ -50,7 +50,7 @@ pub(crate) async fn echo(replier: &weida::Replier) -> Result<()> {
 #[cfg_attr(test, expect(dead_code, reason = "the test calls the parts"))]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let runtime = Runtime::new(narrow())?;
+    let runtime = Runtime::new(small_windows())?;
     let listener = runtime.listener();
     let identity = Identity::generate()?;
     let key = identity.fingerprint()?;
@@ -58,17 +58,20 @@ async fn main() -> Result<()> {
         .bind_quic(([127, 0, 0, 1], 0).into(), identity)
         .await?;
     let replier = listener.replier("/echo")?;
-    let client = Runtime::new(narrow())?;
+    let client = Runtime::new(small_windows())?;
     let requester = client.requester(weida::Trust::by_address());
     requester
         .connect(&format!("weida://{key}@{}/echo", binding.local_addr()))
         .await?;
     let body = vec![7; 4 << 20];
-    let (answer, echoed) = tokio::join!(ask(&requester, &body, 8 << 20), echo(&replier));
+    let (response, echoed) = tokio::join!(
+        request_concurrently(&requester, &body, 8 << 20),
+        echo(&replier)
+    );
     echoed?;
     #[expect(clippy::print_stdout, reason = "the example prints its result")]
     {
-        println!("received {} bytes", answer?.len());
+        println!("received {} bytes", response?.len());
     }
     Ok(())
 }

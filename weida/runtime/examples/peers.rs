@@ -18,17 +18,17 @@ async fn main() -> weida::Result<()> {
 
     let serve = async {
         let mut request = replier.accept().await?;
-        let words = request.body().read_capped(1024).await?;
+        let payload = request.body().read_capped(1024).await?;
         let mut reply = request.reply(TransferMeta::default()).await?;
-        reply.write_all(&words.to_ascii_uppercase()).await?;
+        reply.write_all(&payload.to_ascii_uppercase()).await?;
         reply.finish().map(drop)
     };
     let requester = runtime.requester(Trust::by_address());
     requester.connect(&address).await?;
     let (reply, served) = tokio::join!(requester.request(b"hello"), serve);
     served?;
-    let words = reply?.collect(1024).await?;
-    println!("answered {}", String::from_utf8_lossy(&words));
+    let payload = reply?.collect(1024).await?;
+    println!("answered {}", String::from_utf8_lossy(&payload));
     runtime.shutdown().await;
     Ok(())
 }

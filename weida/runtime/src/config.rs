@@ -1,4 +1,4 @@
-//! Configuration of a runtime.
+//! Runtime configuration.
 
 use std::time::Duration;
 
@@ -8,69 +8,64 @@ use crate::network::Network;
 use crate::reconnect::{OutboxFull, ReconnectPolicy};
 use crate::resolver::{Discovery, SharedResolver};
 
-/// Configuration of one [`Runtime`](crate::Runtime). `[weida 15.1]`
+/// Configuration of a [`Runtime`](crate::Runtime).
 #[derive(Clone, Debug)]
 pub struct RuntimeConfig {
-    /// Bounds of every connection this runtime dials or accepts.
+    /// Limits for every connection that this runtime dials or accepts.
     pub limits: Limits,
-    /// Connections one binding holds at once. 1024. At the cap a dial is
-    /// refused before any state exists for it. `[weida CN-8]`
+    /// Maximum number of connections per binding. Further connection attempts are refused before
+    /// any state is allocated for them. Defaults to 1024.
     pub max_connections: usize,
-    /// Connections one proved key holds on one binding at once. 64. Anonymous
-    /// connections count against `max_connections` only, because two of them
-    /// cannot be shown to be one peer. `[weida CN-9]`
+    /// Maximum number of connections per authenticated key and binding. Anonymous connections
+    /// cannot be attributed to a peer, so they count only against `max_connections`. Defaults
+    /// to 64.
     pub max_connections_per_peer: usize,
-    /// Arrivals queued per registered path. 256. A full queue is not grown and
-    /// drops nothing: its senders wait. `[weida FC-4]`
+    /// Capacity of each endpoint's receive queue, in messages. A full queue applies backpressure to
+    /// the senders and drops nothing. Defaults to 256.
     pub endpoint_queue: usize,
-    /// Addresses tried for one name, in resolver order. 8.
+    /// Maximum number of resolved addresses tried per host name, in resolver order. Defaults to 8.
     pub max_resolved_addresses: usize,
-    /// Threads of the reactor [`Runtime::owned`](crate::Runtime::owned) starts.
-    /// 1; zero is refused.
+    /// Number of worker threads that [`Runtime::owned`](crate::Runtime::owned) starts. Must not be
+    /// zero. Defaults to 1.
     pub worker_threads: usize,
-    /// Longest a close waits for its sockets to go idle. 1 s, one budget for
-    /// the whole call. `[weida DR-1]`
+    /// Maximum total time that a shutdown waits for the sockets to become idle. Defaults to 1 s.
     pub shutdown_timeout: Duration,
-    /// What this runtime offers and at once requires. Core. `[weida GS-1]`
+    /// Guarantees that this runtime offers and also requires of its peers. Defaults to the core
+    /// set.
     ///
-    /// Beside core, this version honours two levels of ordering and one of
-    /// deduplication; any other is refused at the first bind or connect, before
-    /// any traffic. `[weida GS-9]`
+    /// In addition to the core set, this version supports two ordering levels and one deduplication
+    /// level. Any other level makes the first bind or connect fail.
     ///
-    /// Ordering makes a producer number its one-way messages: a pusher those of
-    /// one path, a publisher those of one topic, from 0 on every connection.
-    /// Under `PerProducerDetect` an arrival says what is missing before it, in
-    /// [`IncomingMeta::gap`](crate::IncomingMeta::gap). Under
-    /// `PerProducerReassemble` it waits for its turn, at most
-    /// [`Limits::max_reorder_hold`] of them at once and for as long as it takes;
-    /// a message whose sender cancels it is a hole that ends only at that bound
-    /// or with the connection. A receiver counts each topic of a path by itself,
-    /// and so does the published release: do not put topics on ordered pushes,
-    /// they look like gaps. `[weida GS-5]`, `[wire 13]`
+    /// With ordering, a producer numbers its one-way messages from 0 on each connection: a pusher
+    /// per path, a publisher per topic. With `PerProducerDetect`,
+    /// [`IncomingMeta::gap`](crate::IncomingMeta::gap) reports the numbers missing before a
+    /// message. With `PerProducerReassemble`, out-of-order messages are buffered without a timeout,
+    /// up to [`Limits::max_reorder_hold`] at a time. A message that its sender cancels leaves a
+    /// gap, which is skipped only when that limit is reached or the connection closes. Like the
+    /// published `weida` crate, the receiver tracks each topic of a path separately, so do not set
+    /// topics on ordered pushes: they would appear as gaps.
     ///
-    /// `Bounded` deduplication reads a repeat of a numbered message within the
-    /// window to its end and throws it away; see
-    /// [`Runtime::suppressed_duplicates`](crate::Runtime::suppressed_duplicates).
-    /// It goes by the numbers, so without ordering it finds none. `[weida GS-6]`
+    /// `Bounded` deduplication reads and discards a numbered message that repeats within the
+    /// window; see [`Runtime::suppressed_duplicates`](crate::Runtime::suppressed_duplicates). It
+    /// relies on sequence numbers, so it has no effect without ordering.
     pub guarantees: GuaranteeSet,
-    /// Whether an address without a port may name a set of nodes. It may.
+    /// Whether an address without a port may resolve to a set of nodes. Allowed by default.
     pub discovery: Discovery,
-    /// What a host name means. The system's resolver.
+    /// Host name resolver. Defaults to the system resolver.
     pub resolver: SharedResolver,
-    /// How long a dial waits on one resolved address before it tries the next;
-    /// the last one keeps the whole handshake budget. 250 ms. `[weida AD-9]`
+    /// Time to wait for one resolved address before trying the next. The last address gets the full
+    /// handshake timeout. Defaults to 250 ms.
     pub connect_attempt_timeout: Duration,
-    /// How a lost address is redialled. 100 ms doubling to 30 s, with jitter,
-    /// for ever.
+    /// Backoff for reconnecting after a connection is lost. Defaults to unlimited attempts with a
+    /// jittered delay that doubles from 100 ms to 30 s.
     pub reconnect: ReconnectPolicy,
-    /// How long an `open` waits for a lost peer to come back; `None`, the
-    /// default, waits as long as the redial does. `[weida RD-1]`
+    /// Maximum time that `open` waits for a lost peer to reconnect. With `None`, the default, it
+    /// waits until reconnection succeeds or is abandoned.
     pub send_timeout: Option<Duration>,
-    /// Whether the peers that this runtime dials are asked to acknowledge every
-    /// packet at once (draft-ietf-quic-ack-frequency). They are not: the receipt
-    /// of a lone transfer then comes up to 25 ms late, and a request costs one
-    /// packet less. For who waits for [receipts](crate::Delivery). A peer without
-    /// the extension is not asked.
+    /// Whether to ask dialed peers to acknowledge every packet immediately
+    /// (draft-ietf-quic-ack-frequency). Defaults to `false`, which saves one packet per request but
+    /// delays the receipt of a single transfer by up to 25 ms. Enable it if the application waits
+    /// for [receipts](crate::Delivery). Has no effect on peers without the extension.
     pub prompt_receipts: bool,
     /// A capability code that this runtime lists in its HELLO, by which two instances of one
     /// application recognize each other. None by default. Other peers ignore it. Choose a random
@@ -81,31 +76,33 @@ pub struct RuntimeConfig {
     /// transfers reach their endpoint in the order in which they were opened. Later transfers
     /// wait at most [`Limits::header_timeout_ms`] for a missing header.
     pub private_capability: Option<u64>,
-    /// Bodies an outbox holds while no peer is live. 1000.
+    /// Maximum number of messages that an outbox buffers while no peer is connected. Defaults
+    /// to 1000.
     pub outbox_messages: usize,
-    /// Bytes those bodies may sum to. 8 MiB.
+    /// Maximum total payload size in an outbox, in bytes. Defaults to 8 MiB.
     pub outbox_bytes: usize,
-    /// What a `send` does at either bound. It waits.
+    /// Behavior of `send` when the outbox is full. By default it waits.
     pub outbox_full: OutboxFull,
-    /// Handshakes one binding runs at once. Of a local socket: peers that have not
-    /// said what they are, and as many that wait for one of `max_connections`.
-    /// 256. `[weida CN-10]`
+    /// Maximum number of concurrent handshakes per binding. On a Unix socket, this limits both the
+    /// sockets that have not sent their opening bytes and, separately, the peers waiting for a slot
+    /// under `max_connections`. Defaults to 256.
     pub max_handshakes: usize,
-    /// Handshakes in progress from which an address that has not proved itself
-    /// is answered with a stateless Retry. 64; zero always, `usize::MAX` never.
+    /// Number of concurrent handshakes at which a binding starts sending Retry packets to
+    /// unvalidated addresses (RFC 9000 §8.1.2). Zero means always and `usize::MAX` never. Defaults
+    /// to 64.
     pub retry_above_handshakes: usize,
-    /// Where the QUIC sockets live: the system's UDP or, with the cargo feature
-    /// `test-util`, a simulated network.
+    /// Network for the QUIC sockets: system UDP or, with the `test-util` feature, a simulated
+    /// network.
     pub network: Network,
 }
 
 impl RuntimeConfig {
-    /// Refuses guarantees this build does not honour. `[weida GS-9]`
+    /// Checks that the configured guarantees are consistent and supported.
     ///
     /// # Errors
     ///
-    /// [`Error::Negotiation`](weida_core::Error::Negotiation) that names the
-    /// level which is not built, or the rule by which the set contradicts itself.
+    /// Returns [`Error::Negotiation`](weida_core::Error::Negotiation) with the unsupported level or
+    /// the inconsistency.
     pub(crate) fn check_guarantees(&self) -> Result<()> {
         self.guarantees.validate()?;
         Ok(self.guarantees.check_implemented()?)

@@ -1,5 +1,4 @@
-//! One dial: over QUIC resolve, try addresses, handshake; on every transport
-//! HELLO.
+//! Establishes an outgoing connection: name resolution, the transport handshake and HELLO.
 
 use std::fmt;
 use std::io;
@@ -11,26 +10,26 @@ use weida_core::{
     Address, EndpointAddr, Error, Fingerprint, InprocAddr, LossCause, Result, UnixAddr, codes,
 };
 
-use crate::connection::{Connection, Gone, Link, Proved, halves};
-use crate::listener::table::Table;
-use crate::local::inproc::{self, Allowance, End};
+use crate::connection::{CloseCause, Connection, Link, PeerAuth, halves};
+use crate::listener::table::EndpointTable;
+use crate::local::inproc::{self, InprocLink, LinkLimits};
 use crate::local::unix;
 use crate::network::NetworkSocket;
 use crate::resolver::{Lookup, dial_in_order};
-use crate::shared::Shared;
-use crate::tls::{self, ClientTls, DialCrypto, DialTerms};
-use crate::transport::{self, Role};
+use crate::shared::RuntimeShared;
+use crate::tls::{self, ClientTls, DialCrypto, DialTlsParams};
+use crate::transport::{self, ConnectionSide};
 
-/// Whom to dial, and on which terms.
+/// An address to dial and its TLS configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Target {
+pub(crate) struct DialTarget {
     pub(crate) addr: Address,
     pub(crate) tls: ClientTls,
 }
 
-impl Target {
-    /// Whether both name one peer on the same terms, whatever the path. Never
-    /// for a local address: it has no key that could differ. `[weida CN-3, TR-7]`
+impl DialTarget {
+    /// Returns whether both targets have the same host, port, key and TLS configuration, ignoring
+    /// the path. Always `false` for local addresses, which have no key.
     pub(crate) fn is_same_peer(&self, other: &Self) -> bool {
         match (&self.addr, &other.addr) {
             (Address::Quic(this), Address::Quic(that)) => {
@@ -43,102 +42,101 @@ impl Target {
         }
     }
 
-    /// Whether [`Target::served`] says when a dial is worth trying.
-    pub(crate) fn tells_when_served(&self) -> bool {
+    /// Returns whether [`DialTarget::wait_for_listener`] can detect that a listener has appeared.
+    pub(crate) fn can_wait_for_listener(&self) -> bool {
         matches!(self.addr, Address::Inproc(_))
     }
 
-    /// Waits until a dial is worth trying. Only a bus tells; everything else is
-    /// worth trying now. `[weida RD-6]`
-    pub(crate) async fn served(&self) {
+    /// Waits until a listener is bound to an in-process address. Returns immediately for other
+    /// transports.
+    pub(crate) async fn wait_for_listener(&self) {
         if let Address::Inproc(addr) = &self.addr {
-            inproc::bound(&addr.bus).await;
+            inproc::wait_until_bound(&addr.bus).await;
         }
     }
 }
 
-/// Why a dial came to nothing.
+/// Error from a connection attempt.
 #[derive(Debug)]
-pub(crate) enum Undialled {
-    /// What one of the sides brings to a handshake cannot be read now. Whoever
-    /// replaces a file leaves it half written for a moment, so another time it may.
-    Unready(Error),
+pub(crate) enum DialFailure {
+    /// One side could not load its TLS credentials. This is retryable, because a file that is being
+    /// replaced can be incomplete for a moment.
+    CredentialsUnavailable(Error),
     Failed(Error),
 }
 
-impl From<Error> for Undialled {
+impl From<Error> for DialFailure {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<Undialled> for Error {
-    fn from(undialled: Undialled) -> Self {
-        match undialled {
-            Undialled::Unready(error) | Undialled::Failed(error) => error,
+impl From<DialFailure> for Error {
+    fn from(failure: DialFailure) -> Self {
+        match failure {
+            DialFailure::CredentialsUnavailable(error) | DialFailure::Failed(error) => error,
         }
     }
 }
 
-/// Dials until HELLO is negotiated in both directions. `[weida CN-1]`
+/// Connects to `target` and waits until HELLO is negotiated in both directions.
 ///
 /// # Errors
 ///
-/// The last address's failure; an untrusted key ends the dial at once and is
-/// not tried elsewhere. `[wire 4]`
+/// Returns the error of the last address tried. An untrusted key fails immediately, without trying
+/// further addresses.
 ///
 /// # Cancel safety
 ///
-/// Dropping the future abandons the dial and closes what it had established.
+/// Dropping the future aborts the attempt and closes the connection.
 pub(crate) async fn dial(
-    shared: &Arc<Shared>,
-    target: &Target,
-    proved_before: Option<Fingerprint>,
-) -> Result<Connection, Undialled> {
+    shared: &Arc<RuntimeShared>,
+    target: &DialTarget,
+    previous_key: Option<Fingerprint>,
+) -> Result<Connection, DialFailure> {
     shared.config.check_guarantees()?;
     if shared.is_draining() {
         return Err(Error::ConnectionLost(LossCause::LocallyClosed).into());
     }
-    // Nothing falls back to another transport. [weida AD-8]
+    // There is no fallback between transports.
     match &target.addr {
-        Address::Quic(addr) => match quic(shared, addr, &target.tls, proved_before).await {
-            // It was let in by a process that was about to hand its socket over,
-            // and nobody is refused for that. [weida DR-10]
-            Err(Undialled::Failed(Error::ConnectionLost(LossCause::PeerRestarting))) => {
-                quic(shared, addr, &target.tls, proved_before).await
+        Address::Quic(addr) => match dial_quic(shared, addr, &target.tls, previous_key).await {
+            // The server was about to hand its socket over to a new process, so retry once.
+            Err(DialFailure::Failed(Error::ConnectionLost(LossCause::PeerRestarting))) => {
+                dial_quic(shared, addr, &target.tls, previous_key).await
             }
-            dialled => dialled,
+            result => result,
         },
-        Address::Inproc(addr) => Ok(on_bus(shared, addr).await?),
-        Address::Unix(addr) => Ok(on_socket(shared, addr).await?),
-        Address::Pipe(_) => Err(not_built(&target.addr).into()),
+        Address::Inproc(addr) => Ok(dial_inproc(shared, addr).await?),
+        Address::Unix(addr) => Ok(dial_unix(shared, addr).await?),
+        Address::Pipe(_) => Err(unsupported_transport(&target.addr).into()),
     }
 }
 
-/// An address of a transport this build does not have.
-pub(crate) fn not_built(addr: &Address) -> Error {
+/// Returns the error for an address whose transport is not supported.
+pub(crate) fn unsupported_transport(addr: &Address) -> Error {
     Error::InvalidAddress(format!("\"{addr}\" uses an unsupported transport"))
 }
 
-async fn quic(
-    shared: &Arc<Shared>,
+async fn dial_quic(
+    shared: &Arc<RuntimeShared>,
     addr: &EndpointAddr,
-    terms: &ClientTls,
-    proved_before: Option<Fingerprint>,
-) -> Result<Connection, Undialled> {
+    client_tls: &ClientTls,
+    previous_key: Option<Fingerprint>,
+) -> Result<Connection, DialFailure> {
     let config = &shared.config;
     let EndpointAddr {
         host, port, peer, ..
     } = addr;
-    let crypto = tls::client_crypto(DialTerms {
-        tls: terms,
-        named: *peer,
-        proved_before,
+    let crypto = tls::client_crypto(DialTlsParams {
+        tls: client_tls,
+        address_key: *peer,
+        previous_key,
     });
-    let crypto = crypto.map_err(|error| match terms.trust.is_empty() {
-        // All trust was withdrawn, and that is a decision.
-        true => Undialled::Failed(error),
-        false => Undialled::Unready(error),
+    let crypto = crypto.map_err(|error| match client_tls.trust.is_empty() {
+        // An empty trust store is deliberate, so do not retry.
+        true => DialFailure::Failed(error),
+        false => DialFailure::CredentialsUnavailable(error),
     })?;
     let name = tls::server_name(host)?;
     let lookup = Lookup {
@@ -148,53 +146,62 @@ async fn quic(
     };
     let candidates = lookup.candidates(&shared.exec, host, *port).await?;
     let mut quic = quinn::ClientConfig::new(crypto.config.clone());
-    quic.transport_config(transport::config(config, Role::Dialler));
+    quic.transport_config(transport::config(config, ConnectionSide::Client));
     let attempt = config.connect_attempt_timeout;
     let connection = dial_in_order(&shared.exec, &candidates, attempt, |address| {
         handshake(shared, &crypto, quic.clone(), address, name)
     })
     .await?;
-    greet(shared, connection, &crypto).await
+    exchange_hello(shared, connection, &crypto).await
 }
 
-/// A link to whatever answers on a bus of this process.
-async fn on_bus(shared: &Arc<Shared>, addr: &InprocAddr) -> Result<Connection> {
+/// Connects to a listener on an in-process bus.
+async fn dial_inproc(shared: &Arc<RuntimeShared>, addr: &InprocAddr) -> Result<Connection> {
     let Some(bus) = inproc::find(&addr.bus) else {
-        let nobody = "no listener is bound to the in-process bus";
-        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, nobody).into());
+        let message = "no listener is bound to the in-process bus";
+        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message).into());
     };
-    let (near, far) = End::pair(Allowance::of(&shared.config.limits), bus.allowance());
-    bus.admit(far)?;
-    // Nobody is proved on either side. [weida S8-3]
-    let nobody = Proved {
+    let (client, server) = InprocLink::pair(
+        LinkLimits::from_limits(&shared.config.limits),
+        bus.link_limits(),
+    );
+    bus.admit(server)?;
+    // In-process peers are anonymous.
+    let anonymous = PeerAuth {
         peer: None,
         chain: None,
     };
-    let connection = Connection::start(shared, Link::Inproc(near), nobody, Table::dialled());
-    greeted(&connection).await?;
+    let connection = Connection::start(
+        shared,
+        Link::Inproc(client),
+        anonymous,
+        EndpointTable::for_dialed(),
+    );
+    wait_for_hello(&connection).await?;
     Ok(connection)
 }
 
-/// A group at whatever listens on a socket. `[wire 20]`
-async fn on_socket(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Connection> {
+/// Connects to a listener on a Unix socket.
+async fn dial_unix(shared: &Arc<RuntimeShared>, addr: &UnixAddr) -> Result<Connection> {
     let group = unix::dial(shared, addr).await?;
-    let proved = Proved::by_the_kernel(group.peer());
-    let connection = Connection::start(shared, Link::Unix(group), proved, Table::dialled());
-    greeted(&connection).await?;
+    let auth = PeerAuth::from_peer_credentials(group.peer());
+    let connection =
+        Connection::start(shared, Link::Unix(group), auth, EndpointTable::for_dialed());
+    wait_for_hello(&connection).await?;
     Ok(connection)
 }
 
-/// Waits for HELLO; a dial dropped meanwhile closes the connection.
-async fn greeted(connection: &Connection) -> Result<()> {
-    let mut abandoned = Abandoned(Some(connection.clone()));
+/// Waits for HELLO. Dropping the future closes the connection.
+async fn wait_for_hello(connection: &Connection) -> Result<()> {
+    let mut guard = CloseOnDrop(Some(connection.clone()));
     let ready = connection.ready().await;
-    abandoned.0 = None;
+    guard.0 = None;
     ready
 }
 
-/// The QUIC handshake with one address.
+/// Performs the QUIC handshake with one address.
 async fn handshake(
-    shared: &Arc<Shared>,
+    shared: &Arc<RuntimeShared>,
     crypto: &DialCrypto,
     quic: quinn::ClientConfig,
     address: SocketAddr,
@@ -204,37 +211,43 @@ async fn handshake(
     let connecting = endpoint
         .connect_with(quic, address, name)
         .map_err(connect_error)?;
-    connecting.await.map_err(|error| failed(crypto, &error))
+    connecting
+        .await
+        .map_err(|error| handshake_error(crypto, &error))
 }
 
-/// HELLO on an established connection. A binding that wants a client
-/// certificate refuses only now, so a close here is the dial's failure.
-/// `[wire 3.3]`
-async fn greet(
-    shared: &Arc<Shared>,
+/// Exchanges HELLO on an established QUIC connection. With TLS 1.3 the server rejects a client
+/// certificate only at this point, so a close here fails the dial.
+async fn exchange_hello(
+    shared: &Arc<RuntimeShared>,
     quic: quinn::Connection,
     crypto: &DialCrypto,
-) -> Result<Connection, Undialled> {
-    let (peer, chain) = tls::proved_peer(&quic);
+) -> Result<Connection, DialFailure> {
+    let (peer, chain) = tls::authenticated_peer(&quic);
     let link = Link::Quic(quic);
-    let connection = Connection::start(shared, link, Proved { peer, chain }, Table::dialled());
-    if let Err(error) = greeted(&connection).await {
-        let Some(Gone::Quic(reason)) = connection.link().gone() else {
+    let connection = Connection::start(
+        shared,
+        link,
+        PeerAuth { peer, chain },
+        EndpointTable::for_dialed(),
+    );
+    if let Err(error) = wait_for_hello(&connection).await {
+        let Some(CloseCause::Quic(reason)) = connection.link().close_cause() else {
             return Err(error.into());
         };
         let error = crypto.failure(&reason).unwrap_or(error);
-        return Err(match tls::is_undecided(&reason) {
-            true => Undialled::Unready(error),
-            false => Undialled::Failed(error),
+        return Err(match tls::is_transient_failure(&reason) {
+            true => DialFailure::CredentialsUnavailable(error),
+            false => DialFailure::Failed(error),
         });
     }
     Ok(connection)
 }
 
-/// Closes a connection whose dial was dropped half way.
-struct Abandoned(Option<Connection>);
+/// Closes the connection if the dial is cancelled.
+struct CloseOnDrop(Option<Connection>);
 
-impl Drop for Abandoned {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         if let Some(connection) = self.0.take() {
             connection.close(codes::SHUTDOWN, "connection attempt canceled");
@@ -242,7 +255,7 @@ impl Drop for Abandoned {
     }
 }
 
-fn failed(crypto: &DialCrypto, error: &ConnectionError) -> Error {
+fn handshake_error(crypto: &DialCrypto, error: &ConnectionError) -> Error {
     crypto
         .failure(error)
         .unwrap_or_else(|| crate::connection::closing::lost_before_fin(&error.clone().into(), None))
@@ -259,7 +272,7 @@ fn connect_error(error: quinn::ConnectError) -> Error {
     }
 }
 
-/// The sockets a runtime dials from: one per address family, made on first use.
+/// The client UDP sockets of a runtime: one per address family, created on first use.
 #[derive(Default)]
 pub(crate) struct ClientSockets {
     open: Mutex<Sockets>,
@@ -267,13 +280,13 @@ pub(crate) struct ClientSockets {
 
 #[derive(Default)]
 struct Sockets {
-    v4: Option<Client>,
-    v6: Option<Client>,
+    v4: Option<ClientEndpoint>,
+    v6: Option<ClientEndpoint>,
     closed: bool,
 }
 
 #[derive(Clone)]
-struct Client {
+struct ClientEndpoint {
     endpoint: Endpoint,
     socket: NetworkSocket,
 }
@@ -283,12 +296,12 @@ impl ClientSockets {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn endpoint(&self, shared: &Shared, toward: SocketAddr) -> Result<Endpoint> {
+    fn endpoint(&self, shared: &RuntimeShared, remote: SocketAddr) -> Result<Endpoint> {
         let mut sockets = self.lock();
         if sockets.closed {
             return Err(Error::ConnectionLost(LossCause::LocallyClosed));
         }
-        let (slot, any) = if toward.is_ipv4() {
+        let (slot, any) = if remote.is_ipv4() {
             (
                 &mut sockets.v4,
                 SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
@@ -309,19 +322,19 @@ impl ClientSockets {
             socket.quinn(),
             shared.exec.quinn(),
         )?;
-        *slot = Some(Client {
+        *slot = Some(ClientEndpoint {
             endpoint: endpoint.clone(),
             socket,
         });
         Ok(endpoint)
     }
 
-    fn all(&self) -> Vec<Client> {
+    fn all(&self) -> Vec<ClientEndpoint> {
         let sockets = self.lock();
         sockets.v4.iter().chain(&sockets.v6).cloned().collect()
     }
 
-    /// Refuses further dials and closes what was dialled.
+    /// Closes all dialed connections and rejects further dials.
     pub(crate) fn close_now(&self) {
         self.lock().closed = true;
         for client in self.all() {
@@ -331,7 +344,7 @@ impl ClientSockets {
         }
     }
 
-    /// Closes and waits until no connection is left.
+    /// Closes all connections and waits until the endpoints are idle.
     pub(crate) async fn close_and_wait(&self) {
         self.close_now();
         for client in self.all() {
@@ -339,7 +352,7 @@ impl ClientSockets {
         }
     }
 
-    /// Closes the descriptors under handles that survive.
+    /// Closes the file descriptors, even if handles to the sockets still exist.
     pub(crate) fn free_ports(&self) {
         for client in self.all() {
             client.socket.close();

@@ -1,4 +1,4 @@
-//! Ending a runtime: abortively, or after what was finished has arrived.
+//! Graceful drain and immediate shutdown of a runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,92 +8,100 @@ use futures_util::stream::FuturesUnordered;
 use weida_core::codes;
 
 use crate::connection::{Connection, SendHalf};
-use crate::shared::Shared;
+use crate::shared::RuntimeShared;
 
-/// What a drain achieved, counted locally.
+/// The result of a drain.
 ///
-/// Both numbers are about transfers that were finished and unacknowledged when
-/// the drain began, and about bodies that waited in an outbox. Neither says
-/// anything about the peer's application.
+/// The counts cover transfers that were finished but unacknowledged when the drain began, and
+/// messages that were waiting in an outbox. They describe the transport only and do not imply that
+/// the peer's application processed anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drained {
-    /// Transfers the peer's transport acknowledged in full before the deadline.
+    /// Number of transfers that the peer's transport fully acknowledged before the deadline.
     pub delivered: u64,
-    /// Transfers still unacknowledged at the deadline, refused by the peer, or
-    /// lost with their connection; bodies for a peer that was not live.
+    /// Number of transfers that were unacknowledged at the deadline, rejected by the peer, or lost
+    /// with their connection, plus messages for disconnected peers.
     pub outstanding: u64,
 }
 
-/// Stops admission, waits for parked receipts, closes. `[weida DR-2]`
-pub(crate) async fn drain(shared: &Arc<Shared>, limit: Duration) -> Drained {
-    let began = shared.exec.now();
-    let given_up = shared.copies.given_up();
+/// Stops accepting new work, waits for pending receipts, then closes all connections.
+pub(crate) async fn drain(shared: &Arc<RuntimeShared>, limit: Duration) -> Drained {
+    let start = shared.exec.now();
+    let abandoned_before = shared.pending_writes.abandoned();
     shared.stop_admission();
     let mut drained = Drained::default();
-    // A copy is finished the moment it is published, and a body the moment an
-    // outbox took it; only when it is written is there a receipt to wait for.
-    shared.exec.timeout(limit, shared.copies.written()).await;
-    drained.outstanding += shared.copies.count() as u64;
-    drained.outstanding += shared.copies.given_up() - given_up;
-    let mut waiting: Vec<SendHalf> = Vec::new();
+    // Published and outbox messages count as finished once they are queued, but have a receipt only
+    // after they are written.
+    shared
+        .exec
+        .timeout(limit, shared.pending_writes.wait_until_empty())
+        .await;
+    drained.outstanding += shared.pending_writes.count() as u64;
+    drained.outstanding += shared.pending_writes.abandoned() - abandoned_before;
+    let mut streams: Vec<SendHalf> = Vec::new();
     for connection in shared.connections() {
         let (receipts, evicted) = connection.take_receipts();
         drained.outstanding += evicted;
-        waiting.extend(receipts);
+        streams.extend(receipts);
     }
-    let total = waiting.len() as u64;
-    // All at once: one peer that answers nothing must not hide what the others had long ago.
-    let mut settled: FuturesUnordered<_> = waiting.iter().map(SendHalf::settled).collect();
+    let total = streams.len() as u64;
+    // Wait concurrently, so that one unresponsive peer does not hide the other receipts.
+    let mut settled: FuturesUnordered<_> = streams.iter().map(SendHalf::acknowledged).collect();
     let wait = async {
-        while let Some(settled) = settled.next().await {
-            if settled.is_ok() {
+        while let Some(receipts) = settled.next().await {
+            if receipts.is_ok() {
                 drained.delivered += 1;
             }
         }
     };
-    let left = limit.saturating_sub(shared.exec.now() - began);
-    shared.exec.timeout(left, wait).await;
+    let remaining = limit.saturating_sub(shared.exec.now() - start);
+    shared.exec.timeout(remaining, wait).await;
     drained.outstanding += total - drained.delivered;
     drop(settled);
-    drop(waiting);
+    drop(streams);
     if drained.delivered > 0 {
-        let left = limit.saturating_sub(shared.exec.now() - began);
-        shared.exec.sleep(LINGER.min(left)).await;
+        let remaining = limit.saturating_sub(shared.exec.now() - start);
+        shared.exec.sleep(LINGER.min(remaining)).await;
     }
-    let left = limit.saturating_sub(shared.exec.now() - began);
-    let left = left.min(shared.config.shutdown_timeout);
-    close(shared, left.max(GOODBYE)).await;
+    let remaining = limit.saturating_sub(shared.exec.now() - start);
+    let remaining = remaining.min(shared.config.shutdown_timeout);
+    close(shared, remaining.max(CLOSE_FLUSH_TIMEOUT)).await;
     drained
 }
 
-/// How long a drain that has its receipts leaves the connections open. A receipt says that the peer's transport has the bytes,
-/// and weida 0.1.0-alpha.11 forgets what its tasks have not seen when a close comes: one drain in four that came right behind a
-/// hundred pushes lost some of them there.
+/// Time for which a drain keeps connections open after the last receipt. A receipt covers only the
+/// transport, and weida 0.1.0-alpha.11 discards streams that it has not processed when the
+/// connection closes.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// What an expired drain still gives its close frames to leave the socket. Without it a peer hears nothing and holds a dead
-/// connection until its next keep-alive. `[weida DR-2]`
-const GOODBYE: Duration = Duration::from_millis(100);
+/// Minimum time for sending close frames, even after the drain deadline. Without them the peer
+/// would keep a dead connection until its next keep-alive.
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Longest an end waits for handshakes that have begun: a dialler may be through with its side of one already, and QUIC has no
-/// word for SHUTDOWN before both are.
-pub(crate) const COMING_IN: Duration = Duration::from_millis(250);
+/// Maximum time that a shutdown waits for handshakes in progress. The client may already consider
+/// such a handshake complete, but QUIC cannot carry the SHUTDOWN code until both sides do (RFC 9000
+/// §10.2.3).
+pub(crate) const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 
-/// Closes everything with SHUTDOWN and frees the ports. `[weida DR-1, DR-7]`
-pub(crate) async fn close(shared: &Arc<Shared>, mut limit: Duration) {
+/// Closes all connections with SHUTDOWN and releases the ports.
+pub(crate) async fn close(shared: &Arc<RuntimeShared>, mut limit: Duration) {
     let bindings = shared.bindings();
     shared.stop_admission();
     shared.stop.cancel();
-    let came_in = async {
+    let handshakes_done = async {
         for binding in &bindings {
-            binding.came_in().await;
+            binding.handshakes_done().await;
         }
     };
-    shared.exec.timeout(COMING_IN.min(limit), came_in).await;
+    shared
+        .exec
+        .timeout(HANDSHAKE_GRACE.min(limit), handshakes_done)
+        .await;
     let connections: Vec<Connection> = shared.connections();
     if connections.is_empty() {
-        // A dial that nobody answered would hold its socket for three seconds, and nobody waits to hear of its end.
-        limit = limit.min(GOODBYE);
+        // An unanswered dial would keep its endpoint busy for three seconds, and no peer is waiting
+        // for its close.
+        limit = limit.min(CLOSE_FLUSH_TIMEOUT);
     }
     for connection in &connections {
         connection.close(codes::SHUTDOWN, "runtime shut down");
@@ -108,7 +116,7 @@ pub(crate) async fn close(shared: &Arc<Shared>, mut limit: Duration) {
     shared.exec.timeout(limit, idle).await;
     for binding in &bindings {
         binding.close_now();
-        binding.free();
+        binding.release_address();
     }
     shared.sockets.free_ports();
 }

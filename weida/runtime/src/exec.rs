@@ -1,8 +1,7 @@
-//! The one place that spawns, sleeps and blocks.
+//! Access to the Tokio runtime: spawning, timers and blocking work.
 //!
-//! Everything else in this crate asks an [`Exec`], so that the library runs on
-//! exactly one Tokio runtime, named by the caller, whatever executor drives
-//! the futures handed back. `[weida RT-1, RT-4]`
+//! The rest of the crate goes through an [`Exec`]. All background work therefore runs on the one
+//! Tokio runtime that the caller chose, regardless of which executor polls the returned futures.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -22,42 +21,41 @@ mod drivers;
 
 pub(crate) use drivers::note_message;
 
-/// The executor a runtime drives its work on.
+/// The executor on which a runtime runs its background work.
 ///
-/// A binding of another language, or a custom resolver, spawns here so that one
-/// process never holds two Tokio runtimes for one library. Applications have no
-/// use for it: every future of this crate may be driven by any executor.
+/// Language bindings and custom resolvers can use it instead of starting a second Tokio runtime.
+/// Applications do not need it: any executor can poll this crate's futures.
 #[derive(Clone)]
 pub struct Exec {
     handle: Handle,
 }
 
 impl Exec {
-    /// An executor on the Tokio runtime `handle` names.
+    /// Creates an executor for the Tokio runtime of `handle`.
     pub fn from_handle(handle: Handle) -> Self {
         Self { handle }
     }
 
-    /// The Tokio runtime the calling thread is inside of.
+    /// Returns an executor for the current Tokio runtime.
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`] when there is none.
-    pub(crate) fn ambient() -> Result<Self> {
+    /// Returns [`Error::Runtime`] outside a Tokio runtime.
+    pub(crate) fn current() -> Result<Self> {
         Handle::try_current()
             .map(Self::from_handle)
             .map_err(|_| Error::Runtime("no Tokio runtime on this thread".into()))
     }
 
-    /// The Tokio handle behind this executor.
+    /// Returns the underlying Tokio handle.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
     /// Waits for `duration` on this runtime's clock.
     pub fn sleep(&self, duration: Duration) -> Sleep {
-        // A timer registers with the runtime it is created in, which need not
-        // be the executor that will poll it.
+        // A timer registers with the runtime in which it is created, which may differ from the
+        // executor that polls it.
         let _context = self.handle.enter();
         tokio::time::sleep(duration)
     }
@@ -68,17 +66,17 @@ impl Exec {
         tokio::time::sleep_until(deadline)
     }
 
-    /// Now, on this runtime's clock.
+    /// Returns the current time on this runtime's clock.
     pub fn now(&self) -> Instant {
         let _context = self.handle.enter();
         Instant::now()
     }
 
-    /// Drives `future` for at most `limit`; `None` when time ran out.
+    /// Runs `future` for at most `limit`. Returns `None` on timeout.
     ///
     /// # Cancel safety
     ///
-    /// As safe as `future`: it is dropped when time runs out.
+    /// This method is cancel safe if `future` is. A timeout drops `future`.
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         let mut sleep = pin!(self.sleep(limit));
@@ -91,14 +89,13 @@ impl Exec {
         .await
     }
 
-    /// Runs `work` on the blocking pool.
+    /// Runs `work` on the blocking thread pool.
     ///
-    /// The future resolves to `None` if the work panicked or the runtime is
-    /// stopping.
+    /// The future returns `None` if `work` panicked or the runtime is shutting down.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses the result and stops no work.
+    /// Dropping the future discards the result but does not stop `work`.
     pub fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -107,22 +104,22 @@ impl Exec {
         async move { handle.await.ok() }
     }
 
-    /// An empty owner of tasks on this executor.
-    pub(crate) fn scope(&self) -> Scope {
-        Scope {
+    /// Creates an empty task scope on this executor.
+    pub(crate) fn scope(&self) -> TaskScope {
+        TaskScope {
             exec: self.clone(),
             tasks: JoinSet::new(),
         }
     }
 
-    /// An empty shared owner of tasks on this executor.
-    pub(crate) fn tasks(&self) -> Tasks {
-        Tasks {
+    /// Creates an empty task scope that can be shared between threads.
+    pub(crate) fn tasks(&self) -> SharedTaskScope {
+        SharedTaskScope {
             scope: Mutex::new(self.scope()),
         }
     }
 
-    /// The same executor in the shape quinn asks for.
+    /// Returns this executor as a `quinn::Runtime`.
     pub(crate) fn quinn(&self) -> Arc<dyn quinn::Runtime> {
         Arc::new(drivers::QuinnExec(self.clone()))
     }
@@ -136,58 +133,57 @@ impl fmt::Debug for Exec {
     }
 }
 
-/// Tasks owned by one place; dropping it aborts them.
-pub(crate) struct Scope {
+/// A set of tasks that are aborted when the scope is dropped.
+pub(crate) struct TaskScope {
     exec: Exec,
     tasks: JoinSet<()>,
 }
 
-impl Scope {
-    /// Starts `future` as a task of this scope.
+impl TaskScope {
+    /// Spawns `future` in this scope.
     pub(crate) fn spawn(&mut self, future: impl Future<Output = ()> + Send + 'static) {
-        // Finished tasks are collected here, so an owner that never joins does
-        // not grow.
+        // Reap finished tasks, so that the set stays bounded even if it is never joined.
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn_on(future, &self.exec.handle);
     }
 
-    /// Collects finished tasks until none is left or the limit passes.
+    /// Waits for all tasks to finish, for at most `limit`.
     pub(crate) async fn wait_within(&mut self, limit: Duration) {
         let exec = self.exec.clone();
         exec.timeout(limit, self.wait()).await;
     }
 
-    /// Collects finished tasks until none is left.
+    /// Waits for all tasks to finish.
     pub(crate) async fn wait(&mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
 
-    /// Like [`Scope::wait_within`], then aborts the rest and returns how many
-    /// that were.
+    /// Like [`TaskScope::wait_within`], then aborts the remaining tasks and returns their number.
     pub(crate) async fn finish_within(&mut self, limit: Duration) -> usize {
         self.wait_within(limit).await;
-        let cut = self.tasks.len();
+        let aborted = self.tasks.len();
         self.tasks.abort_all();
-        cut
+        aborted
     }
 }
 
-/// A [`Scope`] several handles share.
-pub(crate) struct Tasks {
-    scope: Mutex<Scope>,
+/// A [`TaskScope`] that can spawn through a shared reference.
+pub(crate) struct SharedTaskScope {
+    scope: Mutex<TaskScope>,
 }
 
 thread_local! {
-    /// The owners this thread is starting a task of, by address.
-    static STARTING: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
+    /// Addresses of the scopes on which this thread is currently spawning.
+    static SPAWNING: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
 }
 
-impl Tasks {
-    /// Starts `future` as a task of this owner.
+impl SharedTaskScope {
+    /// Spawns `future` in this scope.
     pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        let Some(_starting) = Starting::of(self) else {
-            // A reactor that is closing drops what it is given on the spot, and
-            // something that went with it wants this one. It would not run either.
+        let Some(_guard) = SpawnGuard::enter(self) else {
+            // Reentrant call: a runtime that is shutting down dropped a spawned future immediately,
+            // and a destructor is spawning again. Locking would deadlock, and the task would never
+            // run anyway.
             return;
         };
         self.scope
@@ -197,21 +193,21 @@ impl Tasks {
     }
 }
 
-/// The lock of an owner's scope is this thread's, or about to be.
-struct Starting;
+/// Guard that detects reentrant spawns on the same scope.
+struct SpawnGuard;
 
-impl Starting {
-    fn of(tasks: &Tasks) -> Option<Self> {
+impl SpawnGuard {
+    fn enter(tasks: &SharedTaskScope) -> Option<Self> {
         let owner = std::ptr::from_ref(tasks).addr();
-        let is_first = STARTING.try_with(|starting| {
-            let mut starting = starting.borrow_mut();
-            let is_first = !starting.contains(&owner);
+        let is_first = SPAWNING.try_with(|spawning| {
+            let mut spawning = spawning.borrow_mut();
+            let is_first = !spawning.contains(&owner);
             if is_first {
-                starting.push(owner);
+                spawning.push(owner);
             }
             is_first
         });
-        // A handle that goes with its thread may find the list gone before it.
+        // During thread exit, the thread-local may already have been destroyed.
         if !is_first.unwrap_or(true) {
             return None;
         }
@@ -219,24 +215,25 @@ impl Starting {
     }
 }
 
-impl Drop for Starting {
+impl Drop for SpawnGuard {
     fn drop(&mut self) {
         let _: std::result::Result<Option<usize>, AccessError> =
-            STARTING.try_with(|starting| starting.borrow_mut().pop()); // gone: nothing to take out
+            // already destroyed during thread exit
+            SPAWNING.try_with(|spawning| spawning.borrow_mut().pop());
     }
 }
 
-impl fmt::Debug for Tasks {
+impl fmt::Debug for SharedTaskScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tasks").finish_non_exhaustive()
     }
 }
 
-/// A Tokio runtime this library created and stops with its last handle.
-pub(crate) struct Reactor(Option<tokio::runtime::Runtime>);
+/// A Tokio runtime that this library created. It shuts down when dropped.
+pub(crate) struct OwnedRuntime(Option<tokio::runtime::Runtime>);
 
-impl Reactor {
-    /// A multi-thread runtime with `workers` workers.
+impl OwnedRuntime {
+    /// Starts a multi-threaded runtime with `workers` worker threads.
     pub(crate) fn new(workers: usize) -> Result<Self> {
         if workers == 0 {
             return Err(Error::Runtime("worker_threads must be at least 1".into()));
@@ -256,45 +253,45 @@ impl Reactor {
     }
 }
 
-impl Drop for Reactor {
+impl Drop for OwnedRuntime {
     fn drop(&mut self) {
         let Some(runtime) = self.0.take() else {
             return;
         };
-        // Background, because the last handle may be dropped on one of this
-        // reactor's own workers, where waiting panics. [weida RT-3]
-        let left = Arc::new(Mutex::new(Some(runtime)));
-        let take = |left: &Mutex<Option<tokio::runtime::Runtime>>| {
-            left.lock().unwrap_or_else(PoisonError::into_inner).take()
+        // Shut down on another thread, because the last handle may be dropped on one of the
+        // runtime's own workers, where blocking panics.
+        let slot = Arc::new(Mutex::new(Some(runtime)));
+        let take = |slot: &Mutex<Option<tokio::runtime::Runtime>>| {
+            slot.lock().unwrap_or_else(PoisonError::into_inner).take()
         };
-        let ending = Arc::clone(&left);
-        let end = move || {
-            if let Some(runtime) = take(&ending) {
-                // What was closed a moment ago says so in packets that this reactor
-                // has yet to send. Without them peers wait for their idle timeout.
-                runtime.block_on(async { tokio::time::sleep(GOODBYE).await });
+        let thread_slot = Arc::clone(&slot);
+        let shutdown = move || {
+            if let Some(runtime) = take(&thread_slot) {
+                // Let the runtime send pending close packets. Otherwise peers wait for their idle
+                // timeout.
+                runtime.block_on(async { tokio::time::sleep(CLOSE_FLUSH_TIMEOUT).await });
                 runtime.shutdown_background();
             }
         };
         let thread = std::thread::Builder::new().name("weida-end".into());
-        if thread.spawn(end).is_err()
-            && let Some(runtime) = take(&left)
+        if thread.spawn(shutdown).is_err()
+            && let Some(runtime) = take(&slot)
         {
             runtime.shutdown_background();
         }
     }
 }
 
-/// What the packets that end connections are given when nobody waits for them.
-const GOODBYE: Duration = Duration::from_millis(100);
+/// Time allowed for sending close packets before an owned runtime shuts down.
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-impl fmt::Debug for Reactor {
+impl fmt::Debug for OwnedRuntime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Reactor").finish()
     }
 }
 
-/// Polls `future` once without arranging to be woken.
+/// Polls `future` once with a no-op waker.
 pub(crate) fn poll_once<F: Future>(future: F) -> Poll<F::Output> {
     let mut cx = Context::from_waker(std::task::Waker::noop());
     pin!(future).poll(&mut cx)
@@ -306,49 +303,48 @@ mod tests {
 
     use super::*;
 
-    /// Starts a task as it goes.
-    struct Last(Arc<Tasks>, mpsc::Sender<()>);
+    /// Spawns a task when dropped.
+    struct SpawnOnDrop(Arc<SharedTaskScope>, mpsc::Sender<()>);
 
-    impl Drop for Last {
+    impl Drop for SpawnOnDrop {
         fn drop(&mut self) {
             self.0.spawn(std::future::ready(()));
-            let _: std::result::Result<(), _> = self.1.send(()); // nobody waits any more
+            let _: std::result::Result<(), _> = self.1.send(()); // the test may have timed out
         }
     }
 
-    /// A reactor that is gone refuses a task and drops it in the caller's hands.
+    /// A runtime that has shut down drops a spawned future on the calling thread.
     #[test]
-    fn a_refused_task_may_start_another_as_it_is_dropped() {
-        let reactor = tokio::runtime::Builder::new_multi_thread()
+    fn spawn_from_a_rejected_tasks_destructor_does_not_deadlock() {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .build()
             .unwrap();
-        let tasks = Arc::new(Exec::from_handle(reactor.handle().clone()).tasks());
-        drop(reactor);
+        let tasks = Arc::new(Exec::from_handle(runtime.handle().clone()).tasks());
+        drop(runtime);
         let (dropped, was_dropped) = mpsc::channel();
-        let last = Last(Arc::clone(&tasks), dropped);
-        std::thread::spawn(move || tasks.spawn(async move { drop(last) }));
+        let guard = SpawnOnDrop(Arc::clone(&tasks), dropped);
+        std::thread::spawn(move || tasks.spawn(async move { drop(guard) }));
         let waited = was_dropped.recv_timeout(Duration::from_secs(20));
         waited.expect("reentrant spawn deadlocked");
     }
 
-    /// What a thread keeps to its end may start a task then.
     #[test]
-    fn a_task_may_be_started_by_a_thread_that_ends() {
+    fn spawn_works_from_a_thread_local_destructor() {
         thread_local! {
-            static KEPT: RefCell<Option<Last>> = const { RefCell::new(None) };
+            static SLOT: RefCell<Option<SpawnOnDrop>> = const { RefCell::new(None) };
         }
-        let reactor = tokio::runtime::Builder::new_multi_thread()
+        let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .build()
             .unwrap();
-        let tasks = Arc::new(Exec::from_handle(reactor.handle().clone()).tasks());
+        let tasks = Arc::new(Exec::from_handle(runtime.handle().clone()).tasks());
         let (dropped, was_dropped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            // The first that is used is the last that goes.
-            KEPT.set(None);
+            // Thread-locals are destroyed in reverse order of first use.
+            SLOT.set(None);
             tasks.spawn(std::future::ready(()));
-            KEPT.set(Some(Last(tasks, dropped)));
+            SLOT.set(Some(SpawnOnDrop(tasks, dropped)));
         });
         thread.join().unwrap();
         was_dropped.try_recv().unwrap();

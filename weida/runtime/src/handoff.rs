@@ -1,15 +1,12 @@
-//! What a binding leaves for its successor: the socket, and the close packets.
+//! State that a binding passes to its successor in a zero-downtime restart.
 //!
-//! A restart without a gap: the old process stops reading its UDP socket,
-//! builds the packets that close its connections with RESTARTING without
-//! sending them, and passes both on; the new process serves the socket and
-//! sends the packets once it does. What arrives in between waits in the kernel.
-//! `[weida DR-10]`, `[wire 22]`
+//! The old process stops reading its UDP socket and builds, but does not send, the packets that
+//! close its connections with RESTARTING. The new process receives the socket and the packets, and
+//! sends them once it is ready. Datagrams that arrive in between wait in the kernel.
 //!
-//! The bytes are read by the successor of whoever wrote them and by nobody
-//! else: a version, the address of the socket, and the datagrams, each with
-//! where it goes to and the address it must come from. They are QUIC packets and
-//! need no secrecy.
+//! The encoding is private to this crate: a version, the socket address, and the datagrams with
+//! their destination and source addresses. The datagrams are encrypted QUIC packets, so the data is
+//! not secret.
 
 use std::fmt;
 use std::io;
@@ -21,35 +18,34 @@ use weida_core::{Error, Result};
 #[cfg(feature = "test-util")]
 pub mod fuzzing;
 
-/// Datagrams one hand-over holds. The clients of what does not fit notice
-/// later, by the reset their next packet is answered with.
+/// Maximum number of datagrams in a handoff. Further clients learn of the restart from a stateless
+/// reset.
 pub(crate) const MAX_HELD_DATAGRAMS: usize = 4096;
 
-/// Largest datagram one hand-over holds. A close is far smaller.
+/// Maximum size of a datagram in a handoff. Close packets are much smaller.
 pub(crate) const MAX_HELD_BYTES: usize = 1500;
 
 /// Version of the encoding.
 const FORMAT: u8 = 1;
 
-/// What [`Binding::hand_over`](crate::Binding::hand_over) leaves: the bound
-/// socket, and the close packets held for its clients.
+/// The result of [`Binding::hand_over`](crate::Binding::hand_over): the bound socket and the unsent
+/// close packets for its clients.
 ///
-/// [`Handoff::into_parts`] splits it in two. The socket goes to the successor
-/// as a descriptor, over `SCM_RIGHTS` or inherited across `exec`, and is served
-/// there with [`Listener::bind_quic_socket`](crate::Listener::bind_quic_socket);
-/// the bytes go beside it, to [`Binding::take_over`](crate::Binding::take_over).
+/// Use [`Handoff::into_parts`] to separate them. Pass the socket to the successor with `SCM_RIGHTS`
+/// or by inheritance across `exec`, and serve it there with
+/// [`Listener::bind_quic_socket`](crate::Listener::bind_quic_socket). Pass the bytes to
+/// [`Binding::take_over`](crate::Binding::take_over).
 ///
-/// The bytes need the integrity of that channel: whoever can write them decides
-/// what the successor sends from the port and to whom, within the bounds of
-/// `take_over`. Do not leave them in a file that others can write.
+/// Protect the bytes from modification. An attacker who can write them controls which datagrams the
+/// successor sends and to whom, within the limits of `take_over`.
 pub struct Handoff {
     socket: UdpSocket,
     local_addr: SocketAddr,
-    closes: Closes,
+    closes: ClosePackets,
 }
 
 impl Handoff {
-    pub(crate) fn new(socket: UdpSocket, local_addr: SocketAddr, closes: Closes) -> Self {
+    pub(crate) fn new(socket: UdpSocket, local_addr: SocketAddr, closes: ClosePackets) -> Self {
         Self {
             socket,
             local_addr,
@@ -57,17 +53,17 @@ impl Handoff {
         }
     }
 
-    /// How many datagrams are held for the successor to send, at most 4096.
+    /// Returns the number of datagrams for the successor to send; at most 4096.
     pub fn held(&self) -> usize {
         self.closes.count
     }
 
-    /// The address the socket is bound to.
+    /// Returns the address to which the socket is bound.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// The socket, and the held datagrams as bytes for
+    /// Returns the socket and the encoded datagrams for
     /// [`Binding::take_over`](crate::Binding::take_over).
     pub fn into_parts(self) -> (UdpSocket, Vec<u8>) {
         let mut bytes = vec![FORMAT];
@@ -86,55 +82,57 @@ impl fmt::Debug for Handoff {
     }
 }
 
-/// Datagrams that QUIC sent and nobody has put on the network.
+/// Close packets that were captured instead of being sent.
 #[derive(Default)]
-pub(crate) struct Closes {
+pub(crate) struct ClosePackets {
     count: usize,
     encoded: Vec<u8>,
 }
 
-impl Closes {
-    /// Keeps what is one datagram and fits; a close always is.
-    pub(crate) fn keep(&mut self, transmit: &Transmit<'_>) {
+impl ClosePackets {
+    /// Stores `transmit` if it is a single datagram within the limits, as close packets always are.
+    pub(crate) fn push(&mut self, transmit: &Transmit<'_>) {
         let bytes = transmit.contents;
-        let several = transmit.segment_size.is_some_and(|one| one < bytes.len());
-        if several || bytes.len() > MAX_HELD_BYTES || self.count == MAX_HELD_DATAGRAMS {
+        let segmented = transmit.segment_size.is_some_and(|size| size < bytes.len());
+        if segmented || bytes.len() > MAX_HELD_BYTES || self.count == MAX_HELD_DATAGRAMS {
             return;
         }
         self.count += 1;
         put_addr(&mut self.encoded, transmit.destination);
         put_ip(&mut self.encoded, transmit.src_ip);
-        // At most 1500.
+        // The length is at most 1500.
         let len = bytes.len() as u16;
         self.encoded.extend_from_slice(&len.to_be_bytes());
         self.encoded.extend_from_slice(bytes);
     }
 }
 
-/// One held datagram.
+/// One datagram of a handoff.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct HeldDatagram<'a> {
     pub(crate) to: SocketAddr,
-    /// The address it must come from, where the socket has several.
+    /// The source address to use, if the socket has several.
     pub(crate) from: Option<IpAddr>,
     pub(crate) bytes: &'a [u8],
 }
 
-/// Reads what [`Handoff::into_parts`] wrote, for the socket bound to `local`.
+/// Decodes the output of [`Handoff::into_parts`] for the socket bound to `local`.
 ///
 /// # Errors
 ///
-/// [`Error::Io`] of kind `InvalidData` for bytes that are not a hand-over, or
-/// that break one of its bounds; of kind `InvalidInput` for one of a socket
-/// bound elsewhere.
+/// Returns [`Error::Io`] with kind `InvalidData` if the bytes are malformed or exceed a limit, or
+/// with kind `InvalidInput` if they belong to a different socket address.
 pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldDatagram<'_>>> {
     let input = &mut bytes;
     if take(input, 1)? != [FORMAT] {
         return Err(invalid("unknown handoff format or version"));
     }
     if take_addr(input)? != local {
-        let what = "the handoff is for a socket bound to a different address";
-        return Err(Error::Io(io::Error::new(io::ErrorKind::InvalidInput, what)));
+        let message = "the handoff is for a socket bound to a different address";
+        return Err(Error::Io(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            message,
+        )));
     }
     let mut datagrams = Vec::new();
     while !input.is_empty() {
@@ -142,7 +140,7 @@ pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldData
             return Err(invalid("more than 4096 datagrams"));
         }
         let to = take_addr(input)?;
-        if !is_a_client(to) || to.is_ipv4() != local.is_ipv4() {
+        if !is_client_address(to) || to.is_ipv4() != local.is_ipv4() {
             return Err(invalid("invalid datagram destination address"));
         }
         let from = take_ip(input)?;
@@ -156,15 +154,15 @@ pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldData
     Ok(datagrams)
 }
 
-/// Whether a client can have dialled from `addr`.
-fn is_a_client(addr: SocketAddr) -> bool {
+/// Returns whether `addr` is a valid unicast source address for a client.
+fn is_client_address(addr: SocketAddr) -> bool {
     let ip = addr.ip().to_canonical();
     let broadcast = ip == IpAddr::V4(Ipv4Addr::BROADCAST);
     addr.port() != 0 && !ip.is_multicast() && !ip.is_unspecified() && !broadcast
 }
 
-fn invalid(what: &'static str) -> Error {
-    Error::Io(io::Error::new(io::ErrorKind::InvalidData, what))
+fn invalid(message: &'static str) -> Error {
+    Error::Io(io::Error::new(io::ErrorKind::InvalidData, message))
 }
 
 fn put_ip(out: &mut Vec<u8>, ip: Option<IpAddr>) {

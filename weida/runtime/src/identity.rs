@@ -1,10 +1,8 @@
-//! Who this endpoint is: PEM material, the key behind it, and its fingerprint.
+//! The local identity: a private key, its certificate chain and its fingerprint.
 //!
-//! A peer is the key it proves, so an [`Identity`] is a private key with the
-//! certificate that TLS wants around it. Where an identity comes from, and how
-//! it changes under a live binding, is [`IdentitySource`]; whom we accept is
-//! `trust.rs`; the TLS configurations built from both are `tls.rs`.
-//! `[wire 2.2, 3.1]`, `[weida ID-1, ID-12]`.
+//! Peers are identified by their public key; the certificate exists because TLS requires one.
+//! [`IdentitySource`] handles rotation, `trust.rs` decides which peers to accept, and `tls.rs`
+//! builds the TLS configurations. See `docs/wire-protocol.md#identity`.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -34,13 +32,11 @@ pub use events::{IdentityEvent, IdentityEvents};
 pub use files::FilesOptions;
 pub use source::{IdentitySource, WeakIdentitySource};
 
-pub(crate) use events::Events;
+pub(crate) use events::IdentityEventSender;
 
-/// Where PEM material comes from.
+/// A source of PEM data.
 ///
-/// Memory and files are equal citizens: a secret manager or an environment
-/// variable hands over bytes, an agent rewrites files. Bytes are held in a
-/// buffer that is wiped when its last copy is dropped.
+/// In-memory bytes are zeroized when dropped.
 #[derive(Clone)]
 pub enum Pem {
     /// PEM bytes already in memory.
@@ -50,7 +46,7 @@ pub enum Pem {
 }
 
 impl Pem {
-    /// The bytes, read from the file if this names one.
+    /// Returns the bytes, reading the file if necessary.
     pub(crate) fn load(&self) -> Result<Zeroizing<Vec<u8>>> {
         match self {
             Self::Bytes(bytes) => Ok(bytes.clone()),
@@ -61,7 +57,7 @@ impl Pem {
     }
 }
 
-/// Never prints the bytes: they may be a private key. `[weida ID-12]`
+/// Omits the bytes, which may contain a private key.
 impl fmt::Debug for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -74,8 +70,8 @@ impl fmt::Debug for Pem {
 impl PartialEq for Pem {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Bytes(ours), Self::Bytes(theirs)) => ours.as_slice() == theirs.as_slice(),
-            (Self::File(ours), Self::File(theirs)) => ours == theirs,
+            (Self::Bytes(left), Self::Bytes(right)) => left.as_slice() == right.as_slice(),
+            (Self::File(left), Self::File(right)) => left == right,
             (Self::Bytes(_), Self::File(_)) | (Self::File(_), Self::Bytes(_)) => false,
         }
     }
@@ -104,10 +100,10 @@ impl From<PathBuf> for Pem {
     }
 }
 
-/// Who this endpoint is: a certificate chain and the private key behind it.
+/// A certificate chain and its private key.
 ///
-/// What others pin is [`Identity::fingerprint`], which is a digest of the
-/// *public key*: renewing the certificate over the same key keeps it.
+/// Peers pin the [fingerprint](Identity::fingerprint), which is a digest of the public key. It does
+/// not change when the certificate is renewed with the same key.
 ///
 /// ```
 /// # #[cfg(feature = "generate")] {
@@ -128,38 +124,35 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// A fresh self-signed identity held only in memory: ECDSA P-256, no names,
-    /// valid 1975–4096. `[wire 2.2]`
+    /// Generates a self-signed ECDSA P-256 identity in memory, valid from 1975 to 4096.
     ///
-    /// It names nothing, so it can be trusted by fingerprint only. Write
-    /// [`Identity::to_pem`] somewhere safe if it must survive a restart.
+    /// The certificate contains no names, so peers can trust it only by fingerprint. To keep the
+    /// identity across restarts, store the output of [`Identity::to_pem`] securely.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] if the random generator or the signer fails.
+    /// Returns [`Error::Tls`] if key generation or signing fails.
     #[cfg(feature = "generate")]
     pub fn generate() -> Result<Self> {
         generate::self_signed(Vec::new())
     }
 
-    /// A fresh self-signed identity whose certificate names `names` (DNS names
-    /// or IP literals), so that a peer may also trust the certificate itself as
-    /// an anchor and verify the host it dialled.
+    /// Generates a self-signed identity for `names` (DNS names or IP addresses). Peers can also use
+    /// its certificate as a trust anchor and verify the host name.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] for a name no certificate can carry, or a failing signer.
+    /// Returns [`Error::Tls`] if a name is invalid or signing fails.
     #[cfg(feature = "generate")]
     pub fn generate_for(names: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
         generate::self_signed(names.into_iter().map(Into::into).collect())
     }
 
-    /// An identity from PEM buffers in memory.
+    /// Creates an identity from PEM data in memory.
     ///
-    /// Both arguments may be the same document: sections of the other kind are
-    /// skipped. An owned `Vec` or `String` moves in without a copy and is wiped
-    /// with the identity's last clone; a borrowed buffer is copied once and
-    /// stays the caller's to wipe.
+    /// Both arguments may be the same document, because unrelated sections are skipped. An owned
+    /// `Vec` or `String` is moved without copying and zeroized on drop. A borrowed buffer is
+    /// copied, and the caller remains responsible for zeroizing the original.
     pub fn from_pem(cert_chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         Self {
             cert_chain: Pem::Bytes(Zeroizing::new(cert_chain.into())),
@@ -167,7 +160,7 @@ impl Identity {
         }
     }
 
-    /// An identity from a chain file and a key file, read when it is used.
+    /// Creates an identity from a certificate file and a key file. The files are read on use.
     pub fn from_pem_files(cert_chain: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         Self {
             cert_chain: Pem::File(cert_chain.into()),
@@ -175,29 +168,28 @@ impl Identity {
         }
     }
 
-    /// An identity from one file holding chain and key, as
-    /// [`Identity::to_pem`] writes it.
+    /// Creates an identity from one file that contains both chain and key, as produced by
+    /// [`Identity::to_pem`].
     pub fn from_pem_file(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         Self::from_pem_files(path.clone(), path)
     }
 
-    /// The fingerprint of this identity's public key: what peers pin.
-    /// `[weida ID-1]`
+    /// Returns the fingerprint of the public key, which peers can pin.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] if the chain cannot be read or its leaf not parsed.
+    /// Returns [`Error::Tls`] if the chain cannot be read or its leaf cannot be parsed.
     pub fn fingerprint(&self) -> Result<Fingerprint> {
         let chain = self.load_chain()?;
         leaf_fingerprint(&chain[0])
     }
 
-    /// The certificate chain as PEM. It holds no key and may be published.
+    /// Returns the certificate chain as PEM. It contains no private key and may be published.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] if the chain cannot be read.
+    /// Returns [`Error::Tls`] if the chain cannot be read.
     pub fn certificate_pem(&self) -> Result<String> {
         let mut out = String::new();
         for cert in self.load_chain()? {
@@ -206,25 +198,24 @@ impl Identity {
         Ok(out)
     }
 
-    /// Chain and private key as one PEM document.
+    /// Returns the certificate chain and the private key as one PEM document.
     ///
-    /// The returned `String` is an ordinary buffer with the key in it: wrap it
-    /// in `zeroize::Zeroizing`, and store it readable by its owner only.
+    /// The result is not zeroized automatically. Wrap it in `zeroize::Zeroizing`, and store it in a
+    /// file that only its owner can read.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] if chain or key cannot be read.
+    /// Returns [`Error::Tls`] if the chain or the key cannot be read.
     pub fn to_pem(&self) -> Result<String> {
         let mut out = self.certificate_pem()?;
         let key = SecretKey(self.load_key()?);
-        // Reserved before the secret goes in, so that growing the string leaves
-        // no unwiped copy of it behind.
+        // Reserve first, so that a reallocation cannot leave a copy of the key in freed memory.
         out.reserve(pem::encoded_len("RSA PRIVATE KEY", key.der().len()));
         pem::encode_into(&mut out, key.label(), key.der());
         Ok(out)
     }
 
-    /// The chain, leaf first; never empty.
+    /// Loads the chain, leaf first. The result is never empty.
     fn load_chain(&self) -> Result<Vec<CertificateDer<'static>>> {
         let pem = self.cert_chain.load()?;
         let chain = CertificateDer::pem_slice_iter(&pem)
@@ -240,14 +231,13 @@ impl Identity {
 
     fn load_key(&self) -> Result<PrivateKeyDer<'static>> {
         let pem = self.key.load()?;
-        // The parser's error could quote the input; the input is a secret.
+        // Discard the parser's error, because it could quote the key.
         PrivateKeyDer::from_pem_slice(&pem)
             .map_err(|_| Error::Tls("no private key found in the key PEM".into()))
     }
 
-    /// Everything a handshake needs, checked: the chain parses, the key signs,
-    /// and the two belong together.
-    pub(crate) fn load(&self) -> Result<Material> {
+    /// Loads the chain and the key, and checks that they match.
+    pub(crate) fn load(&self) -> Result<LoadedIdentity> {
         let chain = self.load_chain()?;
         let fingerprint = leaf_fingerprint(&chain[0])?;
         let key = SecretKey(self.load_key()?);
@@ -257,7 +247,7 @@ impl Identity {
         certified
             .keys_match()
             .map_err(|_| Error::Tls("private key does not match the certificate".into()))?;
-        Ok(Material {
+        Ok(LoadedIdentity {
             fingerprint,
             certified: Arc::new(certified),
             key: Arc::new(key),
@@ -265,7 +255,7 @@ impl Identity {
     }
 }
 
-/// A private key in DER that wipes itself.
+/// A DER private key that is zeroized on drop.
 struct SecretKey(PrivateKeyDer<'static>);
 
 impl SecretKey {
@@ -288,24 +278,24 @@ impl Drop for SecretKey {
     }
 }
 
-/// A loaded identity: what a handshake presents and what peers will see.
+/// A parsed and validated identity, ready for TLS handshakes.
 #[derive(Clone)]
-pub(crate) struct Material {
+pub(crate) struct LoadedIdentity {
     /// Digest of the leaf's public key.
     pub(crate) fingerprint: Fingerprint,
-    /// Chain and signer as rustls takes them.
+    /// The chain and signing key for rustls.
     pub(crate) certified: Arc<CertifiedKey>,
     key: Arc<SecretKey>,
 }
 
-impl Material {
-    /// The key of stateless resets for a binding at `at`.
-    pub(crate) fn reset_key(&self, at: SocketAddr) -> ResetKey {
-        ResetKey::new(self.key.der(), at)
+impl LoadedIdentity {
+    /// Derives the stateless reset key for a binding at `addr`.
+    pub(crate) fn reset_key(&self, addr: SocketAddr) -> ResetKey {
+        ResetKey::new(self.key.der(), addr)
     }
 }
 
-impl fmt::Debug for Material {
+impl fmt::Debug for LoadedIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Material")
             .field("fingerprint", &self.fingerprint)
@@ -313,12 +303,12 @@ impl fmt::Debug for Material {
     }
 }
 
-/// SHA-256 over the DER SubjectPublicKeyInfo of a leaf, outer SEQUENCE
-/// included. `[wire 3.1]`
+/// Returns the SHA-256 digest of a certificate's DER SubjectPublicKeyInfo, including the outer
+/// SEQUENCE.
 ///
 /// # Errors
 ///
-/// [`Error::Tls`] if the leaf is no X.509 v3 certificate webpki parses.
+/// Returns [`Error::Tls`] if webpki cannot parse the certificate.
 pub(crate) fn leaf_fingerprint(leaf: &CertificateDer<'_>) -> Result<Fingerprint> {
     let parsed = webpki::EndEntityCert::try_from(leaf)
         .map_err(|_| Error::Tls("leaf certificate cannot be parsed".into()))?;

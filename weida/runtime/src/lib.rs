@@ -12,6 +12,15 @@
 //! `cargo install --locked --path weida/runtime` for the command, or use a path dependency on that
 //! directory for the library. `docs/migration.md` lists the differences.
 //!
+//! # Terms
+//!
+//! - A *binding* is a socket on which a [`Listener`] accepts connections.
+//! - A *path*, such as `/echo`, identifies an endpoint on a listener.
+//! - A *transfer* is one message on its own stream: a frame head (preamble and header), then the
+//!   payload.
+//! - An *exchange* is a request and its reply on one bidirectional stream.
+//! - A *flow* is a sequence of unreliable datagrams.
+//!
 //! # Example
 //!
 //! ```
@@ -129,12 +138,12 @@ pub use weida_core::{
 };
 pub use weida_protocol::{ExtensionItem, ExtensionValue, ExtensionsBuf, VERSION};
 
-/// The README's example runs.
+/// Runs the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// The chapters' examples run.
+/// Runs the examples of the user guide as doctests.
 #[cfg(doctest)]
 mod chapters {
     #[doc = include_str!("../../../docs/runtime/addresses.md")]
@@ -146,7 +155,7 @@ mod chapters {
     #[doc = include_str!("../../../docs/runtime/guarantees.md")]
     struct Guarantees;
     #[doc = include_str!("../../../docs/runtime/failures.md")]
-    struct Failures;
+    struct FailureWindow;
     #[doc = include_str!("../../../docs/limits.md")]
     struct Limits;
     #[doc = include_str!("../../../docs/runtime/tuning.md")]

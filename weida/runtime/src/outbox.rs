@@ -1,12 +1,10 @@
-//! Bodies a sender holds while no peer is live. `[weida 6.3]`
+//! Buffers outgoing messages while no peer is connected.
 //!
-//! Local to the sender and dead with the process: it is not negotiated, issues
-//! no confirm and resends nothing. Responsibility ends when a body is written
-//! to a connection. `[weida OB-5, OB-7]`
+//! The outbox is in memory and local to the sender. It provides no acknowledgements or
+//! retransmission: a message leaves the outbox when it is written to a connection.
 //!
-//! An endpoint that is dropped and a runtime that drains wait for no redial any
-//! more: what a live peer takes is still written, the rest is given up and
-//! counted.
+//! Once the endpoint is dropped or the runtime drains, the outbox stops waiting for reconnects. It
+//! still writes to connected peers, and discards and counts the rest.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,106 +16,106 @@ use tokio_util::sync::CancellationToken;
 use weida_core::{Error, LossCause, Result};
 
 use crate::connection::Connection;
-use crate::cursor::Ordered;
+use crate::cursor::RequestedReport;
 use crate::reconnect::OutboxFull;
-use crate::sequence::{self, Unstarted};
-use crate::shared::Shared;
-use crate::slot::{Chooser, Dialler, Pick, Slot};
+use crate::sequence::{self, StartError};
+use crate::shared::RuntimeShared;
+use crate::slot::{AddressSlot, Dialer, PeerSelector, Selection};
 use crate::transfer::TransferMeta;
 
-/// The sending half of a dialling endpoint: straight through while a peer is
-/// live, queued otherwise.
+/// The send path of a dialing endpoint. Writes directly while a peer is connected and queues
+/// otherwise.
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    /// Also the draining task's, which dials on until it is done.
-    dialler: Arc<Dialler>,
-    queue: Arc<Queued>,
+    /// Shared with the flush task, which keeps reconnecting until it is done.
+    dialer: Arc<Dialer>,
+    queue: Arc<OutboxQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Queued {
+struct OutboxQueue {
     state: Mutex<State>,
-    room: Notify,
+    capacity_freed: Notify,
     dropped: AtomicU64,
     /// Cancelled when the endpoint is dropped.
-    orphaned: CancellationToken,
+    endpoint_dropped: CancellationToken,
 }
 
 #[derive(Debug, Default)]
 struct State {
     bodies: VecDeque<(TransferMeta, Bytes)>,
     bytes: usize,
-    /// A task empties the queue. While it does, nothing may overtake it.
-    draining: bool,
+    /// Whether the flush task is running. New messages must queue behind it to preserve order.
+    flushing: bool,
 }
 
 impl Outbox {
-    pub(crate) fn new(dialler: Dialler) -> Self {
+    pub(crate) fn new(dialer: Dialer) -> Self {
         Self {
-            dialler: Arc::new(dialler),
+            dialer: Arc::new(dialer),
             queue: Arc::default(),
         }
     }
 
-    pub(crate) fn dialler(&self) -> &Dialler {
-        &self.dialler
+    pub(crate) fn dialer(&self) -> &Dialer {
+        &self.dialer
     }
 
-    /// Bodies discarded at the bound, or given up with the last address.
+    /// Returns the number of messages discarded because the outbox was full or no peer remained.
     pub(crate) fn dropped(&self) -> u64 {
         self.queue.dropped.load(Ordering::Relaxed)
     }
 
-    /// Bodies that wait for a live peer, and their bytes.
+    /// Returns the number of queued messages and their total size in bytes.
     pub(crate) fn depth(&self) -> (usize, usize) {
         let state = self.queue.lock();
         (state.bodies.len(), state.bytes)
     }
 
-    /// Sends `body` as one transfer and owns it from here.
+    /// Sends `body` as one transfer, or queues it if no peer is connected.
     ///
     /// # Errors
     ///
-    /// As [`Peer::send`](crate::Peer::send).
+    /// Same as [`Peer::send`](crate::Peer::send).
     ///
     /// # Cancel safety
     ///
-    /// While it waits for stream credit or room nothing is sent yet; once the
-    /// first byte is written, dropping the future resets the transfer.
+    /// If the future is dropped while waiting for stream credit or capacity, nothing is sent. After
+    /// the first byte is written, dropping it resets the transfer.
     pub(crate) async fn send(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        let waiting = self.queue.lock().draining;
-        if !waiting {
-            match self.dialler.pick() {
-                Pick::Live(connection, slot) => {
+        let flushing = self.queue.lock().flushing;
+        if !flushing {
+            match self.dialer.pick() {
+                Selection::Live(connection, slot) => {
                     match write(&connection, &slot, &meta, body).await {
                         Ok(()) => return Ok(()),
-                        Err(Unstarted::Error(error)) => return Err(error),
-                        // Nothing left this process: the body still is ours.
-                        Err(Unstarted::Lost) => {}
+                        Err(StartError::Failed(error)) => return Err(error),
+                        // Nothing was sent, so the message can still be queued.
+                        Err(StartError::ConnectionLost) => {}
                     }
                 }
-                Pick::Down => {}
-                Pick::Dead(error) => return Err(ended(error)),
-                Pick::Never => return Err(Error::NotConnected),
+                Selection::Reconnecting => {}
+                Selection::GaveUp(error) => return Err(send_error(error)),
+                Selection::Empty => return Err(Error::NotConnected),
             }
         }
-        if let Some(error) = self.dialler.ended() {
-            return Err(ended(error));
+        if let Some(error) = self.dialer.terminal_error() {
+            return Err(send_error(error));
         }
         self.enqueue(meta, body).await
     }
 
     async fn enqueue(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        let config = &self.dialler.shared().config;
+        let config = &self.dialer.shared().config;
         if body.len() > config.outbox_bytes {
             return Err(Error::LimitExceeded(None));
         }
-        // Checked here, because the task that writes it later can tell nobody.
-        drop(meta.frame("/", &Ordered::trial(&meta))?);
-        let shared = self.dialler.shared();
-        let mut changes = self.dialler.changes();
+        // Validate the metadata now, because the flush task cannot return errors.
+        drop(meta.frame("/", &RequestedReport::placeholder(&meta))?);
+        let shared = self.dialer.shared();
+        let mut changes = self.dialer.changes();
         loop {
-            let room = self.queue.room.notified();
+            let capacity_freed = self.queue.capacity_freed.notified();
             if shared.is_draining() {
                 return Err(Error::ConnectionLost(LossCause::LocallyClosed));
             }
@@ -128,12 +126,12 @@ impl Outbox {
                 {
                     state.bytes += body.len();
                     state.bodies.push_back((meta, Bytes::copy_from_slice(body)));
-                    shared.copies.add();
-                    let is_idle = !std::mem::replace(&mut state.draining, true);
+                    shared.pending_writes.add();
+                    let is_idle = !std::mem::replace(&mut state.flushing, true);
                     drop(state);
                     if is_idle {
                         let queue = Arc::clone(&self.queue);
-                        shared.tasks.spawn(drain(queue, Arc::clone(&self.dialler)));
+                        shared.tasks.spawn(flush(queue, Arc::clone(&self.dialer)));
                     }
                     return Ok(());
                 }
@@ -146,11 +144,11 @@ impl Outbox {
                 OutboxFull::Reject => return Err(Error::LimitExceeded(None)),
                 OutboxFull::Block => {}
             }
-            if let Some(error) = self.dialler.ended() {
-                return Err(ended(error));
+            if let Some(error) = self.dialer.terminal_error() {
+                return Err(send_error(error));
             }
             tokio::select! {
-                () = room => {}
+                () = capacity_freed => {}
                 _ = changes.changed() => {}
             }
         }
@@ -159,85 +157,86 @@ impl Outbox {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.queue.orphaned.cancel();
+        self.queue.endpoint_dropped.cancel();
     }
 }
 
-impl Queued {
+impl OutboxQueue {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The oldest body; ends the drain when there is none.
+    /// Removes the oldest message. Marks the flush task as stopped if the queue is empty.
     fn next(&self) -> Option<(TransferMeta, Bytes)> {
         let mut state = self.lock();
         let Some((meta, body)) = state.bodies.pop_front() else {
-            state.draining = false;
+            state.flushing = false;
             return None;
         };
         state.bytes -= body.len();
         drop(state);
-        self.room.notify_one();
+        self.capacity_freed.notify_one();
         Some((meta, body))
     }
 
-    /// Gives up what is left: nothing would ever write it. `[weida OB-6]`
-    fn abandon(&self, shared: &Shared) {
+    /// Discards all queued messages, including the one that the flush task holds.
+    fn abandon(&self, shared: &RuntimeShared) {
         let mut state = self.lock();
-        let left = state.bodies.len() + 1;
+        let count = state.bodies.len() + 1;
         state.bodies.clear();
         state.bytes = 0;
-        state.draining = false;
+        state.flushing = false;
         drop(state);
-        self.give_up(left, shared);
-        tracing::warn!(bodies = left, "dropped queued messages: no peer connected");
-        self.room.notify_waiters();
+        self.count_dropped(count, shared);
+        tracing::warn!(bodies = count, "dropped queued messages: no peer connected");
+        self.capacity_freed.notify_waiters();
     }
 
-    fn give_up(&self, bodies: usize, shared: &Shared) {
+    fn count_dropped(&self, bodies: usize, shared: &RuntimeShared) {
         self.dropped.fetch_add(bodies as u64, Ordering::Relaxed);
-        shared.copies.give_up(bodies);
+        shared.pending_writes.abandon(bodies);
     }
 
-    /// The next peer to write to. Once nobody waits for a redial any more, only
-    /// one that is live.
+    /// Waits for the next connected peer. After the endpoint is dropped or a drain starts, returns
+    /// `None` instead of waiting.
     async fn peer(
         &self,
-        chooser: &mut Chooser,
-        shared: &Shared,
-    ) -> Option<(Connection, Arc<Slot>)> {
+        selector: &mut PeerSelector,
+        shared: &RuntimeShared,
+    ) -> Option<(Connection, Arc<AddressSlot>)> {
         tokio::select! {
             biased;
-            next = chooser.next() => next.ok(),
-            () = self.orphaned.cancelled() => None,
-            () = shared.leaving.cancelled() => None,
+            next = selector.next() => next.ok(),
+            () = self.endpoint_dropped.cancelled() => None,
+            () = shared.drain_started.cancelled() => None,
         }
     }
 }
 
-/// Writes queued bodies in order until none is left. `[weida OB-2]`
-async fn drain(queue: Arc<Queued>, dialler: Arc<Dialler>) {
-    let shared = dialler.shared();
-    let mut chooser = dialler.patient_chooser();
+/// Writes queued messages in order until the queue is empty.
+async fn flush(queue: Arc<OutboxQueue>, dialer: Arc<Dialer>) {
+    let shared = dialer.shared();
+    let mut selector = dialer.selector_without_timeout();
     while let Some((meta, body)) = queue.next() {
         loop {
-            let Some((connection, slot)) = queue.peer(&mut chooser, shared).await else {
+            let Some((connection, slot)) = queue.peer(&mut selector, shared).await else {
                 return queue.abandon(shared);
             };
             match write(&connection, &slot, &meta, &body).await {
                 Ok(()) => {
-                    shared.copies.settle(1);
+                    shared.pending_writes.complete(1);
                     break;
                 }
-                Err(Unstarted::Lost) => {
-                    if chooser.lost(&connection, &slot).await.is_err() {
+                Err(StartError::ConnectionLost) => {
+                    if selector.wait_for_loss(&connection, &slot).await.is_err() {
                         return queue.abandon(shared);
                     }
                 }
-                Err(Unstarted::Error(error)) => {
-                    // Written in part and lost, or refused: at most once.
+                Err(StartError::Failed(error)) => {
+                    // The message was rejected or partly written. Delivery is at most once, so do
+                    // not retry.
                     tracing::debug!(%error, "failed to send a queued message");
-                    queue.give_up(1, shared);
+                    queue.count_dropped(1, shared);
                     break;
                 }
             }
@@ -245,25 +244,25 @@ async fn drain(queue: Arc<Queued>, dialler: Arc<Dialler>) {
     }
 }
 
-/// Writes one whole transfer: head, body and FIN, in as few frames as possible.
+/// Writes a complete transfer in as few STREAM frames as possible.
 async fn write(
     connection: &Connection,
-    slot: &Slot,
+    slot: &AddressSlot,
     meta: &TransferMeta,
     body: &[u8],
-) -> std::result::Result<(), Unstarted> {
+) -> std::result::Result<(), StartError> {
     connection
         .check_capability(meta)
-        .map_err(Unstarted::Error)?;
-    let ordered = Ordered::unread(connection, meta);
-    let head = slot.head(meta, &ordered).map_err(Unstarted::Error)?;
+        .map_err(StartError::Failed)?;
+    let report = RequestedReport::untracked(connection, meta);
+    let head = slot.head(meta, &report).map_err(StartError::Failed)?;
     let stream = sequence::start(connection, slot.path(), head, Some(body)).await?;
-    connection.park_receipt(stream);
+    connection.track_receipt(stream);
     Ok(())
 }
 
-/// What `send` says once every address gave up.
-fn ended(error: Error) -> Error {
+/// Converts the last dial error to the error that `send` returns once no address remains.
+fn send_error(error: Error) -> Error {
     match error {
         error @ (Error::ConnectionLost(_) | Error::LimitExceeded(_)) => error,
         _ => Error::ConnectionLost(LossCause::PeerClosed(None)),

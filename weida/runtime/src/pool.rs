@@ -1,9 +1,7 @@
-//! Dialled connections, one per (authority, terms, expected key, path).
+//! Pool of dialed connections, keyed by authority, TLS configuration, expected key and path.
 //!
-//! All parts of the key matter: different trust, identity, expected key or path
-//! never share a connection; two endpoints configured alike do. One connection
-//! per path is also what keeps a stalled path from stalling another.
-//! `[weida 6.1, CN-2, S8-8]`
+//! Endpoints share a connection only if all parts of the key are equal. Using one connection per
+//! path also keeps a stalled path from blocking others.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,25 +11,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use weida_core::{Error, Fingerprint, PeerIdentity, Result, codes};
 
 use crate::connection::Connection;
-use crate::dial::{self, Target, Undialled};
-use crate::shared::Shared;
+use crate::dial::{self, DialFailure, DialTarget};
+use crate::shared::RuntimeShared;
 use crate::tls::ClientTls;
 
-/// The live dialled connections of one runtime.
+/// The dialed connections of one runtime.
 ///
-/// Bounded by what the application dials: one entry per target, removed when
-/// its connection is gone or unused for `idle_timeout`.
+/// There is one entry per target. It is removed when its connection closes or has been unused for
+/// `idle_timeout`.
 #[derive(Default)]
-pub(crate) struct Pool {
+pub(crate) struct ConnectionPool {
     entries: Mutex<Entries>,
 }
 
 #[derive(Default)]
-struct Entries(HashMap<Target, Arc<Pooled>>);
+struct Entries(HashMap<DialTarget, Arc<PooledConnection>>);
 
 impl Entries {
-    /// Takes `pooled` out, unless a later connection has its place.
-    fn forget(&mut self, target: &Target, pooled: &Arc<Pooled>) {
+    /// Removes `pooled`, unless a newer connection has replaced it.
+    fn remove(&mut self, target: &DialTarget, pooled: &Arc<PooledConnection>) {
         let known = self.0.get(target);
         if known.is_some_and(|known| Arc::ptr_eq(known, pooled)) {
             self.0.remove(target);
@@ -39,127 +37,126 @@ impl Entries {
     }
 }
 
-/// One dialled connection.
+/// One dialed connection.
 #[derive(Debug)]
-struct Pooled {
+struct PooledConnection {
     connection: Connection,
-    held: Held,
-    /// Slots holding a lease, and how often the last one returned its own.
-    /// Changed under the pool's lock.
+    tls_version: TlsVersion,
+    /// Number of leases, and number of times that it has dropped to zero. Both change only under
+    /// the pool's lock.
     users: AtomicUsize,
     releases: AtomicUsize,
 }
 
-/// What the sources of a dial's terms held when it began. Whoever dials later is
-/// not to join a connection that was judged by a trust withdrawn since, or that
-/// proved a key replaced since.
+/// The trust version and local key with which a connection was dialed. A connection is not reused
+/// after either has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Held {
+struct TlsVersion {
     trust: u64,
     identity: Option<Fingerprint>,
 }
 
-impl Held {
-    fn now(tls: &ClientTls) -> Self {
+impl TlsVersion {
+    fn current(tls: &ClientTls) -> Self {
         let identity = tls.identity.as_ref();
         Self {
             trust: tls.trust.snapshot().version,
-            // One that cannot be read fails the dial, with its reason.
+            // If the identity fails to load, the dial reports the error.
             identity: identity.and_then(|identity| identity.fingerprint().ok()),
         }
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     fn lock(&self) -> MutexGuard<'_, Entries> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A lease on the connection for `target`, dialling if there is none.
+    /// Leases the connection for `target`, dialing one if necessary.
     ///
-    /// With `proved_before` the peer must prove exactly that key. The lock is not held across the dial: two racing dials cost
-    /// one extra handshake, and the loser closes its own. `[weida CN-4]`
+    /// If `previous_key` is set, the peer must present that key. The lock is not held while
+    /// dialing; if two dials race, the loser closes its connection.
     ///
     /// # Errors
     ///
-    /// The dial's; [`Error::Untrusted`] when another live connection of the
-    /// same authority and terms proved another key. `[weida CN-3, S8-10]`
+    /// Returns the dial error, or [`Error::Untrusted`] if another open connection with the same
+    /// authority and TLS configuration has a different key.
     pub(crate) async fn lease(
-        shared: &Arc<Shared>,
-        target: &Target,
-        proved_before: Option<Fingerprint>,
-    ) -> Result<Lease, Undialled> {
-        let held = Held::now(&target.tls);
-        if let Some(lease) = Self::join(shared, target, held, proved_before) {
+        shared: &Arc<RuntimeShared>,
+        target: &DialTarget,
+        previous_key: Option<Fingerprint>,
+    ) -> Result<Lease, DialFailure> {
+        let tls_version = TlsVersion::current(&target.tls);
+        if let Some(lease) = Self::reuse(shared, target, tls_version, previous_key) {
             return Ok(lease);
         }
-        let connection = dial::dial(shared, target, proved_before).await?;
-        let proved = connection.peer();
+        let connection = dial::dial(shared, target, previous_key).await?;
+        let peer = connection.peer();
         let mut entries = shared.pool.lock();
         if let Some(winner) = entries.0.get(target)
             && winner.connection.is_live()
-            && winner.held == held
-            && winner.connection.peer() == proved
+            && winner.tls_version == tls_version
+            && winner.connection.peer() == peer
         {
             let lease = Lease::new(shared, target, winner);
             drop(entries);
             connection.close(codes::SHUTDOWN, "duplicate connection");
             return Ok(lease);
         }
-        let stranger = entries.0.iter().any(|(known, entry)| {
+        let key_mismatch = entries.0.iter().any(|(known, entry)| {
             known.is_same_peer(target)
                 && entry.connection.is_live()
-                && entry.connection.peer() != proved
+                && entry.connection.peer() != peer
         });
-        if stranger {
+        if key_mismatch {
             drop(entries);
             connection.close(
                 codes::SHUTDOWN,
                 "already connected to a different peer at this address",
             );
-            let error = match proved.as_ref().and_then(PeerIdentity::key) {
+            let error = match peer.as_ref().and_then(PeerIdentity::key) {
                 Some(fingerprint) => Error::Untrusted(fingerprint),
                 None => Error::Tls("already connected to a different peer at this address".into()),
             };
             return Err(error.into());
         }
-        let pooled = Arc::new(Pooled {
+        let pooled = Arc::new(PooledConnection {
             connection,
-            held,
+            tls_version,
             users: AtomicUsize::new(0),
             releases: AtomicUsize::new(0),
         });
         let lease = Lease::new(shared, target, &pooled);
-        // One that was there keeps its users, and goes with the last of them.
+        // A replaced connection stays open until its last lease is dropped.
         entries.0.insert(target.clone(), pooled);
         Ok(lease)
     }
 
-    /// Joins a live connection for `target`, if there is one.
-    fn join(
-        shared: &Arc<Shared>,
-        target: &Target,
-        held: Held,
-        proved_before: Option<Fingerprint>,
+    /// Leases an existing open connection for `target`, if there is one.
+    fn reuse(
+        shared: &Arc<RuntimeShared>,
+        target: &DialTarget,
+        tls_version: TlsVersion,
+        previous_key: Option<Fingerprint>,
     ) -> Option<Lease> {
         let entries = shared.pool.lock();
         let known = entries.0.get(target)?;
-        let proved = known.connection.peer().as_ref().and_then(PeerIdentity::key);
-        let fits = known.connection.is_live()
-            && known.held == held
-            && (proved_before.is_none() || proved_before == proved);
-        fits.then(|| Lease::new(shared, target, known))
+        let peer = known.connection.peer().as_ref().and_then(PeerIdentity::key);
+        let reusable = known.connection.is_live()
+            && known.tls_version == tls_version
+            && (previous_key.is_none() || previous_key == peer);
+        reusable.then(|| Lease::new(shared, target, known))
     }
 
-    /// Returns a lease; the last one starts the linger. `[weida CN-5]`
-    fn release(shared: &Arc<Shared>, target: &Target, pooled: &Arc<Pooled>) {
+    /// Releases a lease. Releasing the last one starts the idle timer.
+    fn release(shared: &Arc<RuntimeShared>, target: &DialTarget, pooled: &Arc<PooledConnection>) {
         let mut entries = shared.pool.lock();
         if pooled.users.fetch_sub(1, Ordering::Relaxed) > 1 {
             return;
         }
         let release = pooled.releases.fetch_add(1, Ordering::Relaxed) + 1;
         if !pooled.connection.is_live() {
-            entries.forget(target, pooled);
+            entries.remove(target, pooled);
             return;
         }
         drop(entries);
@@ -172,31 +169,36 @@ impl Pool {
         shared.tasks.spawn(linger);
     }
 
-    /// Closes a connection once nothing has used it for `idle_timeout`.
-    async fn linger(shared: Arc<Shared>, target: Target, pooled: Arc<Pooled>, release: usize) {
+    /// Closes a connection once it has been unused for `idle_timeout`.
+    async fn linger(
+        shared: Arc<RuntimeShared>,
+        target: DialTarget,
+        pooled: Arc<PooledConnection>,
+        release: usize,
+    ) {
         let idle = shared.config.limits.idle_timeout;
         let connection = &pooled.connection;
-        let mut seen = connection.activity();
+        let mut last_activity = connection.activity();
         loop {
             tokio::select! {
                 biased;
                 _ = connection.closed() => {}
                 () = shared.exec.sleep(idle) => {}
             }
-            let now = connection.activity();
+            let activity = connection.activity();
             let mut entries = shared.pool.lock();
             if pooled.users.load(Ordering::Relaxed) > 0
                 || pooled.releases.load(Ordering::Relaxed) != release
             {
                 return;
             }
-            if connection.is_live() && (now != seen || connection.is_in_use()) {
-                // A transfer outlived its endpoint: that is use, also while its
-                // other end takes its time.
-                seen = now;
+            if connection.is_live() && (activity != last_activity || connection.is_in_use()) {
+                // A transfer that outlives its endpoint keeps the connection in use, even if it is
+                // stalled.
+                last_activity = activity;
                 continue;
             }
-            entries.forget(&target, &pooled);
+            entries.remove(&target, &pooled);
             drop(entries);
             connection.close(codes::SHUTDOWN, "unused");
             return;
@@ -204,7 +206,7 @@ impl Pool {
     }
 }
 
-impl fmt::Debug for Pool {
+impl fmt::Debug for ConnectionPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool")
             .field("entries", &self.lock().0.len())
@@ -212,17 +214,21 @@ impl fmt::Debug for Pool {
     }
 }
 
-/// One slot's use of a pooled connection.
+/// A reference-counted use of a pooled connection.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    shared: Arc<Shared>,
-    target: Target,
-    pooled: Arc<Pooled>,
+    shared: Arc<RuntimeShared>,
+    target: DialTarget,
+    pooled: Arc<PooledConnection>,
 }
 
 impl Lease {
-    /// A further use of `pooled`; the caller holds the pool's lock.
-    fn new(shared: &Arc<Shared>, target: &Target, pooled: &Arc<Pooled>) -> Self {
+    /// Creates a lease. The caller must hold the pool's lock.
+    fn new(
+        shared: &Arc<RuntimeShared>,
+        target: &DialTarget,
+        pooled: &Arc<PooledConnection>,
+    ) -> Self {
         pooled.users.fetch_add(1, Ordering::Relaxed);
         Self {
             shared: Arc::clone(shared),
@@ -235,13 +241,13 @@ impl Lease {
         &self.pooled.connection
     }
 
-    pub(crate) fn target(&self) -> &Target {
+    pub(crate) fn target(&self) -> &DialTarget {
         &self.target
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        Pool::release(&self.shared, &self.target, &self.pooled);
+        ConnectionPool::release(&self.shared, &self.target, &self.pooled);
     }
 }

@@ -1,14 +1,12 @@
-//! A bounded queue many may fill and many may read, with few wake-ups.
+//! A bounded multi-producer, multi-consumer queue for inbound messages.
 //!
-//! Each registered path owns one: the connections serving the namespace put
-//! arrivals in, the endpoint takes them out. A full queue is never grown and
-//! never drops: [`Queue::try_push`] gives the item back and the connection
-//! stops reading that stream, so the transport's flow control carries the
-//! backpressure to the sender. `[weida FC-4]`
+//! Each registered path has one: connections push and the endpoint pops. A full queue neither grows
+//! nor drops. Instead the connection leaves the stream unread, so flow control applies backpressure
+//! to the sender.
 //!
-//! Such an arrival stands in line, first come first served, and whoever takes an
-//! item out moves the next one in. The line has no bound of its own: everything in
-//! it has a [`Place`], and who holds those has one.
+//! Items that do not fit wait in FIFO order, and each pop admits the next one. The wait list has no
+//! limit of its own: every entry has a [`QueueWaiter`], and the owners of those handles are
+//! bounded.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -20,45 +18,45 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::Notify;
 
-/// A bounded FIFO; closed by its reader.
-pub(crate) struct Queue<T> {
+/// A bounded FIFO queue that its consumer closes.
+pub(crate) struct EndpointQueue<T> {
     state: Mutex<State<T>>,
     items: Notify,
-    /// No place up to this number is in line any more.
-    called: AtomicU64,
+    /// Highest ticket that has left the wait list.
+    admitted: AtomicU64,
     capacity: usize,
 }
 
 struct State<T> {
     items: VecDeque<T>,
-    /// By the number of its place; empty unless `items` is full.
-    line: BTreeMap<u64, (T, Option<Waker>)>,
-    /// Number of the last place that was given.
-    last: u64,
+    /// Waiting items by ticket. Empty unless `items` is full.
+    waiting: BTreeMap<u64, (T, Option<Waker>)>,
+    /// The last ticket issued.
+    last_ticket: u64,
     closed: bool,
 }
 
-/// Why an item was given back.
+/// Error from [`EndpointQueue::try_push`], which returns the item.
 #[derive(Debug)]
 pub(crate) enum PushError<T> {
-    /// No room now.
+    /// The queue is full.
     Full(T),
-    /// The reader is gone for good.
+    /// The queue is closed.
     Closed(T),
 }
 
-impl<T> Queue<T> {
-    /// An empty queue of at most `capacity` items (at least one).
+impl<T> EndpointQueue<T> {
+    /// Creates a queue for `capacity` items, or for one if `capacity` is zero.
     pub(crate) fn new(capacity: usize) -> Self {
         Self {
             state: Mutex::new(State {
                 items: VecDeque::new(),
-                line: BTreeMap::new(),
-                last: 0,
+                waiting: BTreeMap::new(),
+                last_ticket: 0,
                 closed: false,
             }),
             items: Notify::new(),
-            called: AtomicU64::new(0),
+            admitted: AtomicU64::new(0),
             capacity: capacity.max(1),
         }
     }
@@ -67,7 +65,7 @@ impl<T> Queue<T> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends `item` if there is room.
+    /// Appends `item` if the queue has capacity.
     pub(crate) fn try_push(&self, item: T) -> Result<(), PushError<T>> {
         let mut state = self.lock();
         if state.closed {
@@ -82,105 +80,104 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Appends `item` as soon as there is room, unless its place is dropped before;
-    /// gives it back when the queue is closed.
-    pub(crate) fn line_up(self: Arc<Self>, item: T) -> Result<Place<T>, T> {
+    /// Appends `item` as soon as the queue has capacity, unless the returned handle is dropped
+    /// first. Returns the item if the queue is closed.
+    pub(crate) fn enqueue(self: Arc<Self>, item: T) -> Result<QueueWaiter<T>, T> {
         let mut state = self.lock();
         if state.closed {
             return Err(item);
         }
-        state.last += 1;
-        let number = state.last;
-        state.line.insert(number, (item, None));
-        let has_room = state.items.len() < self.capacity;
-        if has_room {
-            self.call_next(state);
+        state.last_ticket += 1;
+        let ticket = state.last_ticket;
+        state.waiting.insert(ticket, (item, None));
+        let has_capacity = state.items.len() < self.capacity;
+        if has_capacity {
+            self.admit_next(state);
             self.items.notify_one();
         } else {
             drop(state);
         }
-        Ok(Place {
+        Ok(QueueWaiter {
             queue: self,
-            number,
+            ticket,
         })
     }
 
-    /// Waits until `item` is appended, or handed to who closed the queue; gives it
-    /// back when that is closed already.
+    /// Waits until `item` is appended or the queue is closed. Returns the item if the queue was
+    /// already closed.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops an item that still waits, and leaks no place.
+    /// Dropping the future drops the item if it is still waiting.
     pub(crate) async fn push(self: Arc<Self>, item: T) -> Result<(), T> {
-        let place = self.line_up(item)?;
-        place.await;
+        let waiter = self.enqueue(item)?;
+        waiter.await;
         Ok(())
     }
 
-    /// Fills the room for one item from the line.
-    fn call_next(&self, mut state: MutexGuard<'_, State<T>>) {
-        if let Some((number, (item, waker))) = state.line.pop_first() {
+    /// Moves the first waiting item into the queue.
+    fn admit_next(&self, mut state: MutexGuard<'_, State<T>>) {
+        if let Some((ticket, (item, waker))) = state.waiting.pop_first() {
             state.items.push_back(item);
-            self.called.store(number, Ordering::Release);
+            self.admitted.store(ticket, Ordering::Release);
             drop(state);
             waker.into_iter().for_each(Waker::wake);
         }
     }
 
-    /// Takes the oldest item, if any.
+    /// Removes the oldest item, if any.
     pub(crate) fn try_pop(&self) -> Option<T> {
         self.take(self.lock())
     }
 
     fn take(&self, mut state: MutexGuard<'_, State<T>>) -> Option<T> {
         let item = state.items.pop_front()?;
-        let more = !state.items.is_empty() || !state.line.is_empty();
-        self.call_next(state);
+        let more = !state.items.is_empty() || !state.waiting.is_empty();
+        self.admit_next(state);
         if more {
-            // A second reader must not sleep beside a full queue because one
-            // permit covered many items.
+            // Notifications coalesce, so pass one on to the next consumer.
             self.items.notify_one();
         }
         Some(item)
     }
 
-    /// Waits for the oldest item; `None` once closed and empty.
+    /// Waits for the oldest item. Returns `None` once the queue is closed and empty.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost: an item is taken only as the future completes.
+    /// This method is cancel safe.
     pub(crate) async fn pop(&self) -> Option<T> {
         loop {
-            let arrived = self.items.notified();
+            let notified = self.items.notified();
             {
                 let state = self.lock();
                 if state.closed || !state.items.is_empty() {
                     return self.take(state);
                 }
             }
-            arrived.await;
+            notified.await;
         }
     }
 
-    /// Refuses everything from here on and hands back what was queued or in line.
+    /// Closes the queue and returns all queued and waiting items.
     pub(crate) fn close(&self) -> VecDeque<T> {
         let mut state = self.lock();
         state.closed = true;
-        let mut left = std::mem::take(&mut state.items);
-        let line = std::mem::take(&mut state.line);
-        self.called.store(state.last, Ordering::Release);
+        let mut remaining = std::mem::take(&mut state.items);
+        let waiting = std::mem::take(&mut state.waiting);
+        self.admitted.store(state.last_ticket, Ordering::Release);
         drop(state);
         self.items.notify_waiters();
         self.items.notify_one();
-        for (item, waker) in line.into_values() {
-            left.push_back(item);
+        for (item, waker) in waiting.into_values() {
+            remaining.push_back(item);
             waker.into_iter().for_each(Waker::wake);
         }
-        left
+        remaining
     }
 }
 
-impl<T> fmt::Debug for Queue<T> {
+impl<T> fmt::Debug for EndpointQueue<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Queue")
             .field("capacity", &self.capacity)
@@ -188,27 +185,27 @@ impl<T> fmt::Debug for Queue<T> {
     }
 }
 
-/// Where an item stands in line; ready when it does no more.
+/// A waiting item. As a future, it completes when the item leaves the wait list.
 #[derive(Debug)]
 #[must_use = "dropping the waiter removes its item"]
-pub(crate) struct Place<T> {
-    queue: Arc<Queue<T>>,
-    number: u64,
+pub(crate) struct QueueWaiter<T> {
+    queue: Arc<EndpointQueue<T>>,
+    ticket: u64,
 }
 
-impl<T> Place<T> {
-    /// Whether its item is still in line.
-    pub(crate) fn waits(&self) -> bool {
-        self.number > self.queue.called.load(Ordering::Acquire)
+impl<T> QueueWaiter<T> {
+    /// Returns whether the item is still waiting.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.ticket > self.queue.admitted.load(Ordering::Acquire)
     }
 }
 
-impl<T> Future for Place<T> {
+impl<T> Future for QueueWaiter<T> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.queue.lock();
-        let Some((_, waker)) = state.line.get_mut(&self.number) else {
+        let Some((_, waker)) = state.waiting.get_mut(&self.ticket) else {
             return Poll::Ready(());
         };
         *waker = Some(cx.waker().clone());
@@ -216,12 +213,12 @@ impl<T> Future for Place<T> {
     }
 }
 
-impl<T> Drop for Place<T> {
+impl<T> Drop for QueueWaiter<T> {
     fn drop(&mut self) {
-        if self.waits() {
-            // Not under the lock: an arrival that is dropped tells its peer.
-            let given_up = self.queue.lock().line.remove(&self.number);
-            drop(given_up);
+        if self.is_waiting() {
+            // Drop the item outside the lock, because its destructor stops a stream.
+            let removed = self.queue.lock().waiting.remove(&self.ticket);
+            drop(removed);
         }
     }
 }
@@ -235,39 +232,39 @@ mod tests {
 
     use super::*;
 
-    /// Room for one, and 1 to 3 in line behind it.
-    fn crowded() -> (Arc<Queue<u8>>, [Place<u8>; 4]) {
-        let queue = Arc::new(Queue::new(1));
-        let places = [0, 1, 2, 3].map(|it| Arc::clone(&queue).line_up(it).unwrap());
-        (queue, places)
+    /// Returns a queue of capacity one that holds 0, with 1 to 3 waiting.
+    fn full_queue() -> (Arc<EndpointQueue<u8>>, [QueueWaiter<u8>; 4]) {
+        let queue = Arc::new(EndpointQueue::new(1));
+        let waiters = [0, 1, 2, 3].map(|item| Arc::clone(&queue).enqueue(item).unwrap());
+        (queue, waiters)
     }
 
     #[test]
-    fn fc_4_room_goes_to_who_waited_longest() {
-        let (queue, places) = crowded();
+    fn waiting_items_are_admitted_in_fifo_order() {
+        let (queue, waiters) = full_queue();
         assert_eq!(queue.try_pop(), Some(0));
         assert!(matches!(queue.try_push(9), Err(PushError::Full(9))));
         assert_eq!(
-            places.each_ref().map(Place::waits),
+            waiters.each_ref().map(QueueWaiter::is_waiting),
             [false, false, true, true]
         );
     }
 
     #[test]
-    fn fc_5_who_gives_up_takes_out_only_what_still_waits() {
-        let (queue, [inside, _first, second, _third]) = crowded();
-        drop((inside, second));
+    fn dropping_a_waiter_removes_only_a_waiting_item() {
+        let (queue, [admitted, _first, second, _third]) = full_queue();
+        drop((admitted, second));
         let read: Vec<_> = iter::from_fn(|| queue.try_pop()).collect();
         assert_eq!(read, [0, 1, 3]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_close_hands_back_the_line_and_ends_its_waits() {
-        let (queue, places) = crowded();
-        let waits = tokio::task::JoinSet::from_iter(places);
+    async fn close_returns_waiting_items_and_wakes_their_waiters() {
+        let (queue, waiters) = full_queue();
+        let tasks = tokio::task::JoinSet::from_iter(waiters);
         tokio::task::yield_now().await;
         assert_eq!(queue.close(), [0, 1, 2, 3]);
-        timeout(Duration::from_secs(1), waits.join_all())
+        timeout(Duration::from_secs(1), tasks.join_all())
             .await
             .unwrap();
         assert_eq!(queue.push(4).await, Err(4));

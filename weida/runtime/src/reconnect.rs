@@ -1,4 +1,4 @@
-//! How a lost address is redialled, and what is told about it.
+//! Reconnect policy and connection events of dialing endpoints.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,31 +8,30 @@ use rand::Rng as _;
 use tokio::sync::broadcast;
 use weida_core::{Fingerprint, LossCause, PeerIdentity};
 
-/// How a dialling endpoint redials an address it has lost. `[wire 23]`
+/// Controls how an endpoint reconnects after losing a connection.
 ///
-/// Two losses are never redialled, whatever the policy says: a connection this
-/// side closed, and an address that answered with a different key.
+/// Regardless of the policy, an endpoint never reconnects if it closed the connection itself or if
+/// the address presents a different key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReconnectPolicy {
-    /// Delay before the first redial; doubles with every attempt. 100 ms.
+    /// Delay before the first attempt. It doubles with each attempt. Defaults to 100 ms.
     pub initial: Duration,
-    /// Ceiling of the delay, and how long a connection must have lived to earn
-    /// a fresh schedule. 30 s. A peer that accepts and hangs up at once is
-    /// redialled ever more slowly because of the second meaning.
+    /// Maximum delay. A connection must also last this long to reset the backoff, so a peer that
+    /// accepts and immediately closes is retried ever more slowly. Defaults to 30 s.
     pub max: Duration,
-    /// Whether a delay is drawn from the upper half of its value, so that a
-    /// fleet that lost one server does not come back in lockstep. On.
+    /// Whether to randomize each delay between 50% and 100%, so that clients do not reconnect in
+    /// lockstep. Defaults to `true`.
     pub jitter: bool,
-    /// Attempts since the last connection that stayed up before the slot is
-    /// given up; `None` (the default) tries for as long as the endpoint lives.
+    /// Maximum number of attempts since the last stable connection. Defaults to `None`, which is
+    /// unlimited.
     pub max_attempts: Option<u32>,
-    /// Give up when the peer closed deliberately. Off, because a server that
-    /// restarts by closing and binding again looks the same.
+    /// Whether to stop reconnecting if the peer closed the connection deliberately. Defaults to
+    /// `false`, because a restarting server also does that.
     pub stop_on_peer_closed: bool,
 }
 
 impl ReconnectPolicy {
-    /// No redial: a lost peer is reported as given up at once.
+    /// Returns a policy that never reconnects.
     pub fn never() -> Self {
         Self {
             max_attempts: Some(0),
@@ -40,12 +39,12 @@ impl ReconnectPolicy {
         }
     }
 
-    /// Whether a lost address is redialled at all.
+    /// Returns whether this policy reconnects at all.
     pub fn redials(&self) -> bool {
         self.max_attempts != Some(0)
     }
 
-    /// The delay before `attempt`, counted from 1.
+    /// Returns the delay before `attempt`, counted from 1.
     pub fn delay(&self, attempt: u32) -> Duration {
         let doublings = attempt.saturating_sub(1).min(31);
         let full = self
@@ -71,35 +70,32 @@ impl Default for ReconnectPolicy {
     }
 }
 
-/// What a `send` does when the outbox is at its bound.
-///
-/// Local to the sender: what the peer declares has no bearing on it.
+/// Behavior of `send` when the outbox is full. This setting is local to the sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum OutboxFull {
-    /// Wait for room.
+    /// Wait for capacity.
     #[default]
     Block,
-    /// Discard the body and count it in `dropped()`.
+    /// Discard the message and count it in `dropped()`.
     Drop,
     /// Fail with [`Error::LimitExceeded`](crate::Error::LimitExceeded).
     Reject,
 }
 
-/// Why a slot stopped redialling.
+/// Reason why an endpoint stopped reconnecting to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GiveUp {
-    /// The policy ran out, or this side closed the connection.
+    /// The policy allows no further attempts, or this side closed the connection.
     Policy {
-        /// Redials attempted after the loss.
+        /// Number of attempts made.
         attempts: u32,
     },
-    /// Another key answered at the address: not the peer that was lost.
+    /// The address presented a different key than before.
     PeerChanged {
-        /// What answered; `None` when it proved nothing.
+        /// The key that was presented, if any.
         presented: Option<Fingerprint>,
     },
-    /// The address answered and cannot be used; trying again would not change
-    /// it. The text says why.
+    /// The attempt failed with a permanent error, described by the text.
     Failed(String),
 }
 
@@ -117,61 +113,57 @@ impl fmt::Display for GiveUp {
     }
 }
 
-/// One transition of one dialled address.
+/// A change in the connection state of a dialed address.
 #[derive(Clone, Debug)]
 pub enum PeerEvent {
-    /// The address has a live connection.
+    /// A connection was established.
     Connected {
-        /// The address as it was dialled.
+        /// The dialed address.
         url: Arc<str>,
-        /// What the peer proved.
+        /// The authenticated peer.
         peer: Option<PeerIdentity>,
     },
-    /// The connection is gone.
+    /// The connection was lost.
     Lost {
-        /// The address as it was dialled.
+        /// The dialed address.
         url: Arc<str>,
-        /// Why, with the peer's reason when it gave one.
+        /// The cause, including the peer's reason if it gave one.
         cause: LossCause,
     },
-    /// A redial is scheduled.
+    /// A reconnect attempt is scheduled.
     Retrying {
-        /// The address as it was dialled.
+        /// The dialed address.
         url: Arc<str>,
-        /// Which attempt since the last connection that stayed up, from 1.
+        /// The number of this attempt since the last stable connection, starting at 1.
         attempt: u32,
-        /// How long the runtime waits before it.
+        /// The delay before the attempt.
         delay: Duration,
     },
-    /// The address will not be redialled again.
+    /// No further attempts will be made.
     GaveUp {
-        /// The address as it was dialled.
+        /// The dialed address.
         url: Arc<str>,
-        /// Why.
+        /// The reason for giving up.
         why: GiveUp,
     },
-    /// This reader fell behind by this many events, which are gone.
+    /// The receiver lagged and missed this many events.
     Missed(u64),
 }
 
-/// The event stream of one dialling endpoint.
+/// Receives the connection events of a dialing endpoint.
 ///
-/// Each call of an endpoint's `events()` gives an independent reader that sees
-/// every event from that moment on.
-///
-/// # Limits
-///
-/// A reader is at most 64 events behind; then it gets [`PeerEvent::Missed`].
+/// Each call to an endpoint's `events()` returns an independent receiver for future events. A
+/// receiver that lags by more than 64 events gets [`PeerEvent::Missed`].
 pub struct PeerEvents {
     events: broadcast::Receiver<PeerEvent>,
 }
 
 impl PeerEvents {
-    /// The next event, or `None` once the endpoint is gone.
+    /// Receives the next event. Returns `None` once the endpoint has been dropped.
     ///
     /// # Cancel safety
     ///
-    /// Safe: no event is lost when the future is dropped.
+    /// This method is cancel safe.
     pub async fn recv(&mut self) -> Option<PeerEvent> {
         match self.events.recv().await {
             Ok(event) => Some(event),
@@ -187,21 +179,21 @@ impl fmt::Debug for PeerEvents {
     }
 }
 
-/// The writing side of an endpoint's event stream.
+/// The sending side of [`PeerEvents`].
 #[derive(Clone, Debug)]
-pub(crate) struct EventHub {
+pub(crate) struct PeerEventSender {
     sender: broadcast::Sender<PeerEvent>,
 }
 
-impl EventHub {
+impl PeerEventSender {
     pub(crate) fn new() -> Self {
         Self {
-            sender: broadcast::Sender::new(EVENTS_KEPT),
+            sender: broadcast::Sender::new(EVENT_CAPACITY),
         }
     }
 
     pub(crate) fn emit(&self, event: PeerEvent) {
-        // No reader is the ordinary case and costs nothing.
+        // There may be no receivers.
         let _: Result<usize, _> = self.sender.send(event);
     }
 
@@ -212,15 +204,15 @@ impl EventHub {
     }
 }
 
-/// Events a slow reader may be behind before it is told how many it missed.
-const EVENTS_KEPT: usize = 64;
+/// Number of events buffered for a slow receiver before it starts missing some.
+const EVENT_CAPACITY: usize = 64;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn wire_23_delays_double_up_to_the_ceiling() {
+    fn delay_doubles_up_to_the_maximum() {
         let policy = ReconnectPolicy {
             jitter: false,
             ..ReconnectPolicy::default()
@@ -230,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn wire_23_jitter_draws_from_the_upper_half() {
+    fn jitter_draws_from_the_upper_half() {
         let policy = ReconnectPolicy::default();
         for _ in 0..1000 {
             let delay = policy.delay(3).as_millis();
@@ -239,18 +231,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rd_4_inv_12_a_slow_reader_learns_how_many_it_missed() {
-        let hub = EventHub::new();
-        let mut events = hub.subscribe();
-        for _ in 0..EVENTS_KEPT + 10 {
-            hub.emit(PeerEvent::Missed(0));
+    async fn lagging_receiver_gets_the_number_of_missed_events() {
+        let sender = PeerEventSender::new();
+        let mut events = sender.subscribe();
+        for _ in 0..EVENT_CAPACITY + 10 {
+            sender.emit(PeerEvent::Missed(0));
         }
         assert!(matches!(events.recv().await, Some(PeerEvent::Missed(10))));
-        drop(hub);
+        drop(sender);
         let mut seen = 0;
         while events.recv().await.is_some() {
             seen += 1;
         }
-        assert_eq!(seen, EVENTS_KEPT);
+        assert_eq!(seen, EVENT_CAPACITY);
     }
 }

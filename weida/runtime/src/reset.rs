@@ -1,11 +1,9 @@
-//! Stateless resets that a restarted process can still send. `[RFC 9000 10.3]`
+//! Stateless resets that work across a restart (RFC 9000 §10.3).
 //!
-//! A process that was killed says no goodbye. Its successor on the same
-//! address gets the packets of connections it does not know; what it answers
-//! ends them at once, but only if it can compute the token that the dead
-//! process gave out. So the key behind the tokens comes from the identity and
-//! the address, which both have in common, and not from chance. Without it a
-//! dialler talks to nobody for a whole idle timeout.
+//! A killed process sends no close packets. Its successor can end the orphaned connections with
+//! stateless resets, but only if it derives the same reset tokens. The token key is therefore
+//! derived from the identity and the address instead of being random. Otherwise clients would wait
+//! for their idle timeout. See `docs/decisions/0004-stateless-resets.md`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,44 +15,44 @@ use quinn::ConnectionIdGenerator;
 use quinn::crypto::{CryptoError, HmacKey};
 use ring::hmac;
 
-/// HMAC-SHA-256 under a key of one identity at one address.
+/// The HMAC-SHA-256 key for the reset tokens of one identity at one address.
 ///
-/// Two bindings with one key would let an observer have one of them compute
-/// the tokens of the other, hence the address in it. `[RFC 9000 21.11]`
+/// Including the address prevents an attacker from using one binding as an oracle for another's
+/// tokens (RFC 9000 §21.11).
 pub(crate) struct ResetKey {
     key: hmac::Key,
-    hush: Arc<Hush>,
+    suppression: Arc<ResetSuppression>,
 }
 
 impl ResetKey {
-    /// `private_key` is the identity's, in DER.
-    pub(crate) fn new(private_key: &[u8], at: SocketAddr) -> Self {
+    /// Derives the key from the identity's DER private key and the bound address.
+    pub(crate) fn new(private_key: &[u8], addr: SocketAddr) -> Self {
         let root = hmac::Key::new(hmac::HMAC_SHA256, private_key);
-        let mut place = hmac::Context::with_key(&root);
-        place.update(b"weida stateless reset key\0");
-        place.update(at.to_string().as_bytes());
+        let mut context = hmac::Context::with_key(&root);
+        context.update(b"weida stateless reset key\0");
+        context.update(addr.to_string().as_bytes());
         Self {
-            key: hmac::Key::new(hmac::HMAC_SHA256, place.sign().as_ref()),
-            hush: Arc::default(),
+            key: hmac::Key::new(hmac::HMAC_SHA256, context.sign().as_ref()),
+            suppression: Arc::default(),
         }
     }
 
-    /// What keeps this key from ending connections for a while.
-    pub(crate) fn hush(&self) -> Arc<Hush> {
-        Arc::clone(&self.hush)
+    /// Returns the switch that temporarily suppresses resets.
+    pub(crate) fn suppression(&self) -> Arc<ResetSuppression> {
+        Arc::clone(&self.suppression)
     }
 
-    /// The generator of the ids this key vouches for.
+    /// Returns the connection ID generator to use with this key.
     pub(crate) fn ids(&self) -> RandomIds {
-        RandomIds(Arc::clone(&self.hush))
+        RandomIds(Arc::clone(&self.suppression))
     }
 }
 
 impl HmacKey for ResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
         HmacKey::sign(&self.key, data, signature_out);
-        if self.hush.silences(data) {
-            // The token of no connection: whoever gets it drops the packet.
+        if self.suppression.applies_to(data) {
+            // A random token matches no connection, so the client ignores the packet.
             signature_out.fill_with(rand::random);
         }
     }
@@ -74,44 +72,48 @@ impl fmt::Debug for ResetKey {
     }
 }
 
-/// Whether packets of unknown connections are left unanswered for now.
+/// Suppresses valid stateless resets for unknown connections.
 ///
-/// A successor that has been handed the socket of a living process gets packets
-/// of connections it does not know and must not end: they are closed when it
-/// says so, which is when it can serve their redials. `[weida DR-10]`
+/// After a socket handoff, the successor receives packets for its predecessor's connections. It
+/// must not reset them before it is ready to serve their reconnects.
 #[derive(Debug, Default)]
-pub(crate) struct Hush {
-    on: AtomicBool,
-    /// The id made last, which QUIC asks a token for at once. Only kept while
-    /// it matters.
-    made: Mutex<Option<[u8; ID_BYTES]>>,
+pub(crate) struct ResetSuppression {
+    enabled: AtomicBool,
+    /// The most recently generated connection ID, for which quinn immediately requests a valid
+    /// token. Recorded only while suppression is on.
+    latest_id: Mutex<Option<[u8; ID_BYTES]>>,
 }
 
-impl Hush {
-    pub(crate) fn set(&self, on: bool) {
-        self.on.store(on, Ordering::Relaxed);
+impl ResetSuppression {
+    pub(crate) fn set(&self, enabled: bool) {
+        self.enabled.store(enabled, Ordering::Relaxed);
     }
 
-    fn made(&self) -> MutexGuard<'_, Option<[u8; ID_BYTES]>> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner)
+    fn latest_id(&self) -> MutexGuard<'_, Option<[u8; ID_BYTES]>> {
+        self.latest_id
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn silences(&self, id: &[u8]) -> bool {
-        self.on.load(Ordering::Relaxed) && self.made().as_ref().is_none_or(|made| made != id)
+    fn applies_to(&self, id: &[u8]) -> bool {
+        self.enabled.load(Ordering::Relaxed)
+            && self
+                .latest_id()
+                .as_ref()
+                .is_none_or(|latest_id| latest_id != id)
     }
 }
 
-/// Random ids: the default ones carry a mark of the process that made them,
-/// and packets with the mark of another one are dropped before they could be
-/// answered.
+/// Generates fully random connection IDs. quinn's default IDs include a per-process hash, so a
+/// successor would drop its predecessor's packets without sending a reset.
 #[derive(Clone, Debug)]
-pub(crate) struct RandomIds(Arc<Hush>);
+pub(crate) struct RandomIds(Arc<ResetSuppression>);
 
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let id = rand::random::<[u8; ID_BYTES]>();
-        if self.0.on.load(Ordering::Relaxed) {
-            *self.0.made() = Some(id);
+        if self.0.enabled.load(Ordering::Relaxed) {
+            *self.0.latest_id() = Some(id);
         }
         ConnectionId::new(&id)
     }
@@ -125,7 +127,7 @@ impl ConnectionIdGenerator for RandomIds {
     }
 }
 
-/// As long as quinn's own.
+/// The same length as quinn's default.
 const ID_BYTES: usize = 8;
 
 #[cfg(test)]
@@ -134,9 +136,9 @@ mod tests {
 
     #[test]
     fn tokens_depend_on_identity_and_address_alone() {
-        let token = |key: &[u8], at: &str| {
+        let token = |key: &[u8], addr: &str| {
             let mut token = [0; 32];
-            let key = ResetKey::new(key, at.parse().unwrap());
+            let key = ResetKey::new(key, addr.parse().unwrap());
             key.sign(b"connection", &mut token);
             assert!(key.verify(b"connection", &token).is_ok());
             assert!(key.verify(b"connectiom", &token).is_err());
@@ -150,20 +152,20 @@ mod tests {
     }
 
     #[test]
-    fn a_hushed_key_ends_nothing_and_vouches_for_what_is_new() {
+    fn suppression_invalidates_tokens_except_for_new_ids() {
         let key = ResetKey::new(b"one", "127.0.0.1:7443".parse().unwrap());
         let sign = |id: &[u8]| {
             let mut token = [0; 32];
             key.sign(id, &mut token);
             key.verify(id, &token).is_ok()
         };
-        let (hush, mut ids) = (key.hush(), key.ids());
+        let (suppression, mut ids) = (key.suppression(), key.ids());
         let old = ids.generate_cid();
-        hush.set(true);
+        suppression.set(true);
         assert!(!sign(&old));
         let new = ids.generate_cid();
         assert!(sign(&new) && !sign(&old));
-        hush.set(false);
+        suppression.set(false);
         assert!(sign(&old) && sign(&new));
     }
 }

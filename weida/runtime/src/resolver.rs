@@ -1,5 +1,4 @@
-//! What a name means, and in which order its addresses are tried.
-//! `[wire 4]`, `[weida AD-9 to AD-12]`
+//! Resolves host names and tries the resulting addresses in order.
 
 use std::fmt;
 use std::future::Future;
@@ -14,40 +13,38 @@ use weida_core::{DEFAULT_PORT, Error, Result};
 
 use crate::exec::Exec;
 
-/// System lookups that may be outstanding in this process; the next one is
-/// refused with [`Error::LimitExceeded`]. `[weida AD-10, INV-8]`
+/// Maximum number of concurrent system DNS lookups per process. Further lookups fail with
+/// [`Error::LimitExceeded`].
 ///
-/// A lookup blocks a thread that nobody can interrupt, so a name server that
-/// never answers must not collect threads without end.
+/// Each lookup blocks a thread and cannot be cancelled, so an unresponsive name server could
+/// otherwise exhaust the thread pool.
 pub const MAX_OUTSTANDING_LOOKUPS: usize = 64;
 
-static LOOKUPS: LookupGate = LookupGate::new(MAX_OUTSTANDING_LOOKUPS);
+static LOOKUPS: LookupLimiter = LookupLimiter::new(MAX_OUTSTANDING_LOOKUPS);
 
 /// The future a [`Resolver`] returns.
 pub type Resolved<'a> = Pin<Box<dyn Future<Output = Result<Vec<SocketAddr>>> + Send + 'a>>;
 
-/// What a name means.
+/// Resolves host names to socket addresses.
 ///
-/// Implement this to answer a `weida://` host from SRV records, a registry or a
-/// table; [`SystemResolver`] is the default. A host that is an IP literal never
-/// reaches a resolver.
+/// Implement this to resolve `weida://` hosts from SRV records, a service registry or a table. The
+/// default is [`SystemResolver`]. IP literals are never passed to a resolver.
 ///
-/// - The addresses are dialled in the order returned.
-/// - `port` is what the address wrote; `None` means the host names a *set*, and
-///   the resolver says which ports its members listen on
-///   ([`DEFAULT_PORT`](crate::DEFAULT_PORT) for the system resolver).
-/// - `max_addresses` is a cap on the answer.
-/// - An empty answer is an error: say why there is nothing to dial.
+/// - Addresses are dialed in the order returned.
+/// - `port` is the port in the URL. `None` means that the host names a set of nodes and the
+///   resolver chooses their ports ([`DEFAULT_PORT`](crate::DEFAULT_PORT) for the system resolver).
+/// - At most `max_addresses` addresses are used.
+/// - Return an error rather than an empty list.
 ///
-/// A caller's deadline drops the returned future. Work it started elsewhere
-/// goes on, so a resolver that blocks threads bounds how many.
+/// A timeout drops the returned future but does not stop work started elsewhere, so a resolver that
+/// blocks threads should limit their number.
 pub trait Resolver: fmt::Debug + Send + Sync + 'static {
-    /// Resolves `name` into the addresses to dial, in order. Work that needs a
-    /// reactor is spawned on `exec`.
+    /// Resolves `name` to the addresses to dial, in order. Use `exec` for work that needs a Tokio
+    /// runtime.
     ///
     /// # Errors
     ///
-    /// Whatever keeps the name from being answered.
+    /// Returns an error if the name cannot be resolved.
     fn resolve<'a>(
         &'a self,
         exec: &'a Exec,
@@ -57,20 +54,18 @@ pub trait Resolver: fmt::Debug + Send + Sync + 'static {
     ) -> Resolved<'a>;
 }
 
-/// Whether an address without a port may name a set of nodes.
-/// `[weida AD-11]`
+/// Whether an address without a port may resolve to a set of nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Discovery {
-    /// It does: every address of the host is a candidate, on
-    /// [`DEFAULT_PORT`](crate::DEFAULT_PORT).
+    /// Every resolved address is a candidate, with [`DEFAULT_PORT`](crate::DEFAULT_PORT) as the
+    /// default port.
     #[default]
     Aware,
-    /// It is refused with [`Error::InvalidAddress`]: every address names
-    /// exactly one endpoint.
+    /// An address without a port fails with [`Error::InvalidAddress`].
     Single,
 }
 
-/// The system's resolver: A and AAAA records, one port for all.
+/// The operating system's resolver, which uses A and AAAA records.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemResolver;
 
@@ -91,9 +86,9 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// The resolver a configuration holds; [`SystemResolver`] by default.
+/// A shared handle to a resolver. Defaults to [`SystemResolver`].
 ///
-/// Two are equal if they are clones of one another, or both the default.
+/// Two handles are equal if one is a clone of the other or both are the default.
 #[derive(Clone, Debug, Default)]
 pub struct SharedResolver(Option<Arc<dyn Resolver>>);
 
@@ -103,11 +98,11 @@ impl SharedResolver {
         Self(Some(Arc::new(resolver)))
     }
 
-    /// Resolves through the wrapped resolver.
+    /// Resolves `name` with the wrapped resolver.
     ///
     /// # Errors
     ///
-    /// As [`Resolver::resolve`].
+    /// Same as [`Resolver::resolve`].
     pub fn resolve<'a>(
         &'a self,
         exec: &'a Exec,
@@ -126,7 +121,7 @@ impl PartialEq for SharedResolver {
     fn eq(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (None, None) => true,
-            (Some(ours), Some(theirs)) => Arc::ptr_eq(ours, theirs),
+            (Some(left), Some(right)) => Arc::ptr_eq(left, right),
             (None, Some(_)) | (Some(_), None) => false,
         }
     }
@@ -134,13 +129,13 @@ impl PartialEq for SharedResolver {
 
 impl Eq for SharedResolver {}
 
-/// Lookups in progress, each holding a thread until the system answers.
-struct LookupGate {
+/// Limits the number of concurrent blocking lookups.
+struct LookupLimiter {
     outstanding: AtomicUsize,
     max: usize,
 }
 
-impl LookupGate {
+impl LookupLimiter {
     const fn new(max: usize) -> Self {
         Self {
             outstanding: AtomicUsize::new(0),
@@ -148,17 +143,16 @@ impl LookupGate {
         }
     }
 
-    /// Runs `lookup` on a blocking thread, or refuses it at the bound. The
-    /// place is held until the *lookup* ends, not until the caller stops
-    /// waiting for it.
+    /// Runs `lookup` on a blocking thread, or fails at the limit. The permit is held until the
+    /// lookup ends, even if the caller stops waiting.
     fn run(
         &'static self,
         exec: &Exec,
         lookup: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> Resolved<'static> {
-        let running = Place::take(self).map(|place| {
+        let running = LookupPermit::try_acquire(self).map(|permit| {
             exec.blocking(move || {
-                let _place = place;
+                let _permit = permit;
                 lookup()
             })
         });
@@ -174,48 +168,48 @@ impl LookupGate {
     }
 }
 
-/// One place at the gate, given back on drop.
-struct Place(&'static LookupGate);
+/// A permit for one lookup, released on drop.
+struct LookupPermit(&'static LookupLimiter);
 
-impl Place {
-    fn take(gate: &'static LookupGate) -> Option<Self> {
-        let below_max = |now: usize| (now < gate.max).then_some(now + 1);
-        gate.outstanding
+impl LookupPermit {
+    fn try_acquire(limiter: &'static LookupLimiter) -> Option<Self> {
+        let below_max = |count: usize| (count < limiter.max).then_some(count + 1);
+        limiter
+            .outstanding
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, below_max)
             .ok()
-            .map(|_| Self(gate))
+            .map(|_| Self(limiter))
     }
 }
 
-impl Drop for Place {
+impl Drop for LookupPermit {
     fn drop(&mut self) {
         self.0.outstanding.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// How the host of an address becomes candidates.
+/// Settings for resolving a host to candidate addresses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lookup<'a> {
-    /// Answers names.
     pub(crate) resolver: &'a SharedResolver,
-    /// What a missing port means.
+    /// Whether a missing port is allowed.
     pub(crate) discovery: Discovery,
-    /// Candidates kept at most.
+    /// Maximum number of candidates.
     pub(crate) max_addresses: usize,
 }
 
 impl Lookup<'_> {
-    /// The addresses to dial for `host`, in order, never empty.
+    /// Returns the addresses to dial for `host`, in order. The list is never empty.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidAddress`] without a port under [`Discovery::Single`];
-    /// [`Error::LimitExceeded`] at the lookup bound; [`Error::Io`] for a name
-    /// that does not resolve; whatever a custom resolver returns.
+    /// - [`Error::InvalidAddress`] if the port is missing under [`Discovery::Single`].
+    /// - [`Error::LimitExceeded`] if too many lookups are in progress.
+    /// - [`Error::Io`] if the name does not resolve, or a custom resolver's error.
     ///
     /// # Cancel safety
     ///
-    /// Safe; a lookup that runs on a thread keeps its place until it ends.
+    /// This method is cancel safe. A running lookup keeps its permit until it ends.
     pub(crate) async fn candidates(
         &self,
         exec: &Exec,
@@ -235,17 +229,17 @@ impl Lookup<'_> {
             .resolver
             .resolve(exec, host, port, self.max_addresses)
             .await?;
-        // The cap is ours to keep, whoever wrote the resolver.
+        // A custom resolver may ignore the limit.
         found.truncate(self.max_addresses);
         if found.is_empty() {
-            let why = format!("{host:?} did not resolve to any address");
-            return Err(io::Error::new(io::ErrorKind::NotFound, why).into());
+            let message = format!("{host:?} did not resolve to any address");
+            return Err(io::Error::new(io::ErrorKind::NotFound, message).into());
         }
         Ok(found)
     }
 }
 
-/// `host` as an IP address, brackets of an IPv6 literal allowed.
+/// Parses `host` as an IP address, allowing brackets around IPv6 literals.
 fn ip_literal(host: &str) -> Option<IpAddr> {
     let bare = host
         .strip_prefix('[')
@@ -254,17 +248,17 @@ fn ip_literal(host: &str) -> Option<IpAddr> {
     bare.parse().ok()
 }
 
-/// Tries `dial` on `candidates` in order until one succeeds. Every attempt but
-/// the last is cut after `attempt_timeout`; a refused key ends the whole dial.
-/// `[weida AD-9]`
+/// Calls `dial` on each candidate until one succeeds. All attempts but the last are limited to
+/// `attempt_timeout`.
 ///
 /// # Errors
 ///
-/// [`Error::Untrusted`] from any candidate; else the last candidate's error.
+/// Returns [`Error::Untrusted`] immediately from any candidate, and otherwise the last candidate's
+/// error.
 ///
 /// # Cancel safety
 ///
-/// Safe if `dial`'s futures are.
+/// This function is cancel safe if the futures of `dial` are.
 pub(crate) async fn dial_in_order<T, D, F>(
     exec: &Exec,
     candidates: &[SocketAddr],
@@ -305,18 +299,17 @@ mod tests {
         SocketAddr::from(([127, 0, 0, last], 7443))
     }
 
-    /// What a resolver was asked: name, port, cap.
-    type Asked = Arc<std::sync::Mutex<Vec<(String, Option<u16>, usize)>>>;
+    /// Recorded resolver calls: name, port and limit.
+    type Calls = Arc<std::sync::Mutex<Vec<(String, Option<u16>, usize)>>>;
 
-    /// Answers every name with the same addresses and remembers what it was
-    /// asked.
+    /// A resolver that returns fixed addresses and records its calls.
     #[derive(Debug)]
-    struct Table {
-        answer: Vec<SocketAddr>,
-        asked: Asked,
+    struct FixedResolver {
+        addresses: Vec<SocketAddr>,
+        calls: Calls,
     }
 
-    impl Resolver for Table {
+    impl Resolver for FixedResolver {
         fn resolve<'a>(
             &'a self,
             _exec: &'a Exec,
@@ -324,74 +317,74 @@ mod tests {
             port: Option<u16>,
             max_addresses: usize,
         ) -> Resolved<'a> {
-            self.asked
+            self.calls
                 .lock()
                 .unwrap()
                 .push((name.to_owned(), port, max_addresses));
-            Box::pin(async { Ok(self.answer.clone()) })
+            Box::pin(async { Ok(self.addresses.clone()) })
         }
     }
 
-    fn table(answer: Vec<SocketAddr>) -> (SharedResolver, Asked) {
-        let asked = Asked::default();
-        let resolver = SharedResolver::new(Table {
-            answer,
-            asked: Arc::clone(&asked),
+    fn fixed_resolver(addresses: Vec<SocketAddr>) -> (SharedResolver, Calls) {
+        let calls = Calls::default();
+        let resolver = SharedResolver::new(FixedResolver {
+            addresses,
+            calls: Arc::clone(&calls),
         });
-        (resolver, asked)
+        (resolver, calls)
     }
 
     #[tokio::test]
-    async fn ad_10_a_literal_is_parsed_in_place() {
-        let (resolver, asked) = table(vec![addr(9)]);
+    async fn ip_literals_bypass_the_resolver() {
+        let (resolver, calls) = fixed_resolver(vec![addr(9)]);
         let lookup = Lookup {
             resolver: &resolver,
             discovery: Discovery::Aware,
             max_addresses: 8,
         };
-        for (host, port, want) in [
+        for (host, port, expected) in [
             ("127.0.0.1", Some(9), "127.0.0.1:9"),
             ("[::1]", Some(9), "[::1]:9"),
             ("::1", None, "[::1]:7443"),
         ] {
             let found = lookup.candidates(&exec(), host, port).await.unwrap();
-            assert_eq!(found, [want.parse().unwrap()]);
+            assert_eq!(found, [expected.parse().unwrap()]);
         }
-        assert!(asked.lock().unwrap().is_empty());
+        assert!(calls.lock().unwrap().is_empty());
     }
 
     #[tokio::test]
-    async fn ad_10_inv_8_the_lookup_past_the_bound_is_refused_until_one_ends() {
-        static GATE: LookupGate = LookupGate::new(2);
-        let (release, held) = mpsc::channel::<()>();
-        let held = Arc::new(std::sync::Mutex::new(held));
+    async fn lookups_beyond_the_limit_fail_until_one_ends() {
+        static LIMITER: LookupLimiter = LookupLimiter::new(2);
+        let (release, blocker) = mpsc::channel::<()>();
+        let blocker = Arc::new(std::sync::Mutex::new(blocker));
         let stuck = || {
-            let held = Arc::clone(&held);
-            GATE.run(&exec(), move || {
-                let _ended: Result<(), _> = held.lock().unwrap().recv();
+            let blocker = Arc::clone(&blocker);
+            LIMITER.run(&exec(), move || {
+                let _ended: Result<(), _> = blocker.lock().unwrap().recv();
                 Ok(vec![addr(1)])
             })
         };
         let first = stuck();
-        // The caller of the second one gives up; its thread does not.
+        // Dropping the future does not stop the lookup thread.
         drop(stuck());
-        let third = GATE.run(&exec(), || Ok(vec![addr(3)])).await;
+        let third = LIMITER.run(&exec(), || Ok(vec![addr(3)])).await;
         assert!(matches!(third, Err(Error::LimitExceeded(None))));
 
         release.send(()).unwrap();
         release.send(()).unwrap();
         assert_eq!(first.await.unwrap(), [addr(1)]);
-        while GATE.outstanding.load(Ordering::Acquire) > 0 {
+        while LIMITER.outstanding.load(Ordering::Acquire) > 0 {
             tokio::task::yield_now().await;
         }
-        let fourth = GATE.run(&exec(), || Ok(vec![addr(4)])).await.unwrap();
+        let fourth = LIMITER.run(&exec(), || Ok(vec![addr(4)])).await.unwrap();
         assert_eq!(fourth, [addr(4)]);
         assert_eq!(LOOKUPS.max, 64);
     }
 
     #[tokio::test]
-    async fn ad_11_single_discovery_refuses_a_missing_port() {
-        let (resolver, _) = table(vec![addr(1)]);
+    async fn single_discovery_refuses_a_missing_port() {
+        let (resolver, _) = fixed_resolver(vec![addr(1)]);
         let mut lookup = Lookup {
             resolver: &resolver,
             discovery: Discovery::Aware,
@@ -406,8 +399,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ad_12_inv_8_a_custom_resolver_answers_within_the_cap() {
-        let (resolver, asked) = table((1..=9).map(addr).collect());
+    async fn custom_resolver_result_is_truncated_to_the_limit() {
+        let (resolver, calls) = fixed_resolver((1..=9).map(addr).collect());
         let lookup = Lookup {
             resolver: &resolver,
             discovery: Discovery::Aware,
@@ -415,9 +408,9 @@ mod tests {
         };
         let found = lookup.candidates(&exec(), "queue", None).await.unwrap();
         assert_eq!(found, [addr(1), addr(2), addr(3)]);
-        assert_eq!(*asked.lock().unwrap(), [("queue".to_owned(), None, 3)]);
+        assert_eq!(*calls.lock().unwrap(), [("queue".to_owned(), None, 3)]);
 
-        let (nothing, _) = table(Vec::new());
+        let (nothing, _) = fixed_resolver(Vec::new());
         let lookup = Lookup {
             resolver: &nothing,
             ..lookup
@@ -426,48 +419,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ad_12_the_system_resolver_answers_localhost_on_the_default_port() {
+    async fn system_resolver_uses_the_default_port() {
         let found = SystemResolver.resolve(&exec(), "localhost", None, 8).await;
         let found = found.unwrap();
         assert!(!found.is_empty());
         assert!(
             found
                 .iter()
-                .all(|it| it.ip().is_loopback() && it.port() == 7443)
+                .all(|addr| addr.ip().is_loopback() && addr.port() == 7443)
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ad_9_a_silent_address_costs_one_attempt_bound() {
+    async fn unresponsive_address_costs_one_attempt_timeout() {
         let (exec, both) = (exec(), [addr(1), addr(2)]);
         let started = tokio::time::Instant::now();
-        let bound = Duration::from_millis(250);
-        let reached = dial_in_order(&exec, &both, bound, |to| async move {
+        let timeout = Duration::from_millis(250);
+        let reached = dial_in_order(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
                 std::future::pending::<()>().await;
             }
             Ok(to)
         });
         assert_eq!(reached.await.unwrap(), addr(2));
-        assert_eq!(started.elapsed(), bound);
+        assert_eq!(started.elapsed(), timeout);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ad_9_the_last_address_keeps_the_whole_handshake_budget() {
+    async fn last_address_has_no_attempt_timeout() {
         let (exec, one) = (exec(), [addr(1)]);
-        let bound = Duration::from_millis(250);
-        let reached = dial_in_order(&exec, &one, bound, |to| async move {
-            tokio::time::sleep(bound * 20).await;
+        let timeout = Duration::from_millis(250);
+        let reached = dial_in_order(&exec, &one, timeout, |to| async move {
+            tokio::time::sleep(timeout * 20).await;
             Ok(to)
         });
         assert_eq!(reached.await.unwrap(), addr(1));
     }
 
     #[tokio::test]
-    async fn ad_9_a_failing_address_is_followed_by_the_next_but_a_refused_key_is_not() {
-        let bound = Duration::from_millis(250);
+    async fn next_address_is_tried_unless_the_key_is_untrusted() {
+        let timeout = Duration::from_millis(250);
         let (exec, both) = (exec(), [addr(1), addr(2)]);
-        let reached = dial_in_order(&exec, &both, bound, |to| async move {
+        let reached = dial_in_order(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
                 return Err(Error::Tls("refused".into()));
             }
@@ -475,13 +468,13 @@ mod tests {
         });
         assert_eq!(reached.await.unwrap(), addr(2));
 
-        let stranger = weida_core::Fingerprint::from_bytes([7; 32]);
-        let refused = dial_in_order(&exec, &both, bound, |to| async move {
+        let untrusted = weida_core::Fingerprint::from_bytes([7; 32]);
+        let refused = dial_in_order(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
-                return Err(Error::Untrusted(stranger));
+                return Err(Error::Untrusted(untrusted));
             }
             Ok(to)
         });
-        assert!(matches!(refused.await, Err(Error::Untrusted(fp)) if fp == stranger));
+        assert!(matches!(refused.await, Err(Error::Untrusted(fp)) if fp == untrusted));
     }
 }

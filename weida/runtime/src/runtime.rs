@@ -1,4 +1,4 @@
-//! The process-level container: where everything starts and ends.
+//! The `Runtime`, which creates endpoints and owns their connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,205 +10,205 @@ use weida_core::Result;
 use crate::config::RuntimeConfig;
 use crate::drain::{self, Drained};
 use crate::endpoint::{Dish, Paired, Pusher, Requester, Subscriber, Surveyor};
-use crate::exec::{Exec, Reactor};
+use crate::exec::{Exec, OwnedRuntime};
 use crate::listener::Listener;
-use crate::shared::{Life, Shared};
+use crate::shared::{RuntimeGuard, RuntimeShared};
 use crate::stream::Peer;
 use crate::tls::ClientTls;
 use crate::totals::{LiveConnection, TransportTotals};
 
-/// A process-level container of executor, sockets, connections and counters.
+/// The entry point of the library. It owns the executor handle, sockets, connections and counters.
 ///
-/// Clones are the same runtime; a process may have several, which share
-/// nothing. Every task, timer and lookup runs on the Tokio runtime it holds, so
-/// the futures it hands out may be driven by any executor. `[weida 4]`
+/// Clones refer to the same runtime, and separate runtimes are independent. All background work
+/// runs on the Tokio runtime given at creation, so any executor can poll the returned futures.
 ///
-/// Dropping the last handle, endpoints included, closes everything abortively
-/// like [`Runtime::shutdown`] without waiting: its ports stay taken for some 100 ms,
-/// in which peers hear of it. To bind one again at once, wait for `shutdown` or for
+/// Dropping the last handle, including those held by endpoints, closes everything like
+/// [`Runtime::shutdown`] but without waiting. The ports stay bound for about 100 ms while close
+/// packets are sent. To rebind a port immediately, await `shutdown` or
 /// [`Binding::close`](crate::Binding::close) first.
 #[derive(Clone, Debug)]
 pub struct Runtime {
-    life: Arc<Life>,
+    guard: Arc<RuntimeGuard>,
 }
 
 impl Runtime {
-    /// A runtime on the Tokio runtime of the calling thread.
+    /// Creates a runtime on the current Tokio runtime.
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`](crate::Error::Runtime) when there is none.
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) if called outside a Tokio runtime.
     pub fn new(config: RuntimeConfig) -> Result<Self> {
-        Ok(Self::with_exec(Exec::ambient()?, config, None))
+        Ok(Self::with_exec(Exec::current()?, config, None))
     }
 
-    /// A runtime on the Tokio runtime `handle` names.
+    /// Creates a runtime on the Tokio runtime of `handle`.
     pub fn with_handle(handle: Handle, config: RuntimeConfig) -> Self {
         Self::with_exec(Exec::from_handle(handle), config, None)
     }
 
-    /// A runtime with a reactor of its own, of
-    /// [`RuntimeConfig::worker_threads`] threads, which stops in the background
-    /// with the last handle. `[weida RT-3]`
+    /// Creates a runtime with its own Tokio runtime of [`RuntimeConfig::worker_threads`] threads.
+    /// The threads stop in the background after the last handle is dropped.
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`](crate::Error::Runtime) for zero threads, or when the
-    /// system refuses them.
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) if the thread count is zero or the threads
+    /// cannot be started.
     pub fn owned(config: RuntimeConfig) -> Result<Self> {
-        let reactor = Reactor::new(config.worker_threads)?;
-        Ok(Self::with_exec(reactor.exec(), config, Some(reactor)))
+        let owned = OwnedRuntime::new(config.worker_threads)?;
+        Ok(Self::with_exec(owned.exec(), config, Some(owned)))
     }
 
-    fn with_exec(exec: Exec, config: RuntimeConfig, reactor: Option<Reactor>) -> Self {
+    fn with_exec(exec: Exec, config: RuntimeConfig, owned: Option<OwnedRuntime>) -> Self {
         Self {
-            life: Life::new(Shared::new(exec, config), reactor),
+            guard: RuntimeGuard::new(RuntimeShared::new(exec, config), owned),
         }
     }
 
-    /// Outgoing transfers reset because their deadline passed.
+    /// Returns the number of outgoing transfers that were reset because their deadline passed.
     pub fn expired_transfers(&self) -> u64 {
         self.shared().expired()
     }
 
-    /// Returns how many arrivals of lost connections were still waiting for room in their
-    /// endpoint's queue when the runtime closed. Until then none is dropped: a lost connection
-    /// counts against [`max_connections`](RuntimeConfig::max_connections) until its arrivals are
-    /// queued. Numbered arrivals are not counted.
+    /// Returns the number of messages from lost connections that were still waiting for queue
+    /// capacity when the runtime shut down.
+    ///
+    /// Such messages are never dropped earlier: a lost connection counts against
+    /// [`max_connections`](RuntimeConfig::max_connections) until they are queued. Messages with
+    /// sequence numbers are not counted.
     pub fn given_up_arrivals(&self) -> u64 {
-        self.shared().given_up.load(Ordering::Relaxed)
+        self.shared().undelivered.load(Ordering::Relaxed)
     }
 
-    /// Bodies that an outbox took and gave up, over all endpoints, those that were
-    /// dropped included: their last address was given up, or no peer was live
-    /// when the endpoint was dropped or the runtime drained. `[weida OB-6]`
+    /// Returns the number of outbox messages discarded by all endpoints, including dropped ones. An
+    /// outbox discards its messages when reconnection is abandoned, or if no peer is connected when
+    /// the endpoint is dropped or the runtime drains.
     pub fn abandoned_bodies(&self) -> u64 {
-        self.shared().copies.given_up()
+        self.shared().pending_writes.abandoned()
     }
 
-    /// Repeated messages that were read and thrown away under bounded
-    /// deduplication, over all connections. The application never sees one;
-    /// without that guarantee it stays 0. `[weida GS-6]`
+    /// Returns the number of duplicate messages discarded by bounded deduplication. Always 0
+    /// without that guarantee.
     pub fn suppressed_duplicates(&self) -> u64 {
         self.shared().suppressed()
     }
 
-    /// Datagrams that arrived and belonged to no flow, or to none that was
-    /// registered in time, over all connections. `[wire 15.2]`
+    /// Returns the number of datagrams discarded because their flow was unknown or not registered
+    /// in time.
     pub fn stray_datagrams(&self) -> u64 {
         self.shared().strays()
     }
 
-    /// What all connections of this runtime counted, by who dialled: the ones
-    /// that ended included, so that the sums only grow. Packets of handshakes
-    /// that never became a connection are not in it. `[weida OBS-1]`
+    /// Returns cumulative transport counters for dialed and accepted connections, including closed
+    /// ones. Failed handshakes are not included.
     pub fn transport_totals(&self) -> TransportTotals {
         self.shared().transport_totals()
     }
 
-    /// Every live connection with whoever is at its other end, dialled and accepted ones.
+    /// Returns all open connections, both dialed and accepted.
     pub fn connections(&self) -> Vec<LiveConnection> {
         let (shared, now) = (self.shared(), self.shared().exec.now());
-        let live = shared.connections().into_iter().filter(|it| it.is_live());
-        live.map(|it| LiveConnection::of(&it, now)).collect()
+        let live = shared
+            .connections()
+            .into_iter()
+            .filter(|connection| connection.is_live());
+        live.map(|connection| LiveConnection::new(&connection, now))
+            .collect()
     }
 
-    /// An empty namespace of endpoint paths; nothing is bound yet.
+    /// Creates a listener with no endpoints and no bindings.
     pub fn listener(&self) -> Listener {
-        Listener::new(Arc::clone(&self.life))
+        Listener::new(Arc::clone(&self.guard))
     }
 
-    /// A raw dialling peer, below the patterns.
+    /// Creates a client for raw streams, without a messaging pattern.
     pub fn peer(&self, tls: impl Into<ClientTls>) -> Peer {
-        Peer::new(Arc::clone(&self.life), tls.into())
+        Peer::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// A requester that dials on the terms of `tls`; a bare
-    /// [`Trust`](crate::Trust) dials anonymously.
+    /// Creates a requester that connects with `tls`. A plain [`Trust`](crate::Trust) connects
+    /// anonymously.
     pub fn requester(&self, tls: impl Into<ClientTls>) -> Requester {
-        Requester::new(Arc::clone(&self.life), tls.into())
+        Requester::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// A pusher that dials on the terms of `tls`.
+    /// Creates a pusher that connects with `tls`.
     pub fn pusher(&self, tls: impl Into<ClientTls>) -> Pusher {
-        Pusher::new(Arc::clone(&self.life), tls.into())
+        Pusher::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// A subscriber that dials on the terms of `tls`.
+    /// Creates a subscriber that connects with `tls`.
     ///
-    /// Copies queue up to [`RuntimeConfig::endpoint_queue`]; one that stops
-    /// reading loses messages at the publisher and slows nobody.
+    /// It queues up to [`RuntimeConfig::endpoint_queue`] messages. If it stops reading, the
+    /// publisher drops its messages without slowing other subscribers.
     pub fn subscriber(&self, tls: impl Into<ClientTls>) -> Subscriber {
-        Subscriber::new(Arc::clone(&self.life), tls.into())
+        Subscriber::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// A dish that dials radios on the terms of `tls`.
+    /// Creates a dish that connects to radios with `tls`.
     ///
-    /// Segments queue up to [`RuntimeConfig::endpoint_queue`]; one that stops
-    /// reading loses what is new, and slows nobody.
+    /// It queues up to [`RuntimeConfig::endpoint_queue`] segments. If it stops reading, new
+    /// segments are dropped without slowing the radio.
     pub fn dish(&self, tls: impl Into<ClientTls>) -> Dish {
-        Dish::new(Arc::clone(&self.life), tls.into())
+        Dish::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// The dialling end of a pair, on the terms of `tls`; the other is
-    /// [`Listener::pair`].
+    /// Creates the dialing end of a pair, which connects with `tls`. See [`Listener::pair`] for the
+    /// bound end.
     pub fn pair(&self, tls: impl Into<ClientTls>) -> Paired {
-        Paired::dialling(Arc::clone(&self.life), tls.into())
+        Paired::dialing(Arc::clone(&self.guard), tls.into())
     }
 
-    /// A surveyor that dials on the terms of `tls`. Unlike a requester it uses
-    /// every respondent it dialled, for every survey.
+    /// Creates a surveyor that connects with `tls`. Unlike a requester, it sends each request to
+    /// all its peers.
     pub fn surveyor(&self, tls: impl Into<ClientTls>) -> Surveyor {
-        Surveyor::new(Arc::clone(&self.life), tls.into())
+        Surveyor::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// Closes everything with SHUTDOWN and waits, at most
-    /// [`RuntimeConfig::shutdown_timeout`] for the whole call, for the sockets
-    /// to go idle.
+    /// Closes all connections with SHUTDOWN and waits up to [`RuntimeConfig::shutdown_timeout`] for
+    /// the sockets to become idle.
     ///
-    /// Abortive: what is in flight may never arrive. When it returns, every
-    /// port is free again even if handles survive. `[weida DR-1, DR-7]`
+    /// Data in flight may be lost; see [`Runtime::drain`] for a graceful alternative. When this
+    /// returns, all ports are released even if other handles exist.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops this handle. What is not closed by then is
-    /// closed with the last one, and nobody waits for its sockets.
+    /// Dropping the future drops this handle. Anything still open is closed, without waiting, when
+    /// the last handle is dropped.
     pub async fn shutdown(self) {
         let limit = self.shared().config.shutdown_timeout;
         drain::close(self.shared(), limit).await;
     }
 
-    /// Stops admission, gives transfers already finished until `deadline` to
-    /// reach the peer's transport, then closes as [`Runtime::shutdown`] does in
-    /// what is left of it, at most [`RuntimeConfig::shutdown_timeout`] and at
-    /// least 100 ms, so that peers hear of it.
+    /// Shuts down gracefully.
     ///
-    /// What was delivered is a count of transport receipts, never an
-    /// acknowledgement; what is outstanding is a number, not an error.
-    /// Unfinished transfers are the application's and not part of it. What waits
-    /// in an outbox is written if its peer is live, and outstanding if not.
-    /// `[weida DR-2, DR-3, DR-5, DR-8]`
+    /// Stops accepting new work and waits up to `deadline` for finished transfers to be
+    /// acknowledged. Then closes like [`Runtime::shutdown`] within the remaining time, but allows
+    /// at least 100 ms for sending close packets.
+    ///
+    /// The result counts transport receipts, not application acknowledgements. Unfinished transfers
+    /// are not included. Outbox messages are written if their peer is connected, and count as
+    /// outstanding otherwise.
     ///
     /// # Cancel safety
     ///
-    /// As [`Runtime::shutdown`]. Admission has stopped for good, no receipt is
-    /// waited for any more, and the counts are lost.
+    /// Same as [`Runtime::shutdown`]. After cancellation, the runtime still accepts no new work,
+    /// and the counts are lost.
     pub async fn drain(self, deadline: Duration) -> Drained {
         drain::drain(self.shared(), deadline).await
     }
 
-    /// The configuration this runtime was created with.
+    /// Returns the configuration of this runtime.
     pub fn config(&self) -> &RuntimeConfig {
         &self.shared().config
     }
 
-    /// The executor this runtime drives its work on.
+    /// Returns the executor on which this runtime runs its background work.
     pub fn exec(&self) -> &Exec {
         &self.shared().exec
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.life.shared
+    pub(crate) fn shared(&self) -> &Arc<RuntimeShared> {
+        &self.guard.shared
     }
 }
 

@@ -1,38 +1,37 @@
-//! A bounded table of scopes a peer names; the least recently used one goes.
+//! A bounded LRU table for per-scope state, such as the next sequence number of a topic.
 //!
 //! ```text
-//!            enter (new)                 pin
-//! (absent) ─────────────▶ in the order ──────▶ pinned
-//!     ▲                     │     ▲             │
-//!     └──── the oldest ─────┘     └── unpin ────┘
+//!           get_or_insert               pin
+//! (absent) ───────────────▶ LRU list ───────▶ pinned
+//!     ▲                      │    ▲             │
+//!     └────── evicted ───────┘    └─── unpin ───┘
 //! ```
 //!
-//! The names are the peer's to choose, so the table has a ceiling and no place
-//! in it costs a walk. A pinned scope holds something and is never dropped; when
-//! all are pinned, a further scope is not tracked. `[wire 13]`, `[weida INV-6]`
+//! The peer chooses the names, so the table is bounded and all operations take constant time.
+//! Pinned scopes are never evicted. If all are pinned, new scopes are not tracked.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Where a scope stands in its table; valid until the scope is dropped.
+/// Index of a scope in its table. Valid until the scope is evicted.
 pub(crate) type ScopeId = u32;
 
-/// No place: an end of the order.
+/// Marks the end of the LRU list.
 const NONE: ScopeId = ScopeId::MAX;
 
-/// At most `max` values by scope name.
+/// Maps at most `max` scope names to values.
 #[derive(Debug)]
-pub(crate) struct Scopes<T> {
+pub(crate) struct ScopeTable<T> {
     by_name: HashMap<Arc<[u8]>, ScopeId>,
-    slots: Vec<Slot<T>>,
-    /// Least and most recently used of those not pinned.
+    slots: Vec<ScopeEntry<T>>,
+    /// The ends of the LRU list, which excludes pinned scopes.
     oldest: ScopeId,
     newest: ScopeId,
     max: usize,
 }
 
 #[derive(Debug)]
-struct Slot<T> {
+struct ScopeEntry<T> {
     name: Arc<[u8]>,
     value: T,
     older: ScopeId,
@@ -40,86 +39,90 @@ struct Slot<T> {
     pinned: bool,
 }
 
-impl<T> Scopes<T> {
-    /// An empty table; allocates with its first scope.
+impl<T> ScopeTable<T> {
+    /// Creates an empty table. It allocates on first use.
     pub(crate) fn new(max: usize) -> Self {
         Self {
             by_name: HashMap::new(),
             slots: Vec::new(),
             oldest: NONE,
             newest: NONE,
-            // A place is a u32, and the last one means none.
+            // The largest ID is reserved for `NONE`.
             max: max.min(NONE as usize),
         }
     }
 
-    /// The place of `name`, which becomes the most recently used. A new one
-    /// takes the value of `make`, and the place of the least recently used one
-    /// when the table is full; `None` when there is none to give.
-    pub(crate) fn enter(&mut self, name: &[u8], make: impl FnOnce() -> T) -> Option<ScopeId> {
-        if let Some(at) = self.find(name) {
-            if !self.slots[at as usize].pinned {
-                self.unlink(at);
-                self.link(at);
+    /// Returns the ID of `name` and marks it as most recently used. A new scope gets its value from
+    /// `make` and evicts the least recently used one if the table is full. Returns `None` if
+    /// nothing can be evicted.
+    pub(crate) fn get_or_insert(
+        &mut self,
+        name: &[u8],
+        make: impl FnOnce() -> T,
+    ) -> Option<ScopeId> {
+        if let Some(id) = self.find(name) {
+            if !self.slots[id as usize].pinned {
+                self.unlink(id);
+                self.link(id);
             }
-            return Some(at);
+            return Some(id);
         }
         let name: Arc<[u8]> = name.into();
-        let slot = Slot {
+        let slot = ScopeEntry {
             name: Arc::clone(&name),
             value: make(),
             older: NONE,
             newer: NONE,
             pinned: false,
         };
-        let at = if self.slots.len() < self.max {
-            let at = ScopeId::try_from(self.slots.len()).ok()?;
+        let id = if self.slots.len() < self.max {
+            let id = ScopeId::try_from(self.slots.len()).ok()?;
             self.slots.push(slot);
-            at
+            id
         } else {
-            let at = self.oldest;
-            if at == NONE {
+            let id = self.oldest;
+            if id == NONE {
                 return None;
             }
-            self.unlink(at);
-            let dropped = std::mem::replace(&mut self.slots[at as usize], slot);
-            self.by_name.remove(&dropped.name);
-            at
+            self.unlink(id);
+            let evicted = std::mem::replace(&mut self.slots[id as usize], slot);
+            self.by_name.remove(&evicted.name);
+            id
         };
-        self.by_name.insert(name, at);
-        self.link(at);
-        Some(at)
+        self.by_name.insert(name, id);
+        self.link(id);
+        Some(id)
     }
 
-    /// The place of a scope the table knows; it counts as no use.
+    /// Returns the ID of `name` without updating the LRU order.
     pub(crate) fn find(&self, name: &[u8]) -> Option<ScopeId> {
         self.by_name.get(name).copied()
     }
 
-    /// Whether a new scope takes the place of another.
+    /// Returns whether inserting a scope requires an eviction.
     pub(crate) fn is_full(&self) -> bool {
         self.slots.len() >= self.max
     }
 
-    pub(crate) fn name(&self, at: ScopeId) -> &Arc<[u8]> {
-        &self.slots[at as usize].name
+    pub(crate) fn name(&self, id: ScopeId) -> &Arc<[u8]> {
+        &self.slots[id as usize].name
     }
 
-    pub(crate) fn get_mut(&mut self, at: ScopeId) -> &mut T {
-        &mut self.slots[at as usize].value
+    pub(crate) fn get_mut(&mut self, id: ScopeId) -> &mut T {
+        &mut self.slots[id as usize].value
     }
 
-    /// Keeps the scope at `at` until [`Scopes::unpin`].
-    pub(crate) fn pin(&mut self, at: ScopeId) {
-        if !std::mem::replace(&mut self.slots[at as usize].pinned, true) {
-            self.unlink(at);
+    /// Protects a scope from eviction until [`ScopeTable::unpin`].
+    pub(crate) fn pin(&mut self, id: ScopeId) {
+        if !std::mem::replace(&mut self.slots[id as usize].pinned, true) {
+            self.unlink(id);
         }
     }
 
-    /// Puts the scope back among those that may go, as the most recently used.
-    pub(crate) fn unpin(&mut self, at: ScopeId) {
-        if std::mem::replace(&mut self.slots[at as usize].pinned, false) {
-            self.link(at);
+    /// Makes a scope evictable again, as the most recently used.
+    pub(crate) fn unpin(&mut self, id: ScopeId) {
+        if std::mem::replace(&mut self.slots[id as usize].pinned, false) {
+            self.link(id);
         }
     }
 
@@ -133,18 +136,18 @@ impl<T> Scopes<T> {
         self.by_name.len()
     }
 
-    fn link(&mut self, at: ScopeId) {
-        let older = std::mem::replace(&mut self.newest, at);
-        let slot = &mut self.slots[at as usize];
+    fn link(&mut self, id: ScopeId) {
+        let older = std::mem::replace(&mut self.newest, id);
+        let slot = &mut self.slots[id as usize];
         (slot.older, slot.newer) = (older, NONE);
         match older {
-            NONE => self.oldest = at,
-            older => self.slots[older as usize].newer = at,
+            NONE => self.oldest = id,
+            older => self.slots[older as usize].newer = id,
         }
     }
 
-    fn unlink(&mut self, at: ScopeId) {
-        let Slot { older, newer, .. } = self.slots[at as usize];
+    fn unlink(&mut self, id: ScopeId) {
+        let ScopeEntry { older, newer, .. } = self.slots[id as usize];
         match older {
             NONE => self.oldest = newer,
             older => self.slots[older as usize].newer = newer,
@@ -164,15 +167,15 @@ mod tests {
 
     use super::*;
 
-    fn table(max: usize) -> Scopes<u32> {
-        Scopes::new(max)
+    fn table(max: usize) -> ScopeTable<u32> {
+        ScopeTable::new(max)
     }
 
     #[test]
-    fn inv_6_the_least_recently_used_scope_goes() {
+    fn least_recently_used_scope_is_evicted() {
         let mut scopes = table(2);
         for name in ["a", "b", "a", "c"] {
-            scopes.enter(name.as_bytes(), || 0).unwrap();
+            scopes.get_or_insert(name.as_bytes(), || 0).unwrap();
         }
         let known = ["a", "b", "c"].map(|name| scopes.find(name.as_bytes()).is_some());
         assert_eq!(known, [true, false, true]);
@@ -180,24 +183,23 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_scope_stays_and_a_full_table_tracks_nothing_more() {
+    fn pinned_scopes_are_never_evicted() {
         let mut scopes = table(2);
-        let a = scopes.enter(b"a", || 1).unwrap();
+        let a = scopes.get_or_insert(b"a", || 1).unwrap();
         scopes.pin(a);
-        let b = scopes.enter(b"b", || 2).unwrap();
-        assert!(scopes.enter(b"c", || 3).is_some(), "b is evicted");
+        let b = scopes.get_or_insert(b"b", || 2).unwrap();
+        assert!(scopes.get_or_insert(b"c", || 3).is_some(), "b is evicted");
         assert_eq!(*scopes.get_mut(a), 1);
         scopes.pin(b);
-        assert_eq!(scopes.enter(b"d", || 4), None);
+        assert_eq!(scopes.get_or_insert(b"d", || 4), None);
         scopes.unpin(a);
-        assert_eq!(scopes.enter(b"d", || 4), Some(a));
-        assert_eq!(table(0).enter(b"a", || 0), None);
+        assert_eq!(scopes.get_or_insert(b"d", || 4), Some(a));
+        assert_eq!(table(0).get_or_insert(b"a", || 0), None);
     }
 
     proptest! {
-        /// The table and a list that is searched from end to end agree.
         #[test]
-        fn inv_6_any_use_is_that_of_a_plain_list(
+        fn table_agrees_with_a_simple_list_model(
             steps in proptest::collection::vec((0_u8..3, 0_u8..12), 0..200),
             max in 0_usize..6,
         ) {
@@ -208,7 +210,7 @@ mod tests {
                 let known = scopes.find(&[name]);
                 match (step, known) {
                     (0, _) => {
-                        let entered = scopes.enter(&[name], || u32::from(name));
+                        let entered = scopes.get_or_insert(&[name], || u32::from(name));
                         if pinned.contains(&name) {
                             prop_assert!(entered.is_some());
                         } else {
@@ -220,19 +222,19 @@ mod tests {
                                 order.push_back(name);
                             }
                         }
-                        if let Some(at) = entered {
-                            prop_assert_eq!(*scopes.get_mut(at), u32::from(name));
+                        if let Some(id) = entered {
+                            prop_assert_eq!(*scopes.get_mut(id), u32::from(name));
                         }
                     }
-                    (1, Some(at)) => {
-                        scopes.pin(at);
+                    (1, Some(id)) => {
+                        scopes.pin(id);
                         order.retain(|known| *known != name);
                         if !pinned.contains(&name) {
                             pinned.push(name);
                         }
                     }
-                    (2, Some(at)) => {
-                        scopes.unpin(at);
+                    (2, Some(id)) => {
+                        scopes.unpin(id);
                         if pinned.contains(&name) {
                             pinned.retain(|known| *known != name);
                             order.push_back(name);

@@ -1,4 +1,4 @@
-//! What every part of one runtime shares.
+//! State shared by all parts of a runtime.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,66 +12,65 @@ use weida_core::codes;
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId, WeakConnection};
 use crate::dial::ClientSockets;
-use crate::exec::{Exec, Reactor, Tasks};
-use crate::flow::Flows;
-use crate::listener::Bound;
-use crate::pool::Pool;
-use crate::pubsub::Pending;
+use crate::exec::{Exec, OwnedRuntime, SharedTaskScope};
+use crate::flow::FlowTable;
+use crate::listener::BindingControl;
+use crate::pool::ConnectionPool;
+use crate::pubsub::PendingWrites;
 use crate::totals::TransportTotals;
 
-/// The inside of a runtime: configuration, tasks, connections, counters.
+/// A runtime's configuration, tasks, connections and counters.
 ///
-/// Tasks hold this; application handles hold a [`Life`] as well, and the last
-/// of those ends the tasks.
-pub(crate) struct Shared {
+/// Background tasks hold only this. Application handles also hold a [`RuntimeGuard`], and dropping
+/// the last of those stops the tasks.
+pub(crate) struct RuntimeShared {
     pub(crate) config: RuntimeConfig,
     pub(crate) exec: Exec,
-    pub(crate) tasks: Tasks,
-    pub(crate) pool: Pool,
+    pub(crate) tasks: SharedTaskScope,
+    pub(crate) pool: ConnectionPool,
     pub(crate) sockets: ClientSockets,
-    /// Published copies, bodies in outboxes, and rests of answered requests, not
-    /// written yet.
-    pub(crate) copies: Pending,
-    /// Room for the words that a consumer is gone, while the acceptor they are for
-    /// is full: as many as `max_connections`, over all paths. `[weida INV-14]`
-    pub(crate) departures: Arc<Semaphore>,
-    /// Arrivals of lost connections that were still unread when the runtime closed.
-    pub(crate) given_up: AtomicU64,
-    /// Cancelled when the runtime closes; redials and accept loops end.
+    /// Messages accepted for sending but not yet written.
+    pub(crate) pending_writes: PendingWrites,
+    /// Limits the disconnect notifications that wait for a full acceptor queue to
+    /// `max_connections`.
+    pub(crate) disconnect_permits: Arc<Semaphore>,
+    /// Number of messages from lost connections that were still undelivered at shutdown.
+    pub(crate) undelivered: AtomicU64,
+    /// Cancelled at shutdown, which ends reconnects and accept loops.
     pub(crate) stop: CancellationToken,
-    /// Cancelled when new work is refused from here on.
-    pub(crate) leaving: CancellationToken,
-    /// The same, for whoever asks at each arrival.
+    /// Cancelled when the runtime stops accepting new work.
+    pub(crate) drain_started: CancellationToken,
+    /// Mirrors `drain_started` for cheap checks on the hot path.
     draining: AtomicBool,
     expired: AtomicU64,
     suppressed: AtomicU64,
     strays: AtomicU64,
-    connections: Mutex<Tracked>,
-    bindings: Mutex<Vec<Weak<dyn Bound>>>,
+    connections: Mutex<ConnectionRegistry>,
+    bindings: Mutex<Vec<Weak<dyn BindingControl>>>,
 }
 
 /// The connections of a runtime.
 #[derive(Default)]
-struct Tracked {
+struct ConnectionRegistry {
     live: HashMap<ConnectionId, WeakConnection>,
-    /// Sums of those that are gone.
-    ended: TransportTotals,
+    /// Totals of the closed connections.
+    closed: TransportTotals,
 }
 
-impl Shared {
+impl RuntimeShared {
     pub(crate) fn new(exec: Exec, config: RuntimeConfig) -> Arc<Self> {
-        let departures = config.max_connections.min(Semaphore::MAX_PERMITS);
+        let disconnect_permits = config.max_connections.min(Semaphore::MAX_PERMITS);
         Arc::new(Self {
             tasks: exec.tasks(),
             exec,
             config,
-            pool: Pool::default(),
+            pool: ConnectionPool::default(),
             sockets: ClientSockets::default(),
-            copies: Pending::default(),
-            departures: Arc::new(Semaphore::new(departures)),
-            given_up: AtomicU64::new(0),
+            pending_writes: PendingWrites::default(),
+            disconnect_permits: Arc::new(Semaphore::new(disconnect_permits)),
+            undelivered: AtomicU64::new(0),
             stop: CancellationToken::new(),
-            leaving: CancellationToken::new(),
+            drain_started: CancellationToken::new(),
             draining: AtomicBool::new(false),
             expired: AtomicU64::new(0),
             suppressed: AtomicU64::new(0),
@@ -81,14 +80,14 @@ impl Shared {
         })
     }
 
-    /// Whether new work is refused.
+    /// Returns whether the runtime has stopped accepting new work.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
     }
 
     pub(crate) fn stop_admission(&self) {
         self.draining.store(true, Ordering::Relaxed);
-        self.leaving.cancel();
+        self.drain_started.cancel();
     }
 
     pub(crate) fn count_expired(&self) {
@@ -110,7 +109,7 @@ impl Shared {
     pub(crate) fn strays(&self) -> u64 {
         let live = self.connections();
         let live = live.iter().filter_map(Connection::flows);
-        self.strays.load(Ordering::Relaxed) + live.map(Flows::strays).sum::<u64>()
+        self.strays.load(Ordering::Relaxed) + live.map(FlowTable::strays).sum::<u64>()
     }
 
     pub(crate) fn suppressed(&self) -> u64 {
@@ -126,29 +125,29 @@ impl Shared {
     }
 
     pub(crate) fn untrack(&self, connection: &Connection) {
-        let mut tracked = self
+        let mut registry = self
             .connections
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if tracked.live.remove(&connection.id()).is_some() {
-            tracked.ended.add(connection);
+        if registry.live.remove(&connection.id()).is_some() {
+            registry.closed.add(connection);
         }
     }
 
-    /// What all connections counted, the ended ones included.
+    /// Returns the totals of all open and closed connections.
     pub(crate) fn transport_totals(&self) -> TransportTotals {
-        let tracked = self
+        let registry = self
             .connections
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let mut totals = tracked.ended;
-        for connection in tracked.live.values().filter_map(WeakConnection::upgrade) {
+        let mut totals = registry.closed;
+        for connection in registry.live.values().filter_map(WeakConnection::upgrade) {
             totals.add(&connection).connections += 1;
         }
         totals
     }
 
-    /// Every connection that is not gone yet.
+    /// Returns all connections whose accept loop is still running.
     pub(crate) fn connections(&self) -> Vec<Connection> {
         self.connections
             .lock()
@@ -159,13 +158,13 @@ impl Shared {
             .collect()
     }
 
-    pub(crate) fn track_binding(&self, binding: Weak<dyn Bound>) {
+    pub(crate) fn track_binding(&self, binding: Weak<dyn BindingControl>) {
         let mut bindings = self.bindings.lock().unwrap_or_else(PoisonError::into_inner);
         bindings.retain(|known| known.strong_count() > 0);
         bindings.push(binding);
     }
 
-    pub(crate) fn bindings(&self) -> Vec<Arc<dyn Bound>> {
+    pub(crate) fn bindings(&self) -> Vec<Arc<dyn BindingControl>> {
         self.bindings
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -174,7 +173,7 @@ impl Shared {
             .collect()
     }
 
-    /// Closes everything at once: admission, redials, connections, bindings.
+    /// Stops accepting and reconnecting, and closes all connections and bindings without waiting.
     pub(crate) fn close_now(&self) {
         self.stop_admission();
         self.stop.cancel();
@@ -188,7 +187,7 @@ impl Shared {
     }
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for RuntimeShared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared")
             .field("exec", &self.exec)
@@ -197,24 +196,27 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// What application handles hold: the runtime lives as long as one of them.
+/// Keeps a runtime running. Application handles share it, and dropping it closes the runtime.
 #[derive(Debug)]
-pub(crate) struct Life {
-    pub(crate) shared: Arc<Shared>,
-    /// The reactor, when this runtime made it.
-    _reactor: Option<Reactor>,
+pub(crate) struct RuntimeGuard {
+    pub(crate) shared: Arc<RuntimeShared>,
+    /// The Tokio runtime, if this library created it.
+    _owned_runtime: Option<OwnedRuntime>,
 }
 
-impl Life {
-    pub(crate) fn new(shared: Arc<Shared>, reactor: Option<Reactor>) -> Arc<Self> {
+impl RuntimeGuard {
+    pub(crate) fn new(
+        shared: Arc<RuntimeShared>,
+        owned_runtime: Option<OwnedRuntime>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             shared,
-            _reactor: reactor,
+            _owned_runtime: owned_runtime,
         })
     }
 }
 
-impl Drop for Life {
+impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         self.shared.close_now();
     }

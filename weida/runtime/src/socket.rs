@@ -1,10 +1,8 @@
-//! One UDP socket under a QUIC endpoint, closable while handles survive.
+//! A UDP socket for quinn that can be closed while handles to it exist.
 //!
-//! quinn keeps the socket alive as long as any handle of any of its
-//! connections exists. A port that is promised to be free again needs a
-//! socket that can be shut under them, which is what [`Socket`] adds.
-//! `[weida DR-7]` One that goes to a successor is held instead: nothing is read
-//! any more, and what QUIC still sends is kept. `[weida DR-10]`
+//! quinn keeps its socket open as long as any connection handle exists, which would keep the port
+//! bound after a shutdown. [`Socket`] can close the descriptor earlier. For a handoff it can also
+//! be paused: it stops reading and captures the packets that quinn sends.
 
 use std::fmt;
 use std::future::Future;
@@ -21,36 +19,34 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use crate::exec::Exec;
-use crate::handoff::{Closes, HeldDatagram};
+use crate::handoff::{ClosePackets, HeldDatagram};
 use crate::transport;
 
-/// Kernel buffer asked for in each direction. A burst of one connection's
-/// congestion window then fits while the process is not scheduled; the kernel
-/// clamps it to its own maximum.
+/// Requested kernel buffer size per direction. It holds a full congestion window while the process
+/// is not scheduled. The kernel clamps it to its own maximum.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// Largest datagrams a read must have room for: the kernel joins what arrives up
-/// to what the length field of one datagram can say.
-const SEGMENTS_OF_A_READ: usize =
+/// Maximum number of datagrams per read. The kernel coalesces at most 64 KiB (GRO).
+const MAX_GRO_SEGMENTS: usize =
     (u16::MAX as usize).div_ceil(transport::MAX_DATAGRAM_BYTES as usize);
 
 /// A UDP socket whose descriptor can be closed at any time.
-pub(crate) struct Socket {
-    io: RwLock<Io>,
+pub(crate) struct ClosableUdpSocket {
+    io: RwLock<SocketState>,
     state: UdpSocketState,
     local_addr: SocketAddr,
 }
 
-/// What a [`Socket`] does with its descriptor.
-enum Io {
+/// The state of a [`Socket`].
+enum SocketState {
     Open(Arc<UdpSocket>),
-    /// Nothing is read; what is sent is kept for the successor.
-    Held(Arc<UdpSocket>, Mutex<Closes>),
-    /// Sends vanish and nothing arrives.
+    /// Nothing is read, and sent packets are captured for the successor.
+    Paused(Arc<UdpSocket>, Mutex<ClosePackets>),
+    /// Nothing is read, and sent packets are discarded.
     Closed,
 }
 
-impl Socket {
+impl ClosableUdpSocket {
     /// Binds `addr` with large kernel buffers.
     pub(crate) fn bind(exec: &Exec, addr: SocketAddr) -> io::Result<Arc<Self>> {
         let socket = socket2::Socket::new(
@@ -59,8 +55,8 @@ impl Socket {
             Some(socket2::Protocol::UDP),
         )?;
         if addr.is_ipv6() {
-            // One family per socket: what an IPv4 address means must not
-            // depend on whether the system has IPv6.
+            // Disable dual-stack mode, so that IPv4 behaves the same whether or not the system has
+            // IPv6.
             socket.set_only_v6(true)?;
         }
         for (direction, result) in [
@@ -75,7 +71,7 @@ impl Socket {
         Self::from_std(exec, socket.into())
     }
 
-    /// Takes a socket that is already bound, as it is.
+    /// Wraps a bound socket without changing its buffer sizes.
     pub(crate) fn from_std(exec: &Exec, socket: std::net::UdpSocket) -> io::Result<Arc<Self>> {
         socket.set_nonblocking(true)?;
         let state = UdpSocketState::new((&socket).into())?;
@@ -83,58 +79,56 @@ impl Socket {
         let _context = exec.handle().enter();
         let io = UdpSocket::from_std(socket)?;
         Ok(Arc::new(Self {
-            io: RwLock::new(Io::Open(Arc::new(io))),
+            io: RwLock::new(SocketState::Open(Arc::new(io))),
             state,
             local_addr,
         }))
     }
 
-    /// Closes the descriptor, unless it is held for a successor. Everything
-    /// sent from here on is discarded.
+    /// Closes the descriptor unless the socket is paused. Later sends are discarded.
     pub(crate) fn close(&self) {
         let mut io = self.io.write().unwrap_or_else(PoisonError::into_inner);
-        if matches!(*io, Io::Open(_)) {
-            *io = Io::Closed;
+        if matches!(*io, SocketState::Open(_)) {
+            *io = SocketState::Closed;
         }
     }
 
-    /// Stops reading and sending; what QUIC sends from here on is kept.
-    /// `false` when the socket is closed already.
-    pub(crate) fn hold(&self) -> bool {
+    /// Stops reading and starts capturing sent packets. Returns `false` if the socket is not open.
+    pub(crate) fn pause(&self) -> bool {
         let mut io = self.io.write().unwrap_or_else(PoisonError::into_inner);
-        let Io::Open(socket) = &*io else {
+        let SocketState::Open(socket) = &*io else {
             return false;
         };
-        *io = Io::Held(Arc::clone(socket), Mutex::default());
+        *io = SocketState::Paused(Arc::clone(socket), Mutex::default());
         true
     }
 
-    /// Ends [`Socket::hold`]: the descriptor and what was kept, or `None` when
-    /// the socket is not held.
+    /// Returns the descriptor and the packets captured since [`Socket::pause`], or `None` if the
+    /// socket is not paused.
     ///
     /// # Errors
     ///
-    /// The system's, when it has no descriptor to spare and a reader of this
-    /// process has not let go of this one.
-    pub(crate) fn release(&self) -> Option<io::Result<(std::net::UdpSocket, Closes)>> {
+    /// Fails if the descriptor is still shared and cannot be duplicated.
+    pub(crate) fn release(&self) -> Option<io::Result<(std::net::UdpSocket, ClosePackets)>> {
         let mut io = self.io.write().unwrap_or_else(PoisonError::into_inner);
-        if !matches!(*io, Io::Held(..)) {
+        if !matches!(*io, SocketState::Paused(..)) {
             return None;
         }
-        let Io::Held(socket, closes) = std::mem::replace(&mut *io, Io::Closed) else {
+        let SocketState::Paused(socket, packets) = std::mem::replace(&mut *io, SocketState::Closed)
+        else {
             return None;
         };
         drop(io);
-        let closes = closes.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let packets = packets.into_inner().unwrap_or_else(PoisonError::into_inner);
         let socket = match Arc::try_unwrap(socket) {
             Ok(socket) => socket.into_std(),
-            // A connection waits for room in the kernel and is stuck there.
+            // A connection is still waiting for the socket to become writable.
             Err(shared) => shared.as_fd().try_clone_to_owned().map(Into::into),
         };
-        Some(socket.map(|socket| (socket, closes)))
+        Some(socket.map(|socket| (socket, packets)))
     }
 
-    /// Sends one datagram as it is, waiting for room in the kernel.
+    /// Sends one datagram, waiting until the socket is writable.
     pub(crate) async fn send(&self, datagram: &HeldDatagram<'_>) -> io::Result<()> {
         let transmit = Transmit {
             destination: datagram.to,
@@ -158,15 +152,15 @@ impl Socket {
 
     fn open(&self) -> Option<Arc<UdpSocket>> {
         match &*self.io.read().unwrap_or_else(PoisonError::into_inner) {
-            Io::Open(socket) => Some(Arc::clone(socket)),
-            Io::Held(..) | Io::Closed => None,
+            SocketState::Open(socket) => Some(Arc::clone(socket)),
+            SocketState::Paused(..) | SocketState::Closed => None,
         }
     }
 }
 
-impl AsyncUdpSocket for Socket {
+impl AsyncUdpSocket for ClosableUdpSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Writable {
+        Box::pin(WritablePoller {
             socket: self,
             waiting: None,
         })
@@ -175,13 +169,13 @@ impl AsyncUdpSocket for Socket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let guard = self.io.read().unwrap_or_else(PoisonError::into_inner);
         let io = match &*guard {
-            Io::Open(io) => io,
-            Io::Held(_, closes) => {
-                let mut closes = closes.lock().unwrap_or_else(PoisonError::into_inner);
-                closes.keep(transmit);
+            SocketState::Open(io) => io,
+            SocketState::Paused(_, packets) => {
+                let mut packets = packets.lock().unwrap_or_else(PoisonError::into_inner);
+                packets.push(transmit);
                 return Ok(());
             }
-            Io::Closed => return Ok(()),
+            SocketState::Closed => return Ok(()),
         };
         io.try_io(Interest::WRITABLE, || {
             self.state.send((&**io).into(), transmit)
@@ -195,7 +189,7 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let guard = self.io.read().unwrap_or_else(PoisonError::into_inner);
-        let Io::Open(io) = &*guard else {
+        let SocketState::Open(io) = &*guard else {
             return Poll::Pending;
         };
         loop {
@@ -217,9 +211,8 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        // quinn makes its buffer of that many of the largest datagrams, times
-        // the reads of one batch, and zeroes all of it.
-        self.state.gro_segments().min(SEGMENTS_OF_A_READ)
+        // quinn allocates and zeroes a receive buffer proportional to this value.
+        self.state.gro_segments().min(MAX_GRO_SEGMENTS)
     }
 
     fn may_fragment(&self) -> bool {
@@ -227,7 +220,7 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-impl fmt::Debug for Socket {
+impl fmt::Debug for ClosableUdpSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Socket")
             .field("local_addr", &self.local_addr)
@@ -235,20 +228,20 @@ impl fmt::Debug for Socket {
     }
 }
 
-type Ready = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;
+type WritableFuture = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;
 
-/// Waits for room in the kernel's send buffer, for one connection.
-struct Writable {
-    socket: Arc<Socket>,
-    /// Present only while waiting, so a poller at rest holds no descriptor.
-    waiting: Option<Ready>,
+/// Polls the socket for writability on behalf of one connection.
+struct WritablePoller {
+    socket: Arc<ClosableUdpSocket>,
+    /// Set only while waiting, so that an idle poller does not keep the descriptor open.
+    waiting: Option<WritableFuture>,
 }
 
-impl UdpPoller for Writable {
+impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if this.waiting.is_some() && this.socket.open().is_none() {
-            // Whoever closed or held the socket waits for its descriptor.
+            // Release the descriptor, because the socket was closed or paused.
             this.waiting = None;
         }
         let waiting = match &mut this.waiting {
@@ -267,7 +260,7 @@ impl UdpPoller for Writable {
     }
 }
 
-impl fmt::Debug for Writable {
+impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Writable").finish_non_exhaustive()
     }

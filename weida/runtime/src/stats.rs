@@ -1,45 +1,45 @@
-//! What a dialling handle can read about its connections.
+//! Per-connection statistics of dialing endpoints.
 //!
-//! No type here carries a socket address: the only name of a connection is the
-//! URL the application dialled. `[weida INV-16]`
+//! These types deliberately contain no socket addresses. A connection is identified only by the URL
+//! that the application dialed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use weida_protocol::PathRecord;
 
-/// One live connection of a dialling handle.
+/// Statistics of one open connection of a dialing endpoint.
 ///
-/// `url` and `redials` belong to the handle, `age` and `transport` to the
-/// connection. Two handles sharing a pooled connection both report it.
+/// `url` and `redials` describe the endpoint's address, and the other fields the connection.
+/// Endpoints that share a pooled connection each report it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConnectionStats {
     /// The URL exactly as it was given to `connect`.
     pub url: Arc<str>,
-    /// How long the current connection has been up.
+    /// Time since the current connection was established.
     pub age: Duration,
-    /// Successful redials of this address; the first `connect` is not one.
+    /// Number of successful reconnects to this address.
     pub redials: u64,
-    /// The transport's numbers; `None` on a local transport.
+    /// QUIC statistics, or `None` on a local transport.
     pub transport: Option<TransportStats>,
-    /// The peer's view of the path, when both sides report paths.
+    /// The peer's statistics, if path reports were negotiated.
     pub remote: Option<RemoteStats>,
 }
 
-/// The transport's view of one QUIC connection.
+/// Statistics of a QUIC connection.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct TransportStats {
-    /// The path as it looks now.
+    /// The current state of the network path.
     pub path: PathStats,
-    /// What this side sent.
+    /// UDP traffic sent.
     pub tx: UdpCounts,
-    /// What this side received.
+    /// UDP traffic received.
     pub rx: UdpCounts,
 }
 
-/// The path under a connection.
+/// Statistics of a connection's network path.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct PathStats {
@@ -49,7 +49,7 @@ pub struct PathStats {
     pub min_rtt: Duration,
     /// Congestion window, in bytes.
     pub cwnd: u64,
-    /// Times congestion control reduced the window.
+    /// Number of times that congestion control reduced the window.
     pub congestion_events: u64,
     /// Packets declared lost.
     pub lost_packets: u64,
@@ -59,21 +59,21 @@ pub struct PathStats {
     pub sent_packets: u64,
     /// Largest UDP payload the path carries, in bytes.
     pub current_mtu: u16,
-    /// Largest datagram payload; `None` when datagrams are off.
+    /// Maximum datagram payload size, or `None` if datagrams are disabled.
     pub max_datagram_size: Option<usize>,
 }
 
-/// UDP datagrams in one direction, and the bytes inside them.
+/// UDP traffic in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UdpCounts {
-    /// UDP datagrams.
+    /// Number of datagrams.
     pub datagrams: u64,
-    /// Bytes inside them.
+    /// Total payload size of the datagrams, in bytes.
     pub bytes: u64,
 }
 
-/// The peer's view of the path, from its latest report.
+/// The peer's statistics of the network path, from its latest report.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct RemoteStats {
@@ -83,7 +83,7 @@ pub struct RemoteStats {
     pub min_rtt: Duration,
     /// Congestion window, in bytes.
     pub cwnd: u64,
-    /// Times congestion control reduced the window.
+    /// Number of times that congestion control reduced the window.
     pub congestion_events: u64,
     /// Packets declared lost.
     pub lost_packets: u64,
@@ -93,16 +93,16 @@ pub struct RemoteStats {
     pub sent_packets: u64,
     /// Largest UDP payload the path carries, in bytes.
     pub current_mtu: u16,
-    /// What the peer sent.
+    /// UDP traffic that the peer sent.
     pub tx: UdpCounts,
-    /// What the peer received.
+    /// UDP traffic that the peer received.
     pub rx: UdpCounts,
-    /// How old the report is.
+    /// Time since the report arrived.
     pub age: Duration,
 }
 
 impl RemoteStats {
-    pub(crate) fn of(record: &PathRecord, age: Duration) -> Self {
+    pub(crate) fn from_record(record: &PathRecord, age: Duration) -> Self {
         Self {
             rtt: Duration::from_micros(record.rtt_us),
             min_rtt: Duration::from_micros(record.min_rtt_us),
@@ -111,7 +111,7 @@ impl RemoteStats {
             lost_packets: record.lost_packets,
             lost_bytes: record.lost_bytes,
             sent_packets: record.sent_packets,
-            // What does not fit is nothing UDP can carry.
+            // No UDP datagram can be larger.
             current_mtu: u16::try_from(record.current_mtu).unwrap_or(u16::MAX),
             tx: UdpCounts {
                 datagrams: record.tx_datagrams,
@@ -127,7 +127,7 @@ impl RemoteStats {
 }
 
 impl TransportStats {
-    pub(crate) fn of(connection: &quinn::Connection) -> Self {
+    pub(crate) fn from_quinn(connection: &quinn::Connection) -> Self {
         let stats = connection.stats();
         Self {
             path: PathStats {
@@ -161,9 +161,8 @@ mod tests {
         BindingStats, DirectionTotals, HandshakeTimes, LiveConnection, TransportTotals,
     };
 
-    /// What a statistic may be made of. Neither a socket address nor an IP
-    /// address is among them, so a field that held one would not compile below;
-    /// neither would a field that is not listed there.
+    /// Marks the field types that statistics may contain. Adding a field of another type, such as
+    /// an address, fails to compile below.
     trait NoAddress {}
 
     impl NoAddress for Duration {}
@@ -178,13 +177,12 @@ mod tests {
     impl NoAddress for HandshakeTimes {}
     impl<T: NoAddress> NoAddress for Option<T> {}
 
-    /// The dialled URL, the one name of a connection: what the application said
-    /// itself.
-    struct Dialled;
+    /// Stands for the dialed URL, which the application itself supplied.
+    struct DialedUrl;
 
-    impl NoAddress for Dialled {}
+    impl NoAddress for DialedUrl {}
 
-    fn carry_none<const N: usize>(_: [&dyn NoAddress; N]) {}
+    fn assert_no_address<const N: usize>(_: [&dyn NoAddress; N]) {}
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]
     fn connection(stats: &ConnectionStats) {
@@ -196,29 +194,29 @@ mod tests {
             remote,
         } = stats;
         let _: &Arc<str> = url;
-        carry_none([&Dialled, age, redials, transport, remote]);
+        assert_no_address([&DialedUrl, age, redials, transport, remote]);
     }
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]
     fn live(stats: &LiveConnection) {
         let LiveConnection {
             peer,
-            is_dialled,
+            is_dialed,
             age,
             subscriptions,
             transport,
         } = stats;
-        // A proved key or a local principal.
-        let _: (&Option<weida_core::PeerIdentity>, &bool) = (peer, is_dialled);
-        carry_none([age, subscriptions, transport]);
+        // An authenticated key or local principal.
+        let _: (&Option<weida_core::PeerIdentity>, &bool) = (peer, is_dialed);
+        assert_no_address([age, subscriptions, transport]);
     }
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]
     fn transport(stats: &TransportStats, counts: &UdpCounts) {
         let TransportStats { path, tx, rx } = stats;
-        carry_none([path, tx, rx]);
+        assert_no_address([path, tx, rx]);
         let UdpCounts { datagrams, bytes } = counts;
-        carry_none([datagrams, bytes]);
+        assert_no_address([datagrams, bytes]);
         let PathStats {
             rtt,
             min_rtt,
@@ -230,8 +228,8 @@ mod tests {
             current_mtu,
             max_datagram_size,
         } = path;
-        carry_none([rtt, min_rtt, cwnd, congestion_events, lost_packets]);
-        carry_none([lost_bytes, sent_packets, current_mtu, max_datagram_size]);
+        assert_no_address([rtt, min_rtt, cwnd, congestion_events, lost_packets]);
+        assert_no_address([lost_bytes, sent_packets, current_mtu, max_datagram_size]);
     }
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]
@@ -249,14 +247,14 @@ mod tests {
             rx,
             age,
         } = stats;
-        carry_none([rtt, min_rtt, cwnd, congestion_events, lost_packets]);
-        carry_none([lost_bytes, sent_packets, current_mtu, tx, rx, age]);
+        assert_no_address([rtt, min_rtt, cwnd, congestion_events, lost_packets]);
+        assert_no_address([lost_bytes, sent_packets, current_mtu, tx, rx, age]);
     }
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]
     fn totals(totals: &TransportTotals, binding: &BindingStats) {
-        let TransportTotals { dialled, accepted } = totals;
-        carry_none([dialled, accepted]);
+        let TransportTotals { dialed, accepted } = totals;
+        assert_no_address([dialed, accepted]);
         let DirectionTotals {
             connections,
             lost_packets,
@@ -264,20 +262,20 @@ mod tests {
             rx,
             tx_ios,
             rx_ios,
-        } = dialled;
-        carry_none([connections, lost_packets, tx, rx, tx_ios, rx_ios]);
+        } = dialed;
+        assert_no_address([connections, lost_packets, tx, rx, tx_ios, rx_ios]);
         let BindingStats {
             accepted,
-            refused_at_a_cap,
+            refused_at_limit: refused_at_a_cap,
             handshakes_failed,
             closed_idle,
             closed_by_peer,
-            closed_here,
-            closed_broken,
+            closed_locally: closed_here,
+            closed_by_error: closed_broken,
             handshakes,
         } = binding;
-        carry_none([accepted, refused_at_a_cap, handshakes_failed, closed_idle]);
-        carry_none([closed_by_peer, closed_here, closed_broken, handshakes]);
+        assert_no_address([accepted, refused_at_a_cap, handshakes_failed, closed_idle]);
+        assert_no_address([closed_by_peer, closed_here, closed_broken, handshakes]);
     }
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]
@@ -290,13 +288,11 @@ mod tests {
             received,
             overflow,
         } = stats;
-        carry_none([sent, too_large, discarded, not_live, received, overflow]);
+        assert_no_address([sent, too_large, discarded, not_live, received, overflow]);
     }
 
-    /// The functions above are the check. What is left for a run: a URL is
-    /// printed as it was given, and nothing beside it looks like an address.
     #[test]
-    fn inv_16_statistics_carry_no_socket_address() {
+    fn statistics_carry_no_socket_address() {
         let stats = ConnectionStats {
             url: "weida://by-name:7443/x".into(),
             age: Duration::ZERO,

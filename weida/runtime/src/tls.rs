@@ -1,10 +1,10 @@
-//! TLS of diallers and bindings, and the one place where a proved key becomes a
-//! [`PeerIdentity`]. `[wire 2, 3]`
+//! TLS configuration for clients and bindings, and extraction of the [`PeerIdentity`] from a
+//! handshake.
 //!
-//! Every connection is a full TLS 1.3 handshake with the ring provider, named
-//! explicitly: no process default is read or installed, no ticket is issued,
-//! kept or redeemed, and no early data exists. So every certificate chain is
-//! judged anew, by what the sources hold at that moment. `[weida RT-5, S8-25]`
+//! Every connection performs a full TLS 1.3 handshake with the ring provider. The process-wide
+//! default provider is neither used nor installed. Session resumption and 0-RTT are disabled, so
+//! every certificate is verified against the current trust. See
+//! `docs/wire-protocol.md#quic-and-tls`.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -24,23 +24,23 @@ use crate::trust::{ClientTrust, Trust, TrustSource};
 mod tests;
 mod verify;
 
-use verify::{JudgeClients, JudgeServer};
+use verify::{ClientVerifier, ServerVerifier};
 
-/// ALPN token of application connections. `[wire 2]`
+/// ALPN token of application connections.
 pub const ALPN: &[u8] = b"weida/0";
-/// ALPN token of consensus connections: same framing, never mixed with
-/// application traffic on one connection. `[wire 2]`
+/// ALPN token of consensus connections, which use the same framing but never carry application
+/// traffic.
 pub const RAFT_ALPN: &[u8] = b"weida-raft/0";
 
-/// Certificates of a presented chain that are kept at most. `[weida INV-10]`
+/// Maximum number of certificates in a retained peer chain.
 pub(crate) const MAX_CHAIN_CERTS: usize = 8;
-/// DER bytes of a presented chain that are kept at most. `[weida INV-10]`
+/// Maximum total DER size of a retained peer chain.
 pub(crate) const MAX_CHAIN_BYTES: usize = 32 * 1024;
-/// Bytes of a peer's handshake error text that reach an error. `[weida ID-12]`
+/// Maximum length of a peer's reason phrase that is included in an error.
 const MAX_PEER_TEXT_BYTES: usize = 256;
 
-/// The ALPN token a binding offers or a dial asks for: exactly one, so that a
-/// mismatch fails the handshake. `[wire 2]`
+/// The ALPN token of a binding or client. Each side uses exactly one, so a mismatch fails the
+/// handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Alpn {
@@ -52,7 +52,7 @@ pub enum Alpn {
 }
 
 impl Alpn {
-    /// The token as it goes on the wire.
+    /// Returns the token's bytes.
     pub const fn token(self) -> &'static [u8] {
         match self {
             Self::Weida => ALPN,
@@ -61,23 +61,22 @@ impl Alpn {
     }
 }
 
-/// TLS terms of a dialling endpoint: what it trusts and who it is.
+/// TLS configuration of a dialing endpoint.
 ///
-/// Two endpoints share a pooled connection only if these are equal.
-/// `[weida 6.1, S8-8]`
+/// Endpoints share a pooled connection only if their configurations are equal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ClientTls {
-    /// Whom to accept as the peer.
+    /// The server keys and certificate authorities to trust.
     pub trust: TrustSource,
-    /// Who to be. `None` dials anonymously, which a binding that requires
-    /// clients refuses.
+    /// The client identity. With `None` the client is anonymous, and bindings that require client
+    /// authentication reject it.
     pub identity: Option<IdentitySource>,
-    /// The ALPN token to ask for.
+    /// The ALPN token to request.
     pub alpn: Alpn,
 }
 
 impl ClientTls {
-    /// Dials anonymously under `trust`.
+    /// Creates an anonymous client configuration with `trust`.
     pub fn new(trust: impl Into<TrustSource>) -> Self {
         Self {
             trust: trust.into(),
@@ -86,14 +85,14 @@ impl ClientTls {
         }
     }
 
-    /// Presents `identity` to every peer that asks.
+    /// Sets the identity to present if the server requests a certificate.
     #[must_use]
     pub fn with_identity(mut self, identity: impl Into<IdentitySource>) -> Self {
         self.identity = Some(identity.into());
         self
     }
 
-    /// Asks for `alpn` instead of [`Alpn::Weida`].
+    /// Requests `alpn` instead of [`Alpn::Weida`].
     #[must_use]
     pub fn with_alpn(mut self, alpn: Alpn) -> Self {
         self.alpn = alpn;
@@ -113,21 +112,21 @@ impl From<TrustSource> for ClientTls {
     }
 }
 
-/// TLS terms of a binding: who it is and whom it lets in.
+/// TLS configuration of a binding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServerTls {
-    /// The identity presented to every dialling peer, read at each handshake.
+    /// The server identity, which is read for each handshake.
     pub identity: IdentitySource,
-    /// When set, every peer must prove a key that this accepts, but for
-    /// [`ClientTrust::AnyKeyOrNone`], which asks and does not insist. When `None`,
-    /// nobody is asked: peers are anonymous and `IncomingMeta::peer` is `None`.
+    /// The client keys to accept. If set, clients must authenticate, except with
+    /// [`ClientTrust::AnyKeyOrNone`]. With `None`, no certificate is requested and all clients are
+    /// anonymous.
     pub client_trust: Option<ClientTrust>,
-    /// The one ALPN token this binding offers.
+    /// The ALPN token to offer.
     pub alpn: Alpn,
 }
 
 impl ServerTls {
-    /// Serves as `identity` and accepts anonymous peers.
+    /// Creates a configuration that serves `identity` and accepts anonymous clients.
     pub fn new(identity: impl Into<IdentitySource>) -> Self {
         Self {
             identity: identity.into(),
@@ -136,8 +135,8 @@ impl ServerTls {
         }
     }
 
-    /// Requires every peer to prove a key: one that a [`Trust`] or
-    /// [`TrustSource`] accepts or, with [`ClientTrust::AnyKey`], any.
+    /// Requires clients to authenticate with a key that a [`Trust`] or [`TrustSource`] accepts, or
+    /// with any key for [`ClientTrust::AnyKey`].
     #[must_use]
     pub fn require_client(mut self, trust: impl Into<ClientTrust>) -> Self {
         self.client_trust = Some(trust.into());
@@ -164,11 +163,10 @@ impl From<IdentitySource> for ServerTls {
     }
 }
 
-/// The certificate chain a peer presented: DER, leaf first, as it arrived.
+/// The DER certificate chain that a peer presented, leaf first.
 ///
-/// Only the leaf's public key, whose fingerprint is the peer, was interpreted;
-/// what the rest certifies is the application's to read. At most 8 certificates
-/// and 32 KiB; a clone is a reference count. `[weida ID-9]`
+/// Only the leaf's public key is guaranteed to belong to the peer. The application must validate
+/// any other content itself. A chain has at most 8 certificates and 32 KiB, and is cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PeerChain(Arc<[CertificateDer<'static>]>);
 
@@ -178,12 +176,12 @@ impl PeerChain {
         chain_fits(leaf, rest).then(|| Self(chain.into()))
     }
 
-    /// The leaf, whose public key is the peer's fingerprint.
+    /// Returns the leaf certificate, whose public key identifies the peer.
     pub fn leaf(&self) -> &[u8] {
         &self.0[0]
     }
 
-    /// Every certificate, leaf first.
+    /// Iterates over the certificates, leaf first.
     pub fn certs(&self) -> impl ExactSizeIterator<Item = &[u8]> + '_ {
         self.0.iter().map(|cert| &**cert)
     }
@@ -199,43 +197,42 @@ impl fmt::Debug for PeerChain {
     }
 }
 
-/// Whether a presented chain is small enough to be kept.
+/// Returns whether a chain is within the limits for being retained.
 fn chain_fits(leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> bool {
     let bytes = rest.iter().fold(leaf.len(), |sum, cert| sum + cert.len());
     rest.len() < MAX_CHAIN_CERTS && bytes <= MAX_CHAIN_BYTES
 }
 
-/// One dial, as far as TLS is concerned.
+/// The TLS parameters of one connection attempt.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DialTerms<'a> {
-    /// What the endpoint trusts and who it is.
+pub(crate) struct DialTlsParams<'a> {
+    /// The endpoint's TLS configuration.
     pub(crate) tls: &'a ClientTls,
-    /// The key named by the dialled address: overrides pins and anchors.
-    pub(crate) named: Option<Fingerprint>,
-    /// The key this slot proved before, on a redial: required *beside* what the
-    /// trust of the moment says. `[weida RD-2]`
-    pub(crate) proved_before: Option<Fingerprint>,
+    /// The key in the dialed address, which overrides pins and anchors.
+    pub(crate) address_key: Option<Fingerprint>,
+    /// On a reconnect, the key of the first connection. It is required in addition to the trust
+    /// check.
+    pub(crate) previous_key: Option<Fingerprint>,
 }
 
-/// The TLS side of one dial: its configuration, and what came of it.
+/// The TLS configuration and certificate verifier of one connection attempt.
 pub(crate) struct DialCrypto {
     /// For `quinn::ClientConfig::new`.
     pub(crate) config: Arc<QuicClientConfig>,
-    judge: Arc<JudgeServer>,
+    verifier: Arc<ServerVerifier>,
 }
 
 impl DialCrypto {
-    /// The key that was refused, if this dial refused one. `[weida ID-5]`
-    pub(crate) fn refused_key(&self) -> Option<Fingerprint> {
-        self.judge.refused_key()
+    /// Returns the server key that the verifier rejected, if any.
+    pub(crate) fn rejected_key(&self) -> Option<Fingerprint> {
+        self.verifier.rejected_key()
     }
 
-    /// What a failed dial is to the caller: [`Error::Untrusted`] with the
-    /// presented key if the key was the reason, [`Error::Tls`] for another
-    /// handshake failure (also one the peer reports after our side of the
-    /// handshake looked complete), `None` if TLS had nothing to do with it.
+    /// Converts a failed handshake to [`Error::Untrusted`] if the server's key was rejected, or to
+    /// [`Error::Tls`] for another TLS failure on either side. Returns `None` for errors unrelated
+    /// to TLS.
     pub(crate) fn failure(&self, error: &quinn::ConnectionError) -> Option<Error> {
-        match self.refused_key() {
+        match self.rejected_key() {
             Some(presented) => Some(Error::Untrusted(presented)),
             None => handshake_failure(error),
         }
@@ -245,76 +242,74 @@ impl DialCrypto {
 impl fmt::Debug for DialCrypto {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DialCrypto")
-            .field("refused_key", &self.refused_key())
+            .field("refused_key", &self.rejected_key())
             .finish_non_exhaustive()
     }
 }
 
-/// Builds the TLS side of a dial from what the sources hold now.
+/// Builds the TLS configuration for one connection attempt from the current identity and trust.
 ///
 /// # Errors
 ///
-/// [`Error::Tls`], before any packet: an empty trust without a named key
-/// `[weida ID-3]`, or material that does not load.
-pub(crate) fn client_crypto(dial: DialTerms<'_>) -> Result<DialCrypto> {
-    let judge = Arc::new(JudgeServer::new(&dial)?);
+/// Returns [`Error::Tls`] if the trust is empty and the address has no key, or if credentials fail
+/// to load.
+pub(crate) fn client_crypto(dial: DialTlsParams<'_>) -> Result<DialCrypto> {
+    let verifier = Arc::new(ServerVerifier::new(&dial)?);
     let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(unusable)?
+        .map_err(invalid_config)?
         .dangerous()
-        .with_custom_certificate_verifier(judge.clone());
+        .with_custom_certificate_verifier(verifier.clone());
     let mut config = match &dial.tls.identity {
         None => builder.with_no_client_auth(),
         Some(source) => {
             let presented = source.material()?.certified;
-            builder.with_client_cert_resolver(Arc::new(PresentOne(presented)))
+            builder.with_client_cert_resolver(Arc::new(FixedClientCert(presented)))
         }
     };
     config.alpn_protocols = vec![dial.tls.alpn.token().to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_early_data = false;
-    let config = QuicClientConfig::try_from(config).map_err(unusable)?;
+    let config = QuicClientConfig::try_from(config).map_err(invalid_config)?;
     Ok(DialCrypto {
         config: Arc::new(config),
-        judge,
+        verifier,
     })
 }
 
-/// Builds the TLS side of a binding. It reads `tls`'s sources at each
-/// handshake, so a renewal or a changed trust needs no second bind.
+/// Builds the TLS configuration of a binding. Identity and trust are read for each handshake, so
+/// changing them needs no rebind.
 ///
 /// # Errors
 ///
-/// [`Error::Tls`]: identity or anchors do not load, or a client trust is empty
-/// and would let nobody in. `[weida ID-6]`
+/// Returns [`Error::Tls`] if credentials fail to load or the client trust is empty.
 pub(crate) fn server_crypto(tls: &ServerTls) -> Result<Arc<QuicServerConfig>> {
     tls.identity.material()?;
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(unusable)?;
+        .map_err(invalid_config)?;
     let builder = match &tls.client_trust {
         None => builder.with_no_client_auth(),
         Some(trust) => {
-            let judge = JudgeClients::new(trust.clone())?;
-            builder.with_client_cert_verifier(Arc::new(judge))
+            let verifier = ClientVerifier::new(trust.clone())?;
+            builder.with_client_cert_verifier(Arc::new(verifier))
         }
     };
-    let mut config = builder.with_cert_resolver(Arc::new(PresentCurrent(tls.identity.clone())));
+    let mut config = builder.with_cert_resolver(Arc::new(CurrentServerCert(tls.identity.clone())));
     config.alpn_protocols = vec![tls.alpn.token().to_vec()];
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
-    let config = QuicServerConfig::try_from(config).map_err(unusable)?;
+    let config = QuicServerConfig::try_from(config).map_err(invalid_config)?;
     Ok(Arc::new(config))
 }
 
-/// The server name to dial `host` under: the host text exactly, without the
-/// brackets of an IPv6 literal. A DNS name becomes the SNI and the name that
-/// anchors verify; an IP literal is verified and not sent. `[wire 2]`
+/// Returns the TLS server name for `host`, removing the brackets of an IPv6 literal. Only DNS names
+/// are sent as SNI.
 ///
 /// # Errors
 ///
-/// [`Error::InvalidAddress`] for a host that is neither.
+/// Returns [`Error::InvalidAddress`] if `host` is neither a DNS name nor an IP address.
 pub(crate) fn server_name(host: &str) -> Result<&str> {
     let bare = host
         .strip_prefix('[')
@@ -328,13 +323,12 @@ pub(crate) fn server_name(host: &str) -> Result<&str> {
     }
 }
 
-/// Who is at the other end, and the chain it presented if that is small enough
-/// to keep. Both `None` for a client that was not asked or asked in vain.
+/// Returns the authenticated peer and, if within the size limits, its certificate chain. Both are
+/// `None` for an anonymous client.
 ///
-/// The only function that makes a [`PeerIdentity::Key`]. The handshake behind
-/// `connection` is complete, so its `CertificateVerify` was checked in every
-/// mode. `[weida S8-1, S8-4]`
-pub(crate) fn proved_peer(
+/// This is the only function that creates a [`PeerIdentity::Key`]. The handshake must be complete,
+/// so that the peer's `CertificateVerify` has been checked.
+pub(crate) fn authenticated_peer(
     connection: &quinn::Connection,
 ) -> (Option<PeerIdentity>, Option<PeerChain>) {
     let chain = connection
@@ -355,7 +349,7 @@ pub(crate) fn proved_peer(
     (Some(peer), PeerChain::within_bounds(&chain))
 }
 
-/// [`Error::Tls`] if `error` is a TLS failure of either side.
+/// Returns [`Error::Tls`] if `error` is a TLS failure on either side.
 pub(crate) fn handshake_failure(error: &quinn::ConnectionError) -> Option<Error> {
     let (code, reason) = match error {
         quinn::ConnectionError::TransportError(error) => (error.code, error.reason.clone()),
@@ -371,7 +365,7 @@ pub(crate) fn handshake_failure(error: &quinn::ConnectionError) -> Option<Error>
         | quinn::ConnectionError::CidsExhausted => return None,
     };
     let alert = alert(code)?;
-    let what = match alert {
+    let description = match alert {
         42 => "bad certificate",
         48 => "unknown certificate authority",
         49 => "access denied",
@@ -379,18 +373,18 @@ pub(crate) fn handshake_failure(error: &quinn::ConnectionError) -> Option<Error>
         120 => "the peer does not support this protocol (ALPN)",
         _ => "handshake failed",
     };
-    let mut text = format!("{what} (alert {alert})");
+    let mut text = format!("{description} (alert {alert})");
     if !reason.is_empty() {
-        let kept = reason.floor_char_boundary(MAX_PEER_TEXT_BYTES.min(reason.len()));
+        let len = reason.floor_char_boundary(MAX_PEER_TEXT_BYTES.min(reason.len()));
         text.push_str(": ");
-        text.extend(reason[..kept].escape_debug());
+        text.extend(reason[..len].escape_debug());
     }
     Some(Error::Tls(text))
 }
 
-/// Whether the peer failed the handshake without a verdict on anything: it could
-/// not read whom it trusts, perhaps, and may another time.
-pub(crate) fn is_undecided(error: &quinn::ConnectionError) -> bool {
+/// Returns whether the peer sent the generic `handshake_failure` alert. It does so if it cannot
+/// load its trust configuration, which may be temporary.
+pub(crate) fn is_transient_failure(error: &quinn::ConnectionError) -> bool {
     match error {
         quinn::ConnectionError::ConnectionClosed(close) => {
             alert(close.error_code) == Some(HANDSHAKE_FAILURE)
@@ -399,33 +393,31 @@ pub(crate) fn is_undecided(error: &quinn::ConnectionError) -> bool {
     }
 }
 
-/// The alert of a handshake that failed for no reason that has one of its own.
+/// The generic TLS `handshake_failure` alert.
 const HANDSHAKE_FAILURE: u64 = 40;
 
-/// The TLS alert behind a transport error: the low byte of 0x0100..=0x01ff.
-/// `[RFC 9001 4.8]`
+/// Extracts the TLS alert from a QUIC error code in the range 0x0100..=0x01ff (RFC 9001 §4.8).
 fn alert(code: quinn::TransportErrorCode) -> Option<u64> {
     u64::from(code)
         .checked_sub(0x100)
         .filter(|alert| *alert < 0x100)
 }
 
-/// ring's algorithms, made once. Private to this library: nothing is installed.
+/// Returns the ring crypto provider without installing it as the process default.
 pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     static RING: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     RING.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider()))
 }
 
-fn unusable(error: impl fmt::Display) -> Error {
+fn invalid_config(error: impl fmt::Display) -> Error {
     Error::Tls(format!("invalid TLS configuration: {error}"))
 }
 
-/// A dial's certificate, read from its source when the dial began. It is
-/// offered whatever authorities the binding lists.
+/// Presents a fixed client certificate, regardless of the server's CA hints.
 #[derive(Debug)]
-struct PresentOne(Arc<CertifiedKey>);
+struct FixedClientCert(Arc<CertifiedKey>);
 
-impl rustls::client::ResolvesClientCert for PresentOne {
+impl rustls::client::ResolvesClientCert for FixedClientCert {
     fn resolve(
         &self,
         _root_hint_subjects: &[&[u8]],
@@ -439,11 +431,11 @@ impl rustls::client::ResolvesClientCert for PresentOne {
     }
 }
 
-/// A binding's certificate: whatever its source holds at this handshake.
+/// Presents the current certificate of an identity source.
 #[derive(Debug)]
-struct PresentCurrent(IdentitySource);
+struct CurrentServerCert(IdentitySource);
 
-impl rustls::server::ResolvesServerCert for PresentCurrent {
+impl rustls::server::ResolvesServerCert for CurrentServerCert {
     fn resolve(&self, _hello: rustls::server::ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.0.material().ok().map(|material| material.certified)
     }

@@ -1,7 +1,7 @@
-//! All connections of a runtime, and all arrivals at a binding, added up. `[weida OBS-1]`
+//! Cumulative statistics of a runtime and of a binding.
 //!
-//! Sums only grow: what a connection counted stays when it ends. No type here carries a socket address, a topic or a peer.
-//! `[weida INV-16]`
+//! The counters include closed connections, so they never decrease. They contain no socket
+//! addresses or topics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,47 +12,48 @@ use weida_core::{LossCause, PeerIdentity};
 use crate::connection::{Connection, Link};
 use crate::stats::{TransportStats, UdpCounts};
 
-/// Every connection of a runtime, by who dialled it; see [`Runtime::transport_totals`](crate::Runtime::transport_totals).
+/// Totals over all connections of a runtime. See
+/// [`Runtime::transport_totals`](crate::Runtime::transport_totals).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TransportTotals {
-    /// Connections that this runtime dialled.
-    pub dialled: DirectionTotals,
+    /// Connections that this runtime dialed.
+    pub dialed: DirectionTotals,
     /// Connections that its bindings accepted.
     pub accepted: DirectionTotals,
 }
 
-/// The sums of one direction.
+/// Totals over all dialed or all accepted connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DirectionTotals {
-    /// Connections now, those that still negotiate included.
+    /// Current number of connections, including those that are still negotiating.
     pub connections: usize,
-    /// Packets that loss detection gave up, ever.
+    /// Total number of packets declared lost.
     pub lost_packets: u64,
-    /// What this side sent, ever.
+    /// Total UDP traffic sent.
     pub tx: UdpCounts,
-    /// What this side received, ever.
+    /// Total UDP traffic received.
     pub rx: UdpCounts,
-    /// System calls that sent; fewer than datagrams where the kernel batches.
+    /// Number of send system calls. With batching, this is lower than the number of datagrams.
     pub tx_ios: u64,
-    /// System calls that received.
+    /// Number of receive system calls.
     pub rx_ios: u64,
 }
 
 impl TransportTotals {
-    /// Adds what `connection` has counted so far.
+    /// Adds the current counters of `connection`.
     pub(crate) fn add(&mut self, connection: &Connection) -> &mut DirectionTotals {
         let stats = match connection.link() {
             Link::Quic(quic) => Some(quic.stats()),
             Link::Inproc(_) | Link::Unix(_) => None,
         };
-        let sums = if is_dialled(connection.link()) {
-            &mut self.dialled
+        let sums = if is_dialed(connection.link()) {
+            &mut self.dialed
         } else {
             &mut self.accepted
         };
-        // A local transport has connections and no packets.
+        // Local transports have no packet counters.
         let Some(stats) = stats else { return sums };
         sums.lost_packets += stats.path.lost_packets;
         sums.tx.datagrams += stats.udp_tx.datagrams;
@@ -65,72 +66,74 @@ impl TransportTotals {
     }
 }
 
-/// One live connection, whoever dialled it; see [`Runtime::connections`](crate::Runtime::connections).
+/// An open connection, dialed or accepted. See
+/// [`Runtime::connections`](crate::Runtime::connections).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LiveConnection {
-    /// Who proved to be at its other end; `None` of an anonymous client.
+    /// The authenticated peer, or `None` if it is anonymous.
     pub peer: Option<PeerIdentity>,
-    /// Whether this runtime dialled it.
-    pub is_dialled: bool,
-    /// How long it has been up.
+    /// Whether this runtime dialed the connection.
+    pub is_dialed: bool,
+    /// Time since the connection was established.
     pub age: Duration,
-    /// Filters that the other end holds here, over all paths.
+    /// Number of filters to which the peer is subscribed, across all paths.
     pub subscriptions: usize,
-    /// The transport's numbers; `None` on a local transport.
+    /// QUIC statistics, or `None` on a local transport.
     pub transport: Option<TransportStats>,
 }
 
 impl LiveConnection {
-    pub(crate) fn of(connection: &Connection, now: Instant) -> Self {
+    pub(crate) fn new(connection: &Connection, now: Instant) -> Self {
         Self {
             peer: connection.peer(),
-            is_dialled: is_dialled(connection.link()),
+            is_dialed: is_dialed(connection.link()),
             age: now - connection.established(),
             subscriptions: connection
                 .table()
                 .registry()
-                .map_or(0, |it| it.filters_of(connection.id())),
+                .map_or(0, |registry| registry.filters_of(connection.id())),
             transport: connection.link().stats(),
         }
     }
 }
 
-fn is_dialled(link: &Link) -> bool {
+fn is_dialed(link: &Link) -> bool {
     match link {
         Link::Quic(quic) => quic.side() == quinn::Side::Client,
-        Link::Inproc(end) => end.is_dialler(),
+        Link::Inproc(end) => end.is_client(),
         Link::Unix(group) => !group.is_server(),
     }
 }
 
-/// What happened at a binding's door; see [`Binding::stats`](crate::Binding::stats).
+/// Connection counters of a binding. See [`Binding::stats`](crate::Binding::stats).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BindingStats {
     /// Connections whose handshake succeeded.
     pub accepted: u64,
-    /// Dials turned away at a cap: connections, handshakes, or connections of one peer.
-    pub refused_at_a_cap: u64,
-    /// Dials whose handshake failed, for instance because nothing trusted was proved.
+    /// Attempts refused because of the connection, handshake or per-peer limit.
+    pub refused_at_limit: u64,
+    /// Attempts whose handshake failed, for example because the client was not trusted.
     pub handshakes_failed: u64,
-    /// Accepted connections that ended in silence.
+    /// Connections closed by the idle timeout.
     pub closed_idle: u64,
-    /// Accepted connections that the peer closed.
+    /// Connections closed by the peer.
     pub closed_by_peer: u64,
-    /// Accepted connections that this side closed.
-    pub closed_here: u64,
-    /// Accepted connections that broke: a transport error, or a peer that has forgotten them.
-    pub closed_broken: u64,
-    /// How long it took from a dial's first packet until both HELLOs were in.
+    /// Connections closed by this side.
+    pub closed_locally: u64,
+    /// Connections ended by a transport error or a stateless reset.
+    pub closed_by_error: u64,
+    /// Durations from a client's first packet until HELLO was negotiated.
     pub handshakes: HandshakeTimes,
 }
 
-/// Durations of finished handshakes, counted in buckets.
+/// A histogram of handshake durations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HandshakeTimes {
-    /// Counts per bucket of [`HandshakeTimes::BOUNDS_MICROS`], not cumulated; the last one is above all bounds.
+    /// Non-cumulative counts per bucket of [`HandshakeTimes::BOUNDS_MICROS`]. The last bucket has
+    /// no upper bound.
     pub counts: [u64; Self::BOUNDS_MICROS.len() + 1],
     /// Sum of all durations.
     pub sum: Duration,
@@ -144,16 +147,16 @@ impl HandshakeTimes {
     ];
 }
 
-/// The counters behind [`BindingStats`]; touched per connection, never per message.
+/// The atomic counters behind [`BindingStats`].
 #[derive(Debug, Default)]
-pub(crate) struct DoorCounts {
+pub(crate) struct BindingCounters {
     accepted: AtomicU64,
     refused: AtomicU64,
     failed: AtomicU64,
     idle: AtomicU64,
     by_peer: AtomicU64,
-    here: AtomicU64,
-    broken: AtomicU64,
+    local: AtomicU64,
+    error: AtomicU64,
     handshakes: [AtomicU64; HandshakeTimes::BOUNDS_MICROS.len() + 1],
     handshake_nanos: AtomicU64,
 }
@@ -162,7 +165,7 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl DoorCounts {
+impl BindingCounters {
     pub(crate) fn accepted(&self) {
         count(&self.accepted);
     }
@@ -179,32 +182,32 @@ impl DoorCounts {
         count(match cause {
             LossCause::IdleTimeout => &self.idle,
             LossCause::PeerClosed(_) | LossCause::PeerRestarting => &self.by_peer,
-            LossCause::LocallyClosed => &self.here,
-            LossCause::Reset | LossCause::TransportError => &self.broken,
+            LossCause::LocallyClosed => &self.local,
+            LossCause::Reset | LossCause::TransportError => &self.error,
         });
     }
 
-    pub(crate) fn shook_hands(&self, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let at = HandshakeTimes::BOUNDS_MICROS.partition_point(|bound| *bound < micros);
-        count(&self.handshakes[at]);
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+    pub(crate) fn record_handshake(&self, elapsed: Duration) {
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        let bucket = HandshakeTimes::BOUNDS_MICROS.partition_point(|bound| *bound < micros);
+        count(&self.handshakes[bucket]);
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         self.handshake_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
     pub(crate) fn snapshot(&self) -> BindingStats {
-        let now = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         BindingStats {
-            accepted: now(&self.accepted),
-            refused_at_a_cap: now(&self.refused),
-            handshakes_failed: now(&self.failed),
-            closed_idle: now(&self.idle),
-            closed_by_peer: now(&self.by_peer),
-            closed_here: now(&self.here),
-            closed_broken: now(&self.broken),
+            accepted: load(&self.accepted),
+            refused_at_limit: load(&self.refused),
+            handshakes_failed: load(&self.failed),
+            closed_idle: load(&self.idle),
+            closed_by_peer: load(&self.by_peer),
+            closed_locally: load(&self.local),
+            closed_by_error: load(&self.error),
             handshakes: HandshakeTimes {
-                counts: std::array::from_fn(|at| now(&self.handshakes[at])),
-                sum: Duration::from_nanos(now(&self.handshake_nanos)),
+                counts: std::array::from_fn(|bucket| load(&self.handshakes[bucket])),
+                sum: Duration::from_nanos(load(&self.handshake_nanos)),
             },
         }
     }
@@ -215,11 +218,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handshake_falls_into_the_bucket_of_its_bound() {
-        let counts = DoorCounts::default();
-        counts.shook_hands(Duration::from_micros(50));
-        counts.shook_hands(Duration::from_micros(51));
-        counts.shook_hands(Duration::from_secs(11));
+    fn histogram_bounds_are_inclusive() {
+        let counts = BindingCounters::default();
+        counts.record_handshake(Duration::from_micros(50));
+        counts.record_handshake(Duration::from_micros(51));
+        counts.record_handshake(Duration::from_secs(11));
         let times = counts.snapshot().handshakes;
         assert_eq!(
             (times.counts[0], times.counts[1], times.counts[17]),
@@ -232,8 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn every_end_of_a_connection_has_its_count() {
-        let counts = DoorCounts::default();
+    fn each_loss_cause_is_counted() {
+        let counts = BindingCounters::default();
         for cause in [
             LossCause::IdleTimeout,
             LossCause::PeerClosed(None),
@@ -249,8 +252,8 @@ mod tests {
             (
                 stats.closed_idle,
                 stats.closed_by_peer,
-                stats.closed_here,
-                stats.closed_broken
+                stats.closed_locally,
+                stats.closed_by_error
             ),
             (1, 2, 1, 2)
         );

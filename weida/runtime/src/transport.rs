@@ -1,4 +1,4 @@
-//! QUIC transport parameters. `[wire 2.1]`
+//! QUIC transport parameters.
 
 use std::sync::Arc;
 
@@ -11,28 +11,28 @@ use weida_core::{Congestion, Limits};
 use crate::config::RuntimeConfig;
 use crate::reset::ResetKey;
 
-/// Which end of a connection the parameters are for.
+/// The side of the connection that the parameters are for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// Sends the keep-alives. `[weida CN-7]`
-    Dialler,
-    /// Never pings: a silent peer is the dialler's to keep alive.
-    Binding,
+pub(crate) enum ConnectionSide {
+    /// Sends keep-alives.
+    Client,
+    /// Sends no keep-alives and relies on the client's.
+    Server,
 }
 
-/// Transport parameters of one connection.
-pub(crate) fn config(runtime: &RuntimeConfig, role: Role) -> Arc<TransportConfig> {
+/// Builds quinn's transport configuration for one connection.
+pub(crate) fn config(runtime: &RuntimeConfig, side: ConnectionSide) -> Arc<TransportConfig> {
     let limits = &runtime.limits;
     let mut config = TransportConfig::default();
     let (uni, bidi) = streams(limits);
     config
-        .max_concurrent_uni_streams(VarInt::from_u32(uni.min(FIRST_STREAMS)))
-        .max_concurrent_bidi_streams(VarInt::from_u32(bidi.min(FIRST_STREAMS)))
+        .max_concurrent_uni_streams(VarInt::from_u32(uni.min(INITIAL_STREAM_LIMIT)))
+        .max_concurrent_bidi_streams(VarInt::from_u32(bidi.min(INITIAL_STREAM_LIMIT)))
         .stream_receive_window(window(limits.stream_receive_window))
         .receive_window(window(limits.connection_receive_window))
         .send_window(SEND_WINDOW_BYTES)
         .max_idle_timeout(IdleTimeout::try_from(limits.idle_timeout).ok())
-        // Absent, the peer is told that no datagram is taken. [wire 2.1]
+        // `None` disables the datagram extension.
         .datagram_receive_buffer_size(
             limits
                 .flows_enabled()
@@ -42,9 +42,9 @@ pub(crate) fn config(runtime: &RuntimeConfig, role: Role) -> Arc<TransportConfig
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(MAX_DATAGRAM_BYTES);
     config.mtu_discovery_config(Some(mtu));
-    if role == Role::Dialler {
+    if side == ConnectionSide::Client {
         config.keep_alive_interval(Some(limits.keep_alive));
-        config.ack_frequency_config(runtime.prompt_receipts.then(every_packet));
+        config.ack_frequency_config(runtime.prompt_receipts.then(ack_every_packet));
     }
     match limits.congestion {
         Congestion::Cubic => {
@@ -57,7 +57,7 @@ pub(crate) fn config(runtime: &RuntimeConfig, role: Role) -> Arc<TransportConfig
             new_reno.initial_window(INITIAL_WINDOW_BYTES);
             config.congestion_controller_factory(Arc::new(new_reno));
         }
-        // Its default is two hundred datagrams.
+        // BBR's default initial window is already 200 datagrams.
         Congestion::Bbr => {
             config.congestion_controller_factory(Arc::new(BbrConfig::default()));
         }
@@ -65,43 +65,41 @@ pub(crate) fn config(runtime: &RuntimeConfig, role: Role) -> Arc<TransportConfig
     Arc::new(config)
 }
 
-/// The peer's longest delay stays: it is part of our probe timeout, and a peer
-/// that is busy for a millisecond has lost nothing.
-fn every_packet() -> AckFrequencyConfig {
+/// Requests an acknowledgement for every packet. The peer's `max_ack_delay` is left unchanged,
+/// because lowering it would shorten the probe timeout and cause spurious retransmissions.
+fn ack_every_packet() -> AckFrequencyConfig {
     let mut frequency = AckFrequencyConfig::default();
     frequency.ack_eliciting_threshold(VarInt::from_u32(0));
     frequency
 }
 
-/// One-way streams and exchanges the peer may have open at once.
+/// Returns the peer's limits for unidirectional and bidirectional streams.
 fn streams(limits: &Limits) -> (u32, u32) {
-    // Without one one-way stream the peer can never send HELLO.
+    // The peer needs at least one unidirectional stream for HELLO.
     let uni = limits.max_concurrent_uni_streams.max(1);
     (uni, limits.max_concurrent_bidi_streams)
 }
 
-/// Grants the peer its whole stream budget; for a connection that is used.
-/// The stack keeps a place for every stream it granted, so an idle connection
-/// with the default budget would hold 100 KiB for streams that never come.
+/// Raises the peer's stream limits to their configured values. quinn allocates state for every
+/// granted stream, so granting them all up front would cost an idle connection 100 KiB.
 pub(crate) fn grant_all_streams(quic: &quinn::Connection, limits: &Limits) {
     let (uni, bidi) = streams(limits);
-    if uni > FIRST_STREAMS {
+    if uni > INITIAL_STREAM_LIMIT {
         quic.set_max_concurrent_uni_streams(VarInt::from_u32(uni));
     }
-    if bidi > FIRST_STREAMS {
+    if bidi > INITIAL_STREAM_LIMIT {
         quic.set_max_concurrent_bi_streams(VarInt::from_u32(bidi));
     }
 }
 
-/// Streams of each kind granted before the peer used any. `[wire 2.1]`
-const FIRST_STREAMS: u32 = 128;
+/// Initial stream limit for each direction type.
+const INITIAL_STREAM_LIMIT: u32 = 128;
 
-/// Streams a peer opens before it is granted its whole budget: few enough that
-/// the rest is there before the first ones are used up.
-pub(crate) const STREAMS_OF_A_USED_CONNECTION: u32 = 16;
+/// Number of streams after which a peer gets the full limits. It is low enough that they arrive
+/// before the initial credit is used up.
+pub(crate) const FULL_LIMIT_THRESHOLD: u32 = 16;
 
-/// What a QUIC endpoint of ours accepts on its socket. A binding brings the key
-/// of its stateless resets, which its successor will have too.
+/// Builds quinn's endpoint configuration. Bindings pass their stateless reset key.
 pub(crate) fn endpoint_config(reset: Option<ResetKey>) -> EndpointConfig {
     let mut config = match reset {
         None => EndpointConfig::default(),
@@ -112,7 +110,7 @@ pub(crate) fn endpoint_config(reset: Option<ResetKey>) -> EndpointConfig {
             config
         }
     };
-    // Fails only below QUIC's minimum.
+    // This fails only for values below QUIC's minimum.
     drop(config.max_udp_payload_size(MAX_DATAGRAM_BYTES));
     config
 }
@@ -121,21 +119,16 @@ fn window(bytes: u64) -> VarInt {
     VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
 }
 
-/// Unacknowledged bytes one connection may hold for sending, over all streams.
-/// As much as the default connection window of the peer.
+/// Maximum unacknowledged bytes per connection. Equal to the default receive window.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
 
-/// Largest UDP payload sent or accepted. Path MTU discovery finds what the path
-/// really carries, and loopback and jumbo frames carry this. It is not larger
-/// because quinn hands the kernel ten datagrams in one segmented send, which
-/// must fit a 64 KiB buffer or is lost whole.
+/// Maximum UDP payload size. MTU discovery finds the actual limit; loopback and jumbo frames reach
+/// this one. quinn sends up to ten datagrams per GSO call, and they must fit in 64 KiB.
 pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6500;
 
-/// What may be on its way before anything was acknowledged.
+/// Initial congestion window.
 ///
-/// A close waits for room in this window like data does, and once it waits no
-/// acknowledgement makes room any more: the peer never hears it. The search for
-/// the largest datagram has one on its way and a packet is reckoned as large, so
-/// the usual ten small datagrams were too few for who closes right after a
-/// handshake.
+/// quinn subjects CONNECTION_CLOSE to congestion control but processes no acknowledgements while
+/// closing, so a close that does not fit the window is never sent. With an MTU probe in flight, the
+/// default window is too small for a close right after the handshake.
 const INITIAL_WINDOW_BYTES: u64 = 4 * MAX_DATAGRAM_BYTES as u64;

@@ -1,7 +1,6 @@
-//! Whom we accept as a peer: pins, anchors, and their source. `[wire 3.3]`
+//! Trust configuration: pinned keys and certificate authorities.
 //!
-//! There is no platform root store and nothing that switches verification off.
-//! `[weida ID-4]`
+//! The platform's root store is never used, and verification cannot be disabled.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -11,42 +10,40 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 use weida_core::Fingerprint;
 use zeroize::Zeroizing;
 
-use crate::identity::{Events, IdentityEvent, IdentityEvents, Pem};
+use crate::identity::{IdentityEvent, IdentityEventSender, IdentityEvents, Pem};
 
-/// Whom a peer is accepted as.
+/// The keys and certificate authorities (anchors) that are trusted.
 ///
-/// A peer is accepted if its key is pinned, **or** its certificate chains to an
-/// anchor and (for a server) names the dialled host. A fingerprint in the
-/// dialled address overrides both: then only that key is accepted on that
-/// connection. `[weida AD-5, ID-2]`
+/// A peer is accepted if its key is pinned **or** its certificate chains to an anchor. In the
+/// second case, a server's certificate must also be valid for the dialed host. A fingerprint in the
+/// dialed address overrides both, so that only this key is accepted.
 ///
-/// An empty trust accepts only what the address names; dialling an address
-/// without a fingerprint under it fails before a packet is sent. `[weida ID-3]`
+/// With an empty trust, dialing an address without a fingerprint fails before any packet is sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Trust {
-    /// PEM sources of certificate-authority certificates.
+    /// Trusted CA certificates.
     pub anchors: Vec<Pem>,
-    /// Keys accepted outright.
+    /// Trusted keys.
     pub pins: Vec<Fingerprint>,
 }
 
 impl Trust {
-    /// Only what each dialled address names.
+    /// Creates an empty trust, which accepts only the fingerprint in the dialed address.
     pub fn by_address() -> Self {
         Self::default()
     }
 
-    /// One key.
+    /// Trusts one key.
     pub fn pin(fingerprint: Fingerprint) -> Self {
         Self::default().and_pin(fingerprint)
     }
 
-    /// The certificate authorities in a PEM buffer.
+    /// Trusts the certificate authorities in a PEM buffer.
     pub fn anchor(pem: impl Into<Vec<u8>>) -> Self {
         Self::default().and_anchor(pem)
     }
 
-    /// The certificate authorities in a PEM file.
+    /// Trusts the certificate authorities in a PEM file.
     pub fn anchor_file(path: impl Into<PathBuf>) -> Self {
         Self::default().and_anchor_file(path)
     }
@@ -72,29 +69,28 @@ impl Trust {
         self
     }
 
-    /// True when nothing is trusted beyond what an address names.
+    /// Returns `true` if there are no pins and no anchors.
     pub fn is_empty(&self) -> bool {
         self.anchors.is_empty() && self.pins.is_empty()
     }
 }
 
-/// Whom a binding lets in when it requires clients to present a key.
+/// The client keys that a binding accepts.
 ///
-/// This type is not accepted anywhere on the dialling side: a dialler always
-/// expects somebody. `[weida ID-8]`
+/// Clients cannot use this type, because they must always verify the server:
 ///
 /// ```compile_fail
 /// let tls = weida::ClientTls::new(weida::ClientTrust::AnyKey);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ClientTrust {
-    /// Keys this source trusts: pinned, or chaining to an anchor.
+    /// Keys that are pinned or certified by an anchor of this source.
     Trusted(TrustSource),
-    /// Any key the client proves it holds. Nothing else about it is judged: no
-    /// pin, issuer, name or date. `[weida ID-7]`
+    /// Any key whose possession the client proves. Issuer, names and validity dates are not
+    /// checked.
     AnyKey,
-    /// As [`AnyKey`](Self::AnyKey), and clients without a key as well: those are
-    /// anonymous, and `IncomingMeta::peer` says which is which.
+    /// Like [`AnyKey`](Self::AnyKey), but also accepts anonymous clients. For those,
+    /// `IncomingMeta::peer` is `None`.
     AnyKeyOrNone,
 }
 
@@ -110,11 +106,10 @@ impl From<TrustSource> for ClientTrust {
     }
 }
 
-/// A trust that may change under a live binding or endpoint; read at every
-/// handshake.
+/// A trust that can be replaced at run time. It is read for every handshake.
 ///
-/// Two fixed sources holding equal trusts are equal; an external one is equal
-/// to its own clones only. The connection pool keys on this.
+/// Two fixed sources are equal if their contents are equal; an external source equals only its
+/// clones. The connection pool uses this equality.
 #[derive(Clone)]
 pub struct TrustSource {
     inner: Arc<Inner>,
@@ -128,26 +123,24 @@ pub struct WeakTrustSource {
 
 struct Inner {
     external: bool,
-    current: RwLock<Snapshot>,
-    events: Events,
+    current: RwLock<TrustSnapshot>,
+    events: IdentityEventSender,
 }
 
-/// A trust and how many updates came before it.
+/// A trust and its version, which each update increments.
 #[derive(Clone)]
-pub(crate) struct Snapshot {
+pub(crate) struct TrustSnapshot {
     pub(crate) version: u64,
     pub(crate) trust: Arc<Trust>,
 }
 
-// === impl TrustSource ===
-
 impl TrustSource {
-    /// A source that holds `trust` and never changes.
+    /// Creates a fixed source.
     pub fn from_trust(trust: Trust) -> Self {
         Self::build(trust, false)
     }
 
-    /// A source driven from outside through [`TrustSource::update`].
+    /// Creates a source that changes through [`TrustSource::update`].
     pub fn external(initial: Trust) -> Self {
         Self::build(initial, true)
     }
@@ -156,27 +149,25 @@ impl TrustSource {
         Self {
             inner: Arc::new(Inner {
                 external,
-                current: RwLock::new(Snapshot {
+                current: RwLock::new(TrustSnapshot {
                     version: 0,
                     trust: Arc::new(trust),
                 }),
-                events: Events::new(),
+                events: IdentityEventSender::new(),
             }),
         }
     }
 
-    /// The trust of the moment.
+    /// Returns the current trust.
     pub fn current(&self) -> Trust {
         Trust::clone(&self.snapshot().trust)
     }
 
-    /// Replaces the trust of an external source, reported as
-    /// [`IdentityEvent::TrustRefreshed`]. The next handshake is judged by it;
-    /// live connections stay. A withdrawal takes effect the same way.
+    /// Replaces the trust of an external source and emits [`IdentityEvent::TrustRefreshed`]. The
+    /// change applies to new handshakes; established connections stay open, even if their key is no
+    /// longer trusted.
     ///
-    /// A fixed source is equal to others of the same content and therefore does
-    /// not change: there the update is refused and reported as
-    /// [`IdentityEvent::RenewalFailed`].
+    /// On a fixed source, this changes nothing and emits [`IdentityEvent::RenewalFailed`].
     pub fn update(&self, trust: Trust) {
         if !self.inner.external {
             self.report_failure("only an external trust source can be updated");
@@ -191,31 +182,32 @@ impl TrustSource {
         self.inner.events.emit(IdentityEvent::TrustRefreshed);
     }
 
-    /// Reports a failed refresh; the trust in service is unchanged.
+    /// Emits [`IdentityEvent::RenewalFailed`] for a refresh that failed outside this source. The
+    /// current trust is unchanged.
     pub fn report_failure(&self, reason: impl Into<String>) {
         self.inner
             .events
             .emit(IdentityEvent::RenewalFailed(reason.into()));
     }
 
-    /// The events of this source from now on.
+    /// Subscribes to future events.
     pub fn events(&self) -> IdentityEvents {
         self.inner.events.subscribe()
     }
 
-    /// True when nothing is trusted beyond what an address names.
+    /// Returns `true` if the current trust has no pins and no anchors.
     pub fn is_empty(&self) -> bool {
         self.snapshot().trust.is_empty()
     }
 
-    /// A handle that does not keep this source alive.
+    /// Returns a handle that does not keep this source alive.
     pub fn downgrade(&self) -> WeakTrustSource {
         WeakTrustSource {
             inner: Arc::downgrade(&self.inner),
         }
     }
 
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    pub(crate) fn snapshot(&self) -> TrustSnapshot {
         let current = self.inner.current.read();
         current.unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -257,10 +249,8 @@ impl From<Trust> for TrustSource {
     }
 }
 
-// === impl WeakTrustSource ===
-
 impl WeakTrustSource {
-    /// The source, while somebody still holds it.
+    /// Returns the source, or `None` if all strong handles were dropped.
     pub fn upgrade(&self) -> Option<TrustSource> {
         self.inner.upgrade().map(|inner| TrustSource { inner })
     }

@@ -1,4 +1,4 @@
-//! The `weida` command from outside: exit codes, streams, what is printed where.
+//! End-to-end tests of the `weida` command: exit codes and output.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use weida::{Identity, Incoming, Runtime, RuntimeConfig, TransferMeta, codes};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn weida() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_weida"));
@@ -23,13 +23,13 @@ fn weida() -> Command {
 }
 
 /// A running `weida serve` and the address it printed.
-struct Served {
+struct ServerProcess {
     address: String,
     child: Child,
     stdout: Lines<BufReader<ChildStdout>>,
 }
 
-impl Served {
+impl ServerProcess {
     async fn start(arguments: &[&str], path: &str) -> Self {
         Self::start_with(arguments, path, Stdio::null()).await
     }
@@ -44,7 +44,7 @@ impl Served {
             .spawn()
             .unwrap();
         let mut stdout = BufReader::new(child.stdout.take().unwrap()).lines();
-        let address = tokio::time::timeout(PATIENCE, stdout.next_line())
+        let address = tokio::time::timeout(TEST_TIMEOUT, stdout.next_line())
             .await
             .unwrap()
             .unwrap()
@@ -64,9 +64,13 @@ impl Served {
 
     fn with_wrong_pin(&self) -> String {
         let mut address = self.address.clone();
-        let at = "weida://sha256:".len();
-        let digit = if &address[at..=at] == "0" { "1" } else { "0" };
-        address.replace_range(at..=at, digit);
+        let index = "weida://sha256:".len();
+        let digit = if &address[index..=index] == "0" {
+            "1"
+        } else {
+            "0"
+        };
+        address.replace_range(index..=index, digit);
         address
     }
 }
@@ -76,7 +80,7 @@ async fn run(arguments: &[&str], stdin: &[u8]) -> Output {
     file.write_all(stdin).unwrap();
     std::io::Seek::rewind(&mut file).unwrap();
     let child = weida().args(arguments).stdin(file).spawn().unwrap();
-    tokio::time::timeout(PATIENCE, child.wait_with_output())
+    tokio::time::timeout(TEST_TIMEOUT, child.wait_with_output())
         .await
         .expect("the command ends")
         .unwrap()
@@ -87,13 +91,13 @@ fn stderr(output: &Output) -> String {
 }
 
 #[tokio::test]
-async fn cli_1_exit_0_and_a_receipt() {
-    let mut sink = Served::start(&["--sink"], "/jobs").await;
+async fn send_exits_0_and_prints_the_receipt() {
+    let mut sink = ServerProcess::start(&["--sink"], "/jobs").await;
     let output = run(&["send", "--topic", "cmd.7", &sink.address], b"open").await;
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert!(output.stdout.is_empty(), "stdout is for payload");
     assert!(stderr(&output).contains("4 bytes"));
-    let printed = tokio::time::timeout(PATIENCE, sink.stdout.next_line())
+    let printed = tokio::time::timeout(TEST_TIMEOUT, sink.stdout.next_line())
         .await
         .unwrap()
         .unwrap()
@@ -102,11 +106,11 @@ async fn cli_1_exit_0_and_a_receipt() {
 }
 
 #[tokio::test]
-async fn a_dash_is_stdin() {
-    let mut sink = Served::start(&["--sink"], "/jobs").await;
+async fn dash_reads_stdin() {
+    let mut sink = ServerProcess::start(&["--sink"], "/jobs").await;
     let output = run(&["send", &sink.address, "-"], b"from stdin").await;
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    let printed = tokio::time::timeout(PATIENCE, sink.stdout.next_line())
+    let printed = tokio::time::timeout(TEST_TIMEOUT, sink.stdout.next_line())
         .await
         .unwrap()
         .unwrap()
@@ -115,10 +119,14 @@ async fn a_dash_is_stdin() {
 }
 
 #[tokio::test]
-async fn a_topic_that_cannot_travel_is_refused_with_its_limit() {
+async fn oversized_topic_is_a_usage_error() {
     let topic = "t".repeat(257);
-    for verb in ["send", "request"] {
-        let output = run(&[verb, "--topic", &topic, "weida://127.0.0.1:1/x"], b"").await;
+    for subcommand in ["send", "request"] {
+        let output = run(
+            &[subcommand, "--topic", &topic, "weida://127.0.0.1:1/x"],
+            b"",
+        )
+        .await;
         assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
         assert!(
             stderr(&output).contains("257 bytes; at most 256"),
@@ -129,7 +137,7 @@ async fn a_topic_that_cannot_travel_is_refused_with_its_limit() {
 }
 
 #[tokio::test]
-async fn cli_1_exit_2_for_usage() {
+async fn usage_errors_exit_2() {
     for arguments in [
         &["send"][..],
         &["request", "http://x/"],
@@ -146,11 +154,11 @@ async fn cli_1_exit_2_for_usage() {
     }
 }
 
-/// Said before anything is dialled; what is right beside it gets as far as the dial.
+/// Invalid options fail before connecting; the valid filter fails only at the connection.
 #[tokio::test]
-async fn cli_1_exit_2_for_a_filter_or_an_anchor_that_is_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("ca.pem");
+async fn invalid_filter_or_ca_file_exits_2() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("ca.pem");
     std::fs::write(&file, "no certificate\n").unwrap();
     let file = file.to_str().unwrap();
     let url = format!("weida://sha256:{}@127.0.0.1:1/x", "0".repeat(64));
@@ -160,45 +168,59 @@ async fn cli_1_exit_2_for_a_filter_or_an_anchor_that_is_none() {
         ("--ca", file, 2),
     ] {
         let output = run(&["sub", "--connect-timeout", "1", option, value, &url], b"").await;
-        let said = stderr(&output);
-        assert_eq!(output.status.code(), Some(code), "{option} {value}: {said}");
+        let diagnostics = stderr(&output);
+        assert_eq!(
+            output.status.code(),
+            Some(code),
+            "{option} {value}: {diagnostics}"
+        );
     }
 }
 
 #[tokio::test]
-async fn cli_1_exit_4_for_an_unknown_endpoint() {
-    let served = Served::start(&["--echo"], "/echo").await;
-    let output = run(&["request", &served.other_path("/nope")], b"x").await;
+async fn unknown_endpoint_exits_4() {
+    let server = ServerProcess::start(&["--echo"], "/echo").await;
+    let output = run(&["request", &server.other_path("/nope")], b"x").await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
 }
 
-/// It is sent all the same: a topic may hold a `/`.
+/// The message is still sent, because `/` is valid in a topic.
 #[tokio::test]
-async fn topics_in_the_spelling_of_mqtt_are_pointed_at() {
-    let served = Served::start(&["--sink"], "/jobs").await;
-    let output = run(&["send", "--topic", "cmd/7/open", &served.address], b"x").await;
-    let said = stderr(&output);
-    assert_eq!(output.status.code(), Some(0), "{said}");
-    assert!(said.contains("did you mean 'cmd.7.open'?"), "{said}");
-    let output = run(&["sub", "--filter", "plant/#", &served.address], b"").await;
-    let said = stderr(&output);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("did you mean 'plant.#'?"), "{said}");
+async fn mqtt_style_topics_get_a_hint() {
+    let server = ServerProcess::start(&["--sink"], "/jobs").await;
+    let output = run(&["send", "--topic", "cmd/7/open", &server.address], b"x").await;
+    let diagnostics = stderr(&output);
+    assert_eq!(output.status.code(), Some(0), "{diagnostics}");
+    assert!(
+        diagnostics.contains("did you mean 'cmd.7.open'?"),
+        "{diagnostics}"
+    );
+    let output = run(&["sub", "--filter", "plant/#", &server.address], b"").await;
+    let diagnostics = stderr(&output);
+    assert_eq!(output.status.code(), Some(2), "{diagnostics}");
+    assert!(
+        diagnostics.contains("did you mean 'plant.#'?"),
+        "{diagnostics}"
+    );
 }
 
-/// A subscription is never answered: the subscriber hears what silence can mean, the log of the other side names the path.
+/// Subscriptions are not acknowledged, so the subscriber prints a hint and the server logs the
+/// path.
 #[tokio::test]
-async fn a_misspelled_path_is_told_on_both_sides() {
-    let mut served = Served::start_with(&["-v", "--pub"], "/md", Stdio::piped()).await;
+async fn unknown_subscription_path_is_reported_on_both_sides() {
+    let mut server = ServerProcess::start_with(&["-v", "--pub"], "/md", Stdio::piped()).await;
     let mut subscriber = weida()
-        .args(["sub", &served.other_path("/dm")])
+        .args(["sub", &server.other_path("/dm")])
         .spawn()
         .unwrap();
-    let mut told = BufReader::new(subscriber.stderr.take().unwrap()).lines();
-    let mut log = BufReader::new(served.child.stderr.take().unwrap()).lines();
+    let mut diagnostics = BufReader::new(subscriber.stderr.take().unwrap()).lines();
+    let mut log = BufReader::new(server.child.stderr.take().unwrap()).lines();
     let both = async {
-        assert_eq!(told.next_line().await.unwrap().unwrap(), "subscribed");
-        let hint = told.next_line().await.unwrap().unwrap();
+        assert_eq!(
+            diagnostics.next_line().await.unwrap().unwrap(),
+            "subscribed"
+        );
+        let hint = diagnostics.next_line().await.unwrap().unwrap();
         assert!(hint.starts_with("no messages yet; "), "{hint}");
         loop {
             let line = log
@@ -212,38 +234,38 @@ async fn a_misspelled_path_is_told_on_both_sides() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, both).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, both).await.unwrap();
 }
 
 #[tokio::test]
-async fn cli_1_exit_1_for_another_pattern() {
-    let served = Served::start(&["--sink"], "/jobs").await;
-    let output = run(&["request", &served.address], b"x").await;
+async fn wrong_pattern_exits_1() {
+    let server = ServerProcess::start(&["--sink"], "/jobs").await;
+    let output = run(&["request", &server.address], b"x").await;
     assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
     assert!(stderr(&output).contains("`request` for a replier"));
 }
 
 #[tokio::test]
-async fn cli_1_exit_7_when_no_connection_is_established() {
-    let served = Served::start(&["--sink"], "/jobs").await;
-    let address = served.address.clone();
-    let mut child = served.child;
+async fn connection_failure_exits_7() {
+    let server = ServerProcess::start(&["--sink"], "/jobs").await;
+    let address = server.address.clone();
+    let mut child = server.child;
     child.kill().await.unwrap();
     let output = run(&["send", "--connect-timeout", "1", &address], b"x").await;
     assert_eq!(output.status.code(), Some(7), "{}", stderr(&output));
 }
 
 #[tokio::test]
-async fn cli_4_a_wrong_pin_exits_6_and_prints_what_answered() {
-    let served = Served::start(&["--echo"], "/echo").await;
-    let presented = &served.address["weida://".len()..served.address.find('@').unwrap()];
-    let output = run(&["request", &served.with_wrong_pin()], b"x").await;
+async fn wrong_pin_exits_6_and_prints_the_presented_key() {
+    let server = ServerProcess::start(&["--echo"], "/echo").await;
+    let presented = &server.address["weida://".len()..server.address.find('@').unwrap()];
+    let output = run(&["request", &server.with_wrong_pin()], b"x").await;
     assert_eq!(output.status.code(), Some(6), "{}", stderr(&output));
     assert!(stderr(&output).contains(presented));
 }
 
 #[tokio::test]
-async fn cli_5_indeterminate_has_no_code_of_its_own() {
+async fn indeterminate_outcome_exits_1() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let replier = listener.replier("/slow").unwrap();
@@ -255,7 +277,7 @@ async fn cli_5_indeterminate_has_no_code_of_its_own() {
         .unwrap();
     let address = format!("weida://{fingerprint}@{}/slow", binding.local_addr());
 
-    // The request arrives whole; then the connection goes away instead of an answer.
+    // The server reads the whole request, then closes the connection without replying.
     let serving = async {
         let mut request = replier.accept().await.unwrap();
         assert_eq!(request.body().read_capped(64).await.unwrap(), b"begun");
@@ -273,18 +295,18 @@ async fn cli_5_indeterminate_has_no_code_of_its_own() {
 }
 
 #[tokio::test]
-async fn cli_2_a_file_comes_back_byte_for_byte() {
-    let served = Served::start(&["--echo"], "/echo").await;
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("body");
+async fn request_echoes_a_file_unchanged() {
+    let server = ServerProcess::start(&["--echo"], "/echo").await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("body");
     let body: Vec<u8> = (0..5_000_000u32)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
         .collect();
     std::fs::write(&path, &body).unwrap();
-    let output = run(&["request", &served.address, path.to_str().unwrap()], b"").await;
+    let output = run(&["request", &server.address, path.to_str().unwrap()], b"").await;
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert!(output.stdout == body, "the reply differs");
-    let from_stdin = run(&["request", &served.address], &body).await;
+    let from_stdin = run(&["request", &server.address], &body).await;
     assert!(
         from_stdin.stdout == body,
         "the reply to a body from stdin differs"
@@ -293,14 +315,14 @@ async fn cli_2_a_file_comes_back_byte_for_byte() {
 
 #[tokio::test]
 async fn sub_prints_payloads_on_stdout_and_escaped_topics_on_stderr() {
-    let mut served = Served::start_with(&["--pub"], "/md", Stdio::piped()).await;
-    let mut stdin = served.child.stdin.take().unwrap();
+    let mut server = ServerProcess::start_with(&["--pub"], "/md", Stdio::piped()).await;
+    let mut stdin = server.child.stdin.take().unwrap();
     let subscriber = weida()
-        .args(["sub", "--filter", "a.#", "--count", "2", &served.address])
+        .args(["sub", "--filter", "a.#", "--count", "2", &server.address])
         .spawn()
         .unwrap();
-    let mut reports = BufReader::new(served.child.stderr.take().unwrap()).lines();
-    // Publish until the first copy is taken: only then the subscription is known to stand.
+    let mut reports = BufReader::new(server.child.stderr.take().unwrap()).lines();
+    // Earlier messages may be published before the subscription is registered, so count the copies.
     let publishing = async {
         let mut copies = 0;
         while copies < 2 {
@@ -312,8 +334,10 @@ async fn sub_prints_payloads_on_stdout_and_escaped_topics_on_stderr() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, publishing).await.unwrap();
-    let output = tokio::time::timeout(PATIENCE, subscriber.wait_with_output())
+    tokio::time::timeout(TEST_TIMEOUT, publishing)
+        .await
+        .unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, subscriber.wait_with_output())
         .await
         .unwrap()
         .unwrap();
@@ -327,17 +351,17 @@ async fn sub_prints_payloads_on_stdout_and_escaped_topics_on_stderr() {
 }
 
 #[tokio::test]
-async fn an_identity_file_keeps_the_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("key.pem");
+async fn identity_file_keeps_the_fingerprint_stable() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("key.pem");
     let key = key.to_str().unwrap();
     let fingerprint =
-        |served: &Served| served.address[..served.address.find('@').unwrap()].to_owned();
-    let first = Served::start(&["--echo", "--identity", key], "/echo").await;
+        |server: &ServerProcess| server.address[..server.address.find('@').unwrap()].to_owned();
+    let first = ServerProcess::start(&["--echo", "--identity", key], "/echo").await;
     let mode =
         std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(key).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
-    let second = Served::start(&["--echo", "--identity", key], "/echo").await;
+    let second = ServerProcess::start(&["--echo", "--identity", key], "/echo").await;
     assert_eq!(fingerprint(&first), fingerprint(&second));
 }
 
@@ -350,9 +374,8 @@ async fn completions_name_every_command() {
     }
 }
 
-/// A script in a pipe that ended early, or on a full disk, is told by the exit code.
 #[tokio::test]
-async fn a_full_stdout_is_an_error_and_no_panic() {
+async fn full_stdout_is_an_error_not_a_panic() {
     for arguments in [
         &["completions", "bash"][..],
         &["serve", "--echo", "weida://127.0.0.1:0/x"],
@@ -362,7 +385,7 @@ async fn a_full_stdout_is_an_error_and_no_panic() {
             .open("/dev/full")
             .unwrap();
         let child = weida().args(arguments).stdout(full).spawn().unwrap();
-        let output = tokio::time::timeout(PATIENCE, child.wait_with_output())
+        let output = tokio::time::timeout(TEST_TIMEOUT, child.wait_with_output())
             .await
             .unwrap()
             .unwrap();
@@ -376,21 +399,21 @@ async fn a_full_stdout_is_an_error_and_no_panic() {
 }
 
 #[tokio::test]
-async fn an_address_without_a_key_is_usage_and_says_what_is_missing() {
+async fn address_without_fingerprint_or_ca_exits_2() {
     let output = run(&["send", "weida://127.0.0.1:1/x"], b"").await;
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(stderr(&output).contains("--ca PEM"), "{}", stderr(&output));
 }
 
 #[tokio::test]
-async fn a_key_that_others_can_read_is_refused() {
+async fn world_readable_key_file_is_rejected() {
     use std::os::unix::fs::PermissionsExt;
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("key.pem");
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("key.pem");
     let path = key.to_str().unwrap();
-    let served = Served::start(&["--echo", "--identity", path], "/echo").await;
+    let server = ServerProcess::start(&["--echo", "--identity", path], "/echo").await;
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
-    let arguments = ["request", "--identity", path, &served.address];
+    let arguments = ["request", "--identity", path, &server.address];
     let output = run(&arguments, b"x").await;
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(stderr(&output).contains("chmod 600"), "{}", stderr(&output));
@@ -398,9 +421,8 @@ async fn a_key_that_others_can_read_is_refused() {
     assert_eq!(run(&arguments, b"x").await.status.code(), Some(0));
 }
 
-/// A publisher that comes back with another key is another peer.
 #[tokio::test]
-async fn cli_1_exit_6_when_the_publisher_comes_back_with_another_key() {
+async fn changed_publisher_key_exits_6() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let publisher = listener.publisher("/md").unwrap();
@@ -410,20 +432,22 @@ async fn cli_1_exit_6_when_the_publisher_comes_back_with_another_key() {
         .bind_quic("127.0.0.1:0".parse().unwrap(), identity)
         .await
         .unwrap();
-    let at = binding.local_addr();
-    let address = format!("weida://{fingerprint}@{at}/md");
+    let addr = binding.local_addr();
+    let address = format!("weida://{fingerprint}@{addr}/md");
     let subscriber = weida().args(["sub", &address]).spawn().unwrap();
     let subscribed = async {
         while publisher.subscriber_count() == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, subscribed).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, subscribed)
+        .await
+        .unwrap();
     binding.close().await;
     let other = Identity::generate().unwrap();
     let presented = other.fingerprint().unwrap().to_string();
-    let _again = listener.bind_quic(at, other).await.unwrap();
-    let output = tokio::time::timeout(PATIENCE, subscriber.wait_with_output())
+    let _rebound = listener.bind_quic(addr, other).await.unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, subscriber.wait_with_output())
         .await
         .unwrap()
         .unwrap();
@@ -431,10 +455,9 @@ async fn cli_1_exit_6_when_the_publisher_comes_back_with_another_key() {
     assert!(stderr(&output).contains(&presented), "{}", stderr(&output));
 }
 
-/// What had arrived when the address was given up is printed, however slow the
-/// reader of the output is.
+/// Messages received before the final disconnect are printed, even if stdout is read slowly.
 #[tokio::test]
-async fn sub_prints_what_came_before_the_end() {
+async fn sub_prints_buffered_messages_after_disconnect() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let acceptor = listener.acceptor("/md").unwrap();
@@ -450,7 +473,7 @@ async fn sub_prints_what_came_before_the_end() {
         let Incoming::Subscribed(consumer) = acceptor.accept().await.unwrap() else {
             panic!("no subscription");
         };
-        // The first one is more than a pipe holds.
+        // The first payload exceeds the pipe's capacity.
         for body in [&[b'a'; 256 << 10][..], b"b", b"c", b"d"] {
             let mut delivery = consumer.open(TransferMeta::default()).await.unwrap();
             delivery.write_all(body).await.unwrap();
@@ -458,8 +481,10 @@ async fn sub_prints_what_came_before_the_end() {
         }
         consumer.close(codes::LIMIT_EXCEEDED, "no more of you");
     };
-    tokio::time::timeout(PATIENCE, deliveries).await.unwrap();
-    let output = tokio::time::timeout(PATIENCE, subscriber.wait_with_output())
+    tokio::time::timeout(TEST_TIMEOUT, deliveries)
+        .await
+        .unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, subscriber.wait_with_output())
         .await
         .unwrap()
         .unwrap();
@@ -475,8 +500,8 @@ async fn serve_pub_can_wait_for_its_subscribers() {
     lines.write_all(b"a.b first\n").unwrap();
     std::io::Seek::rewind(&mut lines).unwrap();
     let arguments = ["--pub", "--wait-subscribers", "1"];
-    let served = Served::start_with(&arguments, "/md", lines.into()).await;
-    let output = run(&["sub", "--count", "1", &served.address], b"").await;
+    let server = ServerProcess::start_with(&arguments, "/md", lines.into()).await;
+    let output = run(&["sub", "--count", "1", &server.address], b"").await;
     assert_eq!(output.stdout, b"first\n", "{}", stderr(&output));
 }
 
@@ -487,14 +512,14 @@ async fn length_framing_writes_an_8_byte_big_endian_prefix() {
     lines.write_all(b"a.b 21.5\n").unwrap();
     std::io::Seek::rewind(&mut lines).unwrap();
     let arguments = ["--pub", "--wait-subscribers", "1"];
-    let served = Served::start_with(&arguments, "/md", lines.into()).await;
+    let server = ServerProcess::start_with(&arguments, "/md", lines.into()).await;
     let arguments = [
         "sub",
         "--count",
         "1",
         "--framing",
         "length",
-        &served.address,
+        &server.address,
     ];
     let output = run(&arguments, b"").await;
     assert_eq!(
@@ -505,8 +530,6 @@ async fn length_framing_writes_an_8_byte_big_endian_prefix() {
     );
 }
 
-/// The same commands on a local socket; a fingerprint, an identity or a trust
-/// has no meaning there.
 #[tokio::test]
 async fn every_command_works_on_a_local_socket() {
     let dir = tempfile::tempdir().unwrap();
@@ -521,7 +544,7 @@ async fn every_command_works_on_a_local_socket() {
     };
     let mut server = serve("--echo", "/echo").spawn().unwrap();
     let mut stdout = BufReader::new(server.stdout.take().unwrap()).lines();
-    let line = tokio::time::timeout(PATIENCE, stdout.next_line()).await;
+    let line = tokio::time::timeout(TEST_TIMEOUT, stdout.next_line()).await;
     let line: serde_json::Value = serde_json::from_str(&line.unwrap().unwrap().unwrap()).unwrap();
     assert_eq!(line["address"], url("/echo"));
     assert!(line.get("fingerprint").is_none());
@@ -534,14 +557,14 @@ async fn every_command_works_on_a_local_socket() {
     assert_eq!(output.status.code(), Some(1), "in use: {}", stderr(&output));
     server.kill().await.unwrap();
 
-    // Killed, it left its socket behind; the next one takes its place.
+    // The killed server left its socket file behind, which the next server replaces.
     let output = run(&["send", &url("/x")], b"").await;
     assert_eq!(output.status.code(), Some(7), "{}", stderr(&output));
     let mut server = serve("--pub", "/md");
     server.arg("--wait-subscribers").arg("1");
     let mut server = server.spawn().unwrap();
     let mut stdout = BufReader::new(server.stdout.take().unwrap()).lines();
-    let line = tokio::time::timeout(PATIENCE, stdout.next_line()).await;
+    let line = tokio::time::timeout(TEST_TIMEOUT, stdout.next_line()).await;
     assert!(line.unwrap().unwrap().is_some());
     let mut lines = server.stdin.take().unwrap();
     tokio::io::AsyncWriteExt::write_all(&mut lines, b"t first\n")

@@ -1,4 +1,4 @@
-//! `weida ping` and `weida bench` from outside: what they count, print and end with.
+//! End-to-end tests of `weida ping` and `weida bench`.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -9,10 +9,10 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what)
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future)
         .await
         .expect("took too long")
 }
@@ -30,12 +30,12 @@ fn weida(arguments: &[&str]) -> Command {
 
 async fn run(arguments: &[&str]) -> Output {
     let child = weida(arguments).spawn().unwrap();
-    soon(child.wait_with_output()).await.unwrap()
+    with_timeout(child.wait_with_output()).await.unwrap()
 }
 
-/// The only thing on stdout, as JSON.
+/// Parses stdout, which must be a single line of JSON.
 #[track_caller]
-fn result(output: &Output) -> Value {
+fn stdout_json(output: &Output) -> Value {
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(text.lines().count(), 1, "{text}{}", stderr(output));
     serde_json::from_str(&text).unwrap()
@@ -46,32 +46,32 @@ fn stderr(output: &Output) -> String {
 }
 
 /// A running `weida serve`.
-struct Served {
+struct ServerProcess {
     address: String,
     child: Child,
-    /// Where a socket is, for as long as it is.
+    /// Directory of the Unix socket, removed on drop.
     _dir: Option<tempfile::TempDir>,
 }
 
-impl Served {
-    async fn on_quic(arguments: &[&str]) -> Self {
-        Self::at("weida://127.0.0.1:0/x", arguments, None).await
+impl ServerProcess {
+    async fn quic(arguments: &[&str]) -> Self {
+        Self::spawn("weida://127.0.0.1:0/x", arguments, None).await
     }
 
-    async fn on_a_socket(arguments: &[&str]) -> Self {
+    async fn unix(arguments: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addr = weida::UnixAddr {
             socket: dir.path().join("w.sock").to_str().unwrap().into(),
             path: "/x".into(),
         };
-        Self::at(&addr.to_string(), arguments, Some(dir)).await
+        Self::spawn(&addr.to_string(), arguments, Some(dir)).await
     }
 
-    async fn at(url: &str, arguments: &[&str], dir: Option<tempfile::TempDir>) -> Self {
+    async fn spawn(url: &str, arguments: &[&str], dir: Option<tempfile::TempDir>) -> Self {
         let mut command = weida(&["serve", url]);
         let mut child = command.args(arguments).spawn().unwrap();
         let mut stdout = BufReader::new(child.stdout.take().unwrap()).lines();
-        let address = soon(stdout.next_line()).await.unwrap().unwrap();
+        let address = with_timeout(stdout.next_line()).await.unwrap().unwrap();
         Self {
             address,
             child,
@@ -84,64 +84,72 @@ impl Served {
         format!("{address}/y")
     }
 
-    /// Stops it as an operator does and returns what it told.
+    /// Stops the server with SIGTERM and returns its stderr.
     async fn stop(mut self) -> String {
         let pid = self.child.id().unwrap().to_string();
         let killed = Command::new("sh")
             .args(["-c", &format!("kill -TERM {pid}")])
             .status();
         assert!(killed.await.unwrap().success());
-        let mut told = String::new();
+        let mut output = String::new();
         let mut stderr = self.child.stderr.take().unwrap();
-        soon(stderr.read_to_string(&mut told)).await.unwrap();
-        told
+        with_timeout(stderr.read_to_string(&mut output))
+            .await
+            .unwrap();
+        output
     }
 }
 
 #[track_caller]
-fn ordered(times: &Value) {
-    let at = |key: &str| {
-        times[key]
+fn assert_ordered(latencies: &Value) {
+    let value = |key: &str| {
+        latencies[key]
             .as_f64()
-            .unwrap_or_else(|| panic!("{key}: {times}"))
+            .unwrap_or_else(|| panic!("{key}: {latencies}"))
     };
-    assert!(at("min") > 0.0, "{times}");
+    assert!(value("min") > 0.0, "{latencies}");
     let keys = ["min", "p50", "p90", "p99", "max"];
-    assert!(keys.map(at).is_sorted(), "{times}");
-    assert!(at("min") <= at("avg") && at("avg") <= at("max"), "{times}");
+    assert!(keys.map(value).is_sorted(), "{latencies}");
+    assert!(
+        value("min") <= value("avg") && value("avg") <= value("max"),
+        "{latencies}"
+    );
 }
 
 #[tokio::test]
 async fn ping_counts_round_trips_over_quic_and_a_socket() {
-    for served in [
-        Served::on_quic(&["--echo"]).await,
-        Served::on_a_socket(&["--echo"]).await,
+    for server in [
+        ServerProcess::quic(&["--echo"]).await,
+        ServerProcess::unix(&["--echo"]).await,
     ] {
         let arguments = ["ping", "--count", "5", "--interval", "0", "--json"];
-        let output = run(&[&arguments[..], &[&served.address]].concat()).await;
+        let output = run(&[&arguments[..], &[&server.address]].concat()).await;
         assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-        let told = result(&output);
-        assert_eq!(told["schema"], 1);
-        assert_eq!((&told["sent"], &told["answered"]), (&5.into(), &5.into()));
-        assert_eq!(told["errors"], serde_json::json!({}));
-        ordered(&told["round_trip_us"]);
+        let report = stdout_json(&output);
+        assert_eq!(report["schema"], 1);
+        assert_eq!(
+            (&report["sent"], &report["answered"]),
+            (&5.into(), &5.into())
+        );
+        assert_eq!(report["errors"], serde_json::json!({}));
+        assert_ordered(&report["round_trip_us"]);
     }
 }
 
 #[tokio::test]
-async fn ping_keeps_its_interval_and_prints_percentiles_for_people() {
-    let served = Served::on_quic(&["--echo"]).await;
-    let begun = tokio::time::Instant::now();
+async fn ping_keeps_its_interval_and_prints_percentiles() {
+    let server = ServerProcess::quic(&["--echo"]).await;
+    let started = tokio::time::Instant::now();
     let arguments = ["ping", "--count", "3", "--interval", "0.2"];
-    let output = run(&[&arguments[..], &[&served.address]].concat()).await;
-    assert!(begun.elapsed() >= Duration::from_millis(400));
+    let output = run(&[&arguments[..], &[&server.address]].concat()).await;
+    assert!(started.elapsed() >= Duration::from_millis(400));
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     let text = String::from_utf8_lossy(&output.stdout);
     let mut lines = text.lines();
     assert_eq!(lines.next(), Some("3 sent, 3 answered"));
-    let times = lines.next().unwrap();
+    let latencies = lines.next().unwrap();
     for word in ["min ", "avg ", "p50 ", "p90 ", "p99 ", "max "] {
-        assert!(times.contains(word), "{times}");
+        assert!(latencies.contains(word), "{latencies}");
     }
     assert_eq!(
         stderr(&output),
@@ -151,31 +159,33 @@ async fn ping_keeps_its_interval_and_prints_percentiles_for_people() {
 }
 
 #[tokio::test]
-async fn cli_1_ping_ends_with_the_code_of_what_went_wrong() {
-    let served = Served::on_quic(&["--echo"]).await;
+async fn ping_exit_code_reflects_the_error() {
+    let server = ServerProcess::quic(&["--echo"]).await;
     let arguments = ["ping", "--count", "2", "--interval", "0", "--json"];
-    let output = run(&[&arguments[..], &[&served.other_path()]].concat()).await;
+    let output = run(&[&arguments[..], &[&server.other_path()]].concat()).await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
-    let told = result(&output);
-    assert_eq!(told["errors"], serde_json::json!({ "unknown_endpoint": 2 }));
-    assert_eq!(told["answered"], 0);
-    assert!(told["round_trip_us"].is_null());
-    for wrong in [
-        &["ping", "--count", "0", &served.address][..],
-        &["ping", "--interval", "-1", &served.address],
-        &["ping", "--size", "99999999999", &served.address],
-        &["bench", "--in-flight", "0", &served.address],
-        &["bench", "--pattern", "other", &served.address],
+    let report = stdout_json(&output);
+    assert_eq!(
+        report["errors"],
+        serde_json::json!({ "unknown_endpoint": 2 })
+    );
+    assert_eq!(report["answered"], 0);
+    assert!(report["round_trip_us"].is_null());
+    for invalid in [
+        &["ping", "--count", "0", &server.address][..],
+        &["ping", "--interval", "-1", &server.address],
+        &["ping", "--size", "99999999999", &server.address],
+        &["bench", "--in-flight", "0", &server.address],
+        &["bench", "--pattern", "other", &server.address],
         &["serve", "--echo", "--discard", "weida://127.0.0.1:0/x"],
     ] {
-        let output = run(wrong).await;
-        assert_eq!(output.status.code(), Some(2), "{wrong:?}");
+        let output = run(invalid).await;
+        assert_eq!(output.status.code(), Some(2), "{invalid:?}");
     }
 }
 
-/// A replier that never answers costs its time-out and is a loss, not a hang.
 #[tokio::test]
-async fn ping_counts_what_is_not_answered_in_time() {
+async fn ping_counts_timeouts() {
     let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let replier = listener.replier("/x").unwrap();
@@ -196,28 +206,31 @@ async fn ping_counts_what_is_not_answered_in_time() {
     ];
     let arguments = [&arguments[..], &[&url]].concat();
     let serve = async {
-        let held = replier.accept().await.unwrap();
+        let unanswered = replier.accept().await.unwrap();
         let answered = replier.accept().await.unwrap();
         let reply = answered
             .reply(weida::TransferMeta::default())
             .await
             .unwrap();
         reply.finish().unwrap();
-        held
+        unanswered
     };
-    let (output, held) = tokio::join!(run(&arguments), soon(serve));
+    let (output, unanswered) = tokio::join!(run(&arguments), with_timeout(serve));
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    let told = result(&output);
-    assert_eq!((&told["sent"], &told["answered"]), (&2.into(), &1.into()));
-    assert_eq!(told["errors"], serde_json::json!({ "timed_out": 1 }));
-    drop(held);
+    let report = stdout_json(&output);
+    assert_eq!(
+        (&report["sent"], &report["answered"]),
+        (&2.into(), &1.into())
+    );
+    assert_eq!(report["errors"], serde_json::json!({ "timed_out": 1 }));
+    drop(unanswered);
 }
 
 #[tokio::test]
 async fn bench_measures_requests_over_quic_and_a_socket() {
-    for served in [
-        Served::on_quic(&["--echo"]).await,
-        Served::on_a_socket(&["--echo"]).await,
+    for server in [
+        ServerProcess::quic(&["--echo"]).await,
+        ServerProcess::unix(&["--echo"]).await,
     ] {
         let arguments = [
             "bench",
@@ -228,29 +241,29 @@ async fn bench_measures_requests_over_quic_and_a_socket() {
             "--size",
             "100",
         ];
-        let output = run(&[&arguments[..], &["--json", &served.address]].concat()).await;
+        let output = run(&[&arguments[..], &["--json", &server.address]].concat()).await;
         assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-        let told = result(&output);
-        assert_eq!(told["pattern"], "request");
-        let messages = told["messages"].as_u64().unwrap();
-        assert!(messages >= 4, "{told}");
-        assert_eq!(told["bytes"], messages * 200, "both ways");
-        let seconds = told["seconds"].as_f64().unwrap();
-        let rate = told["messages_per_second"].as_f64().unwrap();
-        assert!((rate * seconds - messages as f64).abs() < 1.0, "{told}");
-        assert_eq!(told["errors"], serde_json::json!({}));
-        ordered(&told["latency_us"]);
+        let report = stdout_json(&output);
+        assert_eq!(report["pattern"], "request");
+        let messages = report["messages"].as_u64().unwrap();
+        assert!(messages >= 4, "{report}");
+        assert_eq!(report["bytes"], messages * 200, "both ways");
+        let seconds = report["seconds"].as_f64().unwrap();
+        let rate = report["messages_per_second"].as_f64().unwrap();
+        assert!((rate * seconds - messages as f64).abs() < 1.0, "{report}");
+        assert_eq!(report["errors"], serde_json::json!({}));
+        assert_ordered(&report["latency_us"]);
     }
 }
 
-/// On a terminal a line tells how it goes, and is gone before the result.
+/// The progress line is also cleared before the result is printed.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn bench_has_a_live_line_on_a_terminal_and_nowhere_else() {
-    let served = Served::on_quic(&["--echo"]).await;
-    let arguments = ["bench", "--seconds", "1", &served.address];
+async fn bench_shows_progress_only_on_a_terminal() {
+    let server = ServerProcess::quic(&["--echo"]).await;
+    let arguments = ["bench", "--seconds", "1", &server.address];
     let bench = [&[env!("CARGO_BIN_EXE_weida")], &arguments[..]].concat();
-    // A terminal without a width shows nothing.
+    // The progress line needs a terminal width.
     let on_a_terminal = format!("stty cols 100 rows 20; exec {}", bench.join(" "));
     let terminal = Command::new("script")
         .args(["-qec", &on_a_terminal, "/dev/null"])
@@ -258,20 +271,20 @@ async fn bench_has_a_live_line_on_a_terminal_and_nowhere_else() {
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = soon(terminal).await.unwrap();
+    let output = with_timeout(terminal).await.unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
-    let (shown, result) = text.rsplit_once("round trips/s").unwrap();
-    let rates = shown.split("round trips/s").filter_map(|before| {
+    let (progress, result) = text.rsplit_once("round trips/s").unwrap();
+    let rates = progress.split("round trips/s").filter_map(|before| {
         let (_, rate) = before.trim_end().rsplit_once(' ')?;
         rate.parse::<u64>().ok()
     });
     let rates: Vec<u64> = rates.collect();
     assert!(rates.len() >= 2, "the line is updated: {text:?}");
-    // It may be drawn before the first answer.
-    let begun = rates.iter().position(|rate| *rate > 0);
+    // The line may be drawn before the first reply.
+    let first_nonzero = rates.iter().position(|rate| *rate > 0);
     assert!(
-        begun.is_some_and(|at| rates[at..].iter().all(|rate| *rate > 0)),
+        first_nonzero.is_some_and(|index| rates[index..].iter().all(|rate| *rate > 0)),
         "{rates:?}"
     );
     let (rest_of_the_line, result) = result.rsplit_once("\u{1b}[2K").unwrap();
@@ -283,79 +296,77 @@ async fn bench_has_a_live_line_on_a_terminal_and_nowhere_else() {
     assert!(!String::from_utf8_lossy(&output.stdout).contains("round trips/s"));
 }
 
-/// What the dialling end counts is what the other end read.
 #[tokio::test]
-async fn bench_measures_pushes_and_streams_and_the_sink_saw_them_all() {
+async fn bench_push_and_stream_counts_match_the_sink() {
     for pattern in ["push", "stream"] {
-        for served in [
-            Served::on_quic(&["--sink", "--discard"]).await,
-            Served::on_a_socket(&["--sink", "--discard"]).await,
+        for server in [
+            ServerProcess::quic(&["--sink", "--discard"]).await,
+            ServerProcess::unix(&["--sink", "--discard"]).await,
         ] {
             let arguments = ["bench", "--pattern", pattern, "--seconds", "1", "--json"];
-            let output = run(&[&arguments[..], &[&served.address]].concat()).await;
+            let output = run(&[&arguments[..], &[&server.address]].concat()).await;
             assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-            let told = result(&output);
+            let report = stdout_json(&output);
             assert_eq!(
-                (&told["pattern"], &told["unconfirmed"]),
+                (&report["pattern"], &report["unconfirmed"]),
                 (&pattern.into(), &0.into())
             );
-            let bytes = told["bytes"].as_u64().unwrap();
-            let messages = told["messages"].as_u64().unwrap();
-            assert_eq!(bytes, messages * told["size"].as_u64().unwrap());
-            ordered(&told["latency_us"]);
-            // A push is tried once before the clock starts.
+            let bytes = report["bytes"].as_u64().unwrap();
+            let messages = report["messages"].as_u64().unwrap();
+            assert_eq!(bytes, messages * report["size"].as_u64().unwrap());
+            assert_ordered(&report["latency_us"]);
+            // One probe message is sent before the measurement.
             let (payloads, bytes) = match pattern {
                 "push" => (messages + 1, bytes + 64),
                 _ => (1, bytes),
             };
-            let seen = served.stop().await;
+            let server_counts = server.stop().await;
             let expected = format!("{payloads} payloads, {bytes} bytes, 0 abandoned\n");
-            assert_eq!(seen, expected, "{told}");
+            assert_eq!(server_counts, expected, "{report}");
         }
     }
 }
 
 #[tokio::test]
-async fn cli_1_bench_ends_with_the_code_of_what_went_wrong() {
-    let served = Served::on_quic(&["--echo"]).await;
+async fn bench_exit_code_reflects_the_error() {
+    let server = ServerProcess::quic(&["--echo"]).await;
     let arguments = ["bench", "--seconds", "1", "--in-flight", "1", "--json"];
-    let output = run(&[&arguments[..], &[&served.other_path()]].concat()).await;
+    let output = run(&[&arguments[..], &[&server.other_path()]].concat()).await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
-    let told = result(&output);
-    // It gives up on a path that refuses instead of hammering it.
+    let report = stdout_json(&output);
+    // The worker stops after 16 consecutive failures.
     assert_eq!(
-        told["errors"],
+        report["errors"],
         serde_json::json!({ "unknown_endpoint": 16 })
     );
-    assert_eq!(told["messages"], 0);
-    assert!(told["latency_us"].is_null());
+    assert_eq!(report["messages"], 0);
+    assert!(report["latency_us"].is_null());
 }
 
-/// Receipts come from the transport, so a path that takes nothing would look fast.
+/// Transport receipts arrive even for rejected pushes, which would otherwise look fast.
 #[tokio::test]
-async fn bench_does_not_measure_pushes_that_nobody_takes() {
-    let served = Served::on_quic(&["--sink", "--discard"]).await;
+async fn bench_push_fails_on_unknown_endpoint() {
+    let server = ServerProcess::quic(&["--sink", "--discard"]).await;
     let arguments = ["bench", "--pattern", "push", "--seconds", "1", "--json"];
-    let output = run(&[&arguments[..], &[&served.other_path()]].concat()).await;
+    let output = run(&[&arguments[..], &[&server.other_path()]].concat()).await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
     assert!(output.stdout.is_empty());
 }
 
-/// Ctrl-C ends a measurement with its result.
 #[tokio::test]
-async fn bench_stopped_early_tells_what_it_measured() {
-    let served = Served::on_quic(&["--echo"]).await;
-    let arguments = ["bench", "--seconds", "60", "--json", &served.address];
+async fn interrupted_bench_prints_its_result() {
+    let server = ServerProcess::quic(&["--echo"]).await;
+    let arguments = ["bench", "--seconds", "60", "--json", &server.address];
     let child = weida(&arguments).spawn().unwrap();
-    tokio::time::sleep(Duration::from_millis(700)).await; // some of the sixty seconds
+    tokio::time::sleep(Duration::from_millis(700)).await; // let the benchmark start
     let pid = child.id().unwrap().to_string();
     let killed = Command::new("sh")
         .args(["-c", &format!("kill -INT {pid}")])
         .status();
     assert!(killed.await.unwrap().success());
-    let output = soon(child.wait_with_output()).await.unwrap();
+    let output = with_timeout(child.wait_with_output()).await.unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    let told = result(&output);
-    assert_eq!(told["stopped_early"], true);
-    assert!(told["seconds"].as_f64().unwrap() < 30.0);
+    let report = stdout_json(&output);
+    assert_eq!(report["stopped_early"], true);
+    assert!(report["seconds"].as_f64().unwrap() < 30.0);
 }

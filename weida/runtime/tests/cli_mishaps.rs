@@ -1,4 +1,5 @@
-//! The `weida` command where the machine has run out of something: nobody reads stderr, the disk is full, descriptors are gone.
+//! Tests of the `weida` command under resource failures: unwritable stderr, a full disk, and file
+//! descriptor exhaustion.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -12,14 +13,14 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, Command};
 use weida::{ClientTls, Runtime, RuntimeConfig, TransferMeta, Trust};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const WEIDA: &str = env!("CARGO_BIN_EXE_weida");
 
-/// The command, started by a shell that says `first` before.
-fn after(first: &str) -> Command {
+/// Returns a command that runs `weida` from a shell, after the shell commands in `first`.
+fn weida_after(setup: &str) -> Command {
     let mut command = Command::new("sh");
     command
-        .args(["-c", &format!("{first}; exec \"$0\" \"$@\""), WEIDA])
+        .args(["-c", &format!("{setup}; exec \"$0\" \"$@\""), WEIDA])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -27,19 +28,19 @@ fn after(first: &str) -> Command {
     command
 }
 
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what).await.unwrap()
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future).await.unwrap()
 }
 
-async fn line(lines: &mut Lines<impl AsyncBufRead + Unpin>) -> String {
-    soon(lines.next_line()).await.unwrap().unwrap()
+async fn next_line(lines: &mut Lines<impl AsyncBufRead + Unpin>) -> String {
+    with_timeout(lines.next_line()).await.unwrap().unwrap()
 }
 
-/// A served command, and what it prints behind its address.
-async fn served(mut command: Command) -> (Child, String, Lines<impl AsyncBufRead + Unpin>) {
+/// Starts a server and returns its process, its address and its remaining stdout.
+async fn start_server(mut command: Command) -> (Child, String, Lines<impl AsyncBufRead + Unpin>) {
     let mut child = command.spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let address = line(&mut lines).await;
+    let address = next_line(&mut lines).await;
     (child, address, lines)
 }
 
@@ -50,67 +51,67 @@ async fn stop(mut child: Child) -> ExitStatus {
         .status()
         .await;
     assert!(sent.unwrap().success());
-    soon(child.wait()).await.unwrap()
+    with_timeout(child.wait()).await.unwrap()
 }
 
-async fn ended(mut command: Command) -> Output {
-    soon(command.output()).await.unwrap()
+async fn run(mut command: Command) -> Output {
+    with_timeout(command.output()).await.unwrap()
 }
 
-fn full() -> File {
+fn dev_full() -> File {
     File::options().write(true).open("/dev/full").unwrap()
 }
 
-/// What a command says beside its payload may be lost, and nothing else with it.
 #[tokio::test]
-async fn a_stderr_that_takes_nothing_changes_no_outcome() {
-    let mut sink = after(":");
+async fn unwritable_stderr_does_not_change_the_outcome() {
+    let mut sink = weida_after(":");
     sink.args(["-v", "serve", "--sink", "weida://127.0.0.1:0/jobs"]);
-    sink.stderr(full());
-    let (sink, address, mut printed) = served(sink).await;
+    sink.stderr(dev_full());
+    let (sink, address, mut printed) = start_server(sink).await;
     for body in ["one", "two"] {
         let path = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&path, body).unwrap();
-        let mut send = after(":");
+        let mut send = weida_after(":");
         send.args(["-v", "send", "--topic", "t", &address]);
-        send.arg(path.path()).stderr(full());
-        assert_eq!(ended(send).await.status.code(), Some(0));
-        assert_eq!(line(&mut printed).await, body);
+        send.arg(path.path()).stderr(dev_full());
+        assert_eq!(run(send).await.status.code(), Some(0));
+        assert_eq!(next_line(&mut printed).await, body);
     }
-    let mut wrong = after(":");
-    wrong.args(["send", "weida://localhost:1/x"]).stderr(full());
-    assert_eq!(ended(wrong).await.status.code(), Some(2));
+    let mut invalid = weida_after(":");
+    invalid
+        .args(["send", "weida://localhost:1/x"])
+        .stderr(dev_full());
+    assert_eq!(run(invalid).await.status.code(), Some(2));
     assert_eq!(stop(sink).await.code(), Some(0));
 }
 
-fn echo(first: &str, key: &Path) -> Command {
-    let mut command = after(first);
+fn echo(setup: &str, key: &Path) -> Command {
+    let mut command = weida_after(setup);
     command.args(["serve", "--echo", "--identity"]).arg(key);
     command.arg("weida://127.0.0.1:0/echo");
     command
 }
 
-/// A disk that is full and a kill in the middle of a write leave no half key behind that every later start would refuse.
+/// Neither a full disk nor being killed during the write leaves a partial key file.
 #[tokio::test]
-async fn an_identity_file_is_there_whole_or_not_at_all() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("key.pem");
-    let output = ended(echo("trap '' XFSZ; ulimit -f 0", &key)).await;
+async fn identity_file_is_written_atomically() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("key.pem");
+    let output = run(echo("trap '' XFSZ; ulimit -f 0", &key)).await;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0);
-    // The signal kills in the middle of the write.
-    let output = ended(echo("ulimit -c 0; ulimit -f 0", &key)).await;
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
+    // SIGXFSZ kills the process during the write.
+    let output = run(echo("ulimit -c 0; ulimit -f 0", &key)).await;
     assert_eq!(output.status.code(), None, "{output:?}");
     assert!(!key.exists());
-    let (child, _, _) = served(echo(":", &key)).await;
+    let (child, _, _) = start_server(echo(":", &key)).await;
     assert_eq!(stop(child).await.code(), Some(0));
 }
 
-/// Commands that start at the same time with an identity that is not there yet all get the same one.
 #[tokio::test]
-async fn an_identity_is_made_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("key.pem");
+async fn concurrent_commands_create_one_identity() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("key.pem");
     let mut children = Vec::new();
     for _ in 0..6 {
         children.push(echo(":", &key).spawn().unwrap());
@@ -118,62 +119,65 @@ async fn an_identity_is_made_once() {
     let mut keys = Vec::new();
     for child in &mut children {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let address = line(&mut lines).await;
+        let address = next_line(&mut lines).await;
         keys.push(address.split_once('@').unwrap().0.to_owned());
     }
     keys.dedup();
     assert_eq!(keys.len(), 1, "{keys:?}");
-    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
 }
 
-/// What a client of a socket had a receipt for before it left arrives, although the server had no descriptor for it then.
-/// `[wire 20.4]`
+/// Messages with a receipt arrive even if the client exits while the server is out of file
+/// descriptors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shortage_of_descriptors_loses_nothing_that_had_a_receipt() {
+async fn descriptor_exhaustion_loses_no_receipted_messages() {
     const SENT: usize = 20;
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("s");
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("s");
     let encoded = socket.to_str().unwrap().replace('/', "%2F");
     let url = format!("weida+unix://{encoded}/jobs");
-    let mut sink = after("ulimit -n 64");
+    let mut sink = weida_after("ulimit -n 64");
     sink.args(["serve", "--sink", &url]);
-    let (mut sink, _, mut printed) = served(sink).await;
-    let mut said = BufReader::new(sink.stderr.take().unwrap()).lines();
+    let (mut sink, _, mut printed) = start_server(sink).await;
+    let mut diagnostics = BufReader::new(sink.stderr.take().unwrap()).lines();
 
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let pusher = runtime.pusher(ClientTls::new(Trust::by_address()));
-    soon(pusher.connect(&url)).await.unwrap();
-    // More of them than the server may have; they say nothing.
-    let silent: Vec<_> = (0..80).map(|_| UnixStream::connect(&socket)).collect();
-    while !line(&mut said).await.contains("failed to accept") {}
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    // Idle connections exhaust the server's file descriptors.
+    let idle: Vec<_> = (0..80).map(|_| UnixStream::connect(&socket)).collect();
+    while !next_line(&mut diagnostics)
+        .await
+        .contains("failed to accept")
+    {}
     for n in 0..SENT {
         let delivered = async {
             let mut transfer = pusher.open(TransferMeta::default()).await?;
             transfer.write_all(n.to_string().as_bytes()).await?;
             transfer.finish()?.delivered().await
         };
-        soon(delivered).await.unwrap();
+        with_timeout(delivered).await.unwrap();
     }
     drop(pusher);
-    soon(runtime.shutdown()).await;
-    // Nothing shows that the server has heard of it: it has nothing to show it with.
+    with_timeout(runtime.shutdown()).await;
+    // Give the server time to notice the disconnect, which is not observable from outside.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    drop(silent);
-    let mut seen: Vec<usize> = Vec::new();
+    drop(idle);
+    let mut received: Vec<usize> = Vec::new();
     for _ in 0..SENT {
-        seen.push(line(&mut printed).await.parse().unwrap());
+        received.push(next_line(&mut printed).await.parse().unwrap());
     }
-    seen.sort_unstable();
-    assert_eq!(seen, (0..SENT).collect::<Vec<_>>());
+    received.sort_unstable();
+    assert_eq!(received, (0..SENT).collect::<Vec<_>>());
     assert_eq!(stop(sink).await.code(), Some(0));
 }
 
-/// Another process that takes over the path of a socket is another peer. What is sent then goes to it once it was met as such, and
-/// nothing falls between the two. `[wire 20.1]`
+/// A process that takes over a socket path is a new peer. The client connects to it without losing
+/// a message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wire_20_1_who_takes_over_a_socket_is_met_anew() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("s");
+async fn client_reconnects_when_another_process_takes_the_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("s");
     let encoded = socket.to_str().unwrap().replace('/', "%2F");
     let url = format!("weida+unix://{encoded}/jobs");
     let first = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -183,17 +187,17 @@ async fn wire_20_1_who_takes_over_a_socket_is_met_anew() {
 
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let pusher = runtime.pusher(ClientTls::new(Trust::by_address()));
-    soon(pusher.connect(&url)).await.unwrap();
-    soon(pusher.send(b"one")).await.unwrap();
-    let arrived = soon(puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"one"[..]);
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    with_timeout(pusher.send(b"one")).await.unwrap();
+    let incoming = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"one"[..]);
 
-    // The first one lives on, with its connections; the path is somebody else's.
-    std::fs::rename(&socket, folder.path().join("old")).unwrap();
-    let mut sink = after(":");
+    // The first server keeps running, but another process now owns the path.
+    std::fs::rename(&socket, dir.path().join("old")).unwrap();
+    let mut sink = weida_after(":");
     sink.args(["serve", "--sink", &url]);
-    let (sink, _, mut printed) = served(sink).await;
-    soon(pusher.send(b"two")).await.unwrap();
-    assert_eq!(line(&mut printed).await, "two");
+    let (sink, _, mut printed) = start_server(sink).await;
+    with_timeout(pusher.send(b"two")).await.unwrap();
+    assert_eq!(next_line(&mut printed).await, "two");
     assert_eq!(stop(sink).await.code(), Some(0));
 }

@@ -1,4 +1,5 @@
-//! `weida pair`, `weida survey`, `weida dish` and `weida serve --pair|--survey|--bus|--radio` from outside.
+//! End-to-end tests of `weida pair`, `weida survey`, `weida dish` and the matching `weida serve`
+//! modes.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -10,10 +11,10 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what)
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future)
         .await
         .expect("took too long")
 }
@@ -29,15 +30,15 @@ fn weida(arguments: &[&str]) -> Command {
     command
 }
 
-/// A command that runs, its stdin open.
-struct Running {
+/// A running command with piped standard streams.
+struct CliProcess {
     child: Child,
     stdin: Option<ChildStdin>,
     stdout: Lines<BufReader<ChildStdout>>,
     stderr: Lines<BufReader<ChildStderr>>,
 }
 
-impl Running {
+impl CliProcess {
     fn start(arguments: &[&str]) -> Self {
         let mut child = weida(arguments).spawn().unwrap();
         Self {
@@ -48,31 +49,34 @@ impl Running {
         }
     }
 
-    /// `weida serve`, and the address it printed.
+    /// Starts `weida serve` and returns it with the address that it printed.
     async fn serve(arguments: &[&str], url: &str) -> (Self, String) {
         let mut all = vec!["serve"];
         all.extend_from_slice(arguments);
         all.push(url);
-        let mut running = Self::start(&all);
-        let address = running.printed().await;
-        (running, address)
+        let mut process = Self::start(&all);
+        let address = process.read_line().await;
+        (process, address)
     }
 
-    async fn say(&mut self, line: &str) {
+    async fn write_line(&mut self, line: &str) {
         let stdin = self.stdin.as_mut().unwrap();
         stdin.write_all(line.as_bytes()).await.unwrap();
         stdin.write_all(b"\n").await.unwrap();
         stdin.flush().await.unwrap();
     }
 
-    async fn printed(&mut self) -> String {
-        soon(self.stdout.next_line()).await.unwrap().unwrap()
+    async fn read_line(&mut self) -> String {
+        with_timeout(self.stdout.next_line())
+            .await
+            .unwrap()
+            .unwrap()
     }
 
-    /// Reads diagnostics until one contains `text`.
-    async fn tells(&mut self, text: &str) {
+    /// Reads stderr until a line contains `text`.
+    async fn wait_for_stderr(&mut self, text: &str) {
         loop {
-            let line = soon(self.stderr.next_line()).await.unwrap();
+            let line = with_timeout(self.stderr.next_line()).await.unwrap();
             if line.expect("the process is still running").contains(text) {
                 return;
             }
@@ -85,14 +89,14 @@ async fn run(arguments: &[&str], stdin: &[u8]) -> Output {
     file.write_all(stdin).unwrap();
     std::io::Seek::rewind(&mut file).unwrap();
     let child = weida(arguments).stdin(file).spawn().unwrap();
-    soon(child.wait_with_output()).await.unwrap()
+    with_timeout(child.wait_with_output()).await.unwrap()
 }
 
-fn text(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn on_a_socket(dir: &Path, name: &str, path: &str) -> String {
+fn unix_url(dir: &Path, name: &str, path: &str) -> String {
     let socket = dir.join(name);
     format!(
         "weida+unix://{}{path}",
@@ -100,104 +104,111 @@ fn on_a_socket(dir: &Path, name: &str, path: &str) -> String {
     )
 }
 
-const ANY: &str = "weida://127.0.0.1:0/x";
+const ANY_PORT_URL: &str = "weida://127.0.0.1:0/x";
 
 #[tokio::test]
-async fn a_pair_talks_both_ways_between_shells() {
+async fn pair_exchanges_lines_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
-    for url in [ANY, &on_a_socket(dir.path(), "w.sock", "/x")] {
-        let (mut bound, address) = Running::serve(&["--pair"], url).await;
-        let mut dialling = Running::start(&["pair", "--count", "21", &address]);
-        dialling.say("hello").await;
-        assert_eq!(bound.printed().await, "hello");
+    for url in [ANY_PORT_URL, &unix_url(dir.path(), "w.sock", "/x")] {
+        let (mut server, address) = CliProcess::serve(&["--pair"], url).await;
+        let mut client = CliProcess::start(&["pair", "--count", "21", &address]);
+        client.write_line("hello").await;
+        assert_eq!(server.read_line().await, "hello");
         for n in 0..20 {
-            bound.say(&format!("line {n}")).await;
-            assert_eq!(dialling.printed().await, format!("line {n}"));
+            server.write_line(&format!("line {n}")).await;
+            assert_eq!(client.read_line().await, format!("line {n}"));
         }
-        dialling.say("").await;
-        assert_eq!(bound.printed().await, "", "an empty line is a message");
-        // The end of stdin ends nothing.
-        dialling.stdin = None;
-        bound.say("last").await;
-        assert_eq!(dialling.printed().await, "last");
-        // With a count it ends by itself, and makes room for the next one.
-        let ended = soon(dialling.child.wait()).await.unwrap();
-        assert_eq!(ended.code(), Some(0));
+        client.write_line("").await;
+        assert_eq!(server.read_line().await, "", "an empty line is a message");
+        // The command keeps receiving after stdin is closed.
+        client.stdin = None;
+        server.write_line("last").await;
+        assert_eq!(client.read_line().await, "last");
+        // With `--count` the client exits, which frees the pair for the next one.
+        let status = with_timeout(client.child.wait()).await.unwrap();
+        assert_eq!(status.code(), Some(0));
         let arguments = ["pair", "--count", "1", "--framing", "nul", &address];
         let (output, ()) = tokio::join!(run(&arguments, b"me\n"), async {
             loop {
-                // The one before may not be known to be gone yet.
-                bound.say("you").await;
+                // The server may not have noticed yet that the previous client is gone.
+                server.write_line("you").await;
                 if let Ok(line) =
-                    tokio::time::timeout(Duration::from_millis(50), bound.stdout.next_line()).await
+                    tokio::time::timeout(Duration::from_millis(50), server.stdout.next_line()).await
                 {
                     assert_eq!(line.unwrap().unwrap(), "me");
-                    bound.say("you").await;
+                    server.write_line("you").await;
                     return;
                 }
             }
         });
-        assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
         assert_eq!(output.stdout, b"you\0");
     }
 }
 
 #[tokio::test]
-async fn a_survey_prints_what_comes_in_time() {
+async fn survey_prints_replies_before_the_deadline() {
     let dir = tempfile::tempdir().unwrap();
     for (first, second) in [
-        (ANY.to_owned(), ANY.to_owned()),
+        (ANY_PORT_URL.to_owned(), ANY_PORT_URL.to_owned()),
         (
-            on_a_socket(dir.path(), "a", "/s"),
-            on_a_socket(dir.path(), "b", "/s"),
+            unix_url(dir.path(), "a", "/s"),
+            unix_url(dir.path(), "b", "/s"),
         ),
     ] {
-        let (mut one, a) = Running::serve(&["--survey"], &first).await;
-        one.say("up 3 days").await;
+        let (mut one, a) = CliProcess::serve(&["--survey"], &first).await;
+        one.write_line("up 3 days").await;
         one.stdin = None;
-        let (mut two, b) = Running::serve(&["--survey"], &second).await;
-        // Its stdin stays open, so that it has no answer yet.
+        let (mut two, b) = CliProcess::serve(&["--survey"], &second).await;
+        // This respondent's stdin stays open, so it cannot reply yet.
         let arguments = ["survey", "--deadline", "2000", "--framing", "raw", &a, &b];
         let output = run(&arguments, b"uptime?").await;
-        assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
         assert_eq!(output.stdout, b"up 3 days\n");
         assert!(
-            text(&output).contains("1 of 2 answered"),
+            stderr(&output).contains("1 of 2 answered"),
             "{}",
-            text(&output)
+            stderr(&output)
         );
-        assert_eq!(one.printed().await, "uptime?");
-        two.say("up 5 days").await;
+        assert_eq!(one.read_line().await, "uptime?");
+        two.write_line("up 5 days").await;
         two.stdin = None;
         let arguments = ["survey", "--deadline", "20000", "--json", &b];
         let output = run(&arguments, b"again?").await;
-        assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
         assert_eq!(output.stdout, b"up 5 days\n\n");
-        let said: serde_json::Value =
-            serde_json::from_str(text(&output).lines().last().unwrap()).unwrap();
-        assert_eq!((&said["asked"], &said["answers"]), (&1.into(), &1.into()));
-        // A respondent is a replier to whoever asks it alone.
+        let summary: serde_json::Value =
+            serde_json::from_str(stderr(&output).lines().last().unwrap()).unwrap();
+        assert_eq!(
+            (&summary["asked"], &summary["answers"]),
+            (&1.into(), &1.into())
+        );
+        // A respondent also serves plain requests.
         let output = run(&["request", &a], b"alone?").await;
-        assert_eq!(output.stdout, b"up 3 days\n", "{}", text(&output));
+        assert_eq!(output.stdout, b"up 3 days\n", "{}", stderr(&output));
     }
 }
 
 #[tokio::test]
-async fn cli_1_exit_5_for_a_survey_that_nobody_answers() {
-    let (_silent, address) = Running::serve(&["--survey"], ANY).await;
+async fn survey_without_replies_exits_5() {
+    let (_silent, address) = CliProcess::serve(&["--survey"], ANY_PORT_URL).await;
     let output = run(&["survey", "--deadline", "200", &address], b"?").await;
-    assert_eq!(output.status.code(), Some(5), "{}", text(&output));
-    let (_puller, address) = Running::serve(&["--sink"], ANY).await;
+    assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
+    let (_puller, address) = CliProcess::serve(&["--sink"], ANY_PORT_URL).await;
     let output = run(&["survey", &address], b"?").await;
-    assert_eq!(output.status.code(), Some(5), "{}", text(&output));
-    assert!(text(&output).contains("no answer: "), "{}", text(&output));
+    assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("no answer: "),
+        "{}",
+        stderr(&output)
+    );
 }
 
-/// Each joins the others in whatever order they come up.
+/// Members can start in any order.
 #[tokio::test]
-async fn members_of_a_bus_hear_each_other() {
+async fn bus_members_receive_each_others_messages() {
     let dir = tempfile::tempdir().unwrap();
-    let urls = ["a", "b", "c"].map(|name| on_a_socket(dir.path(), name, "/bus"));
+    let urls = ["a", "b", "c"].map(|name| unix_url(dir.path(), name, "/bus"));
     let mut members = Vec::new();
     for (n, url) in urls.iter().enumerate() {
         let mut arguments = vec!["--bus"];
@@ -206,59 +217,65 @@ async fn members_of_a_bus_hear_each_other() {
                 arguments.extend(["--join", other]);
             }
         }
-        members.push(Running::serve(&arguments, url).await.0);
+        members.push(CliProcess::serve(&arguments, url).await.0);
     }
     for member in &mut members {
-        member.tells("joined ").await;
-        member.tells("joined ").await;
+        member.wait_for_stderr("joined ").await;
+        member.wait_for_stderr("joined ").await;
     }
     for n in 0..3 {
         let line = format!("from {n}");
-        members[n].say(&line).await;
-        members[n].tells("sent to 2").await;
+        members[n].write_line(&line).await;
+        members[n].wait_for_stderr("sent to 2").await;
         for (m, other) in members.iter_mut().enumerate() {
             if m != n {
                 assert_eq!(
-                    other.printed().await,
+                    other.read_line().await,
                     line,
                     "a member does not receive its own messages"
                 );
             }
         }
     }
-    // Over QUIC the address of a member says its key.
-    let (mut first, a) = Running::serve(&["--bus"], ANY).await;
-    let (mut second, _) = Running::serve(&["--bus", "--join", &a], ANY).await;
-    second.tells("joined ").await;
-    second.say("hello").await;
-    assert_eq!(first.printed().await, "hello");
+    // Over QUIC, a member's address must contain its fingerprint.
+    let (mut first, a) = CliProcess::serve(&["--bus"], ANY_PORT_URL).await;
+    let (mut second, _) = CliProcess::serve(&["--bus", "--join", &a], ANY_PORT_URL).await;
+    second.wait_for_stderr("joined ").await;
+    second.write_line("hello").await;
+    assert_eq!(first.read_line().await, "hello");
     let output = run(
-        &["serve", "--bus", "--join", "weida://127.0.0.1:1/x", ANY],
+        &[
+            "serve",
+            "--bus",
+            "--join",
+            "weida://127.0.0.1:1/x",
+            ANY_PORT_URL,
+        ],
         b"",
     )
     .await;
-    assert_eq!(output.status.code(), Some(2), "{}", text(&output));
-    let output = run(&["serve", "--sink", "--join", &a, ANY], b"").await;
-    assert_eq!(output.status.code(), Some(2), "{}", text(&output));
+    assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
+    let output = run(&["serve", "--sink", "--join", &a, ANY_PORT_URL], b"").await;
+    assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     first.child.kill().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_dish_prints_the_newest_of_what_it_joined() {
+async fn dish_prints_matching_segments() {
     let options = ["--radio", "--wait-subscribers", "1"];
-    let (mut radio, url) = Running::serve(&options, "weida://127.0.0.1:0/r").await;
-    let mut dish = Running::start(&["dish", "--filter", "a.*", "--max-age", "60000", &url]);
-    radio.say("a.b first").await;
-    radio.tells("segment 0 to 1").await;
-    assert_eq!(dish.printed().await, "first");
-    dish.tells("a.b 0").await;
-    radio.say("c unmatched").await;
-    radio.tells("segment 0 to 0").await;
-    radio.say("a.b second").await;
-    assert_eq!(dish.printed().await, "second");
-    dish.tells("a.b 1").await;
-    for wrong in [["--filter", "a*"], ["--max-layer", "16"]] {
-        let output = run(&["dish", wrong[0], wrong[1], &url], b"").await;
-        assert_eq!(output.status.code(), Some(2), "{}", text(&output));
+    let (mut radio, url) = CliProcess::serve(&options, "weida://127.0.0.1:0/r").await;
+    let mut dish = CliProcess::start(&["dish", "--filter", "a.*", "--max-age", "60000", &url]);
+    radio.write_line("a.b first").await;
+    radio.wait_for_stderr("segment 0 to 1").await;
+    assert_eq!(dish.read_line().await, "first");
+    dish.wait_for_stderr("a.b 0").await;
+    radio.write_line("c unmatched").await;
+    radio.wait_for_stderr("segment 0 to 0").await;
+    radio.write_line("a.b second").await;
+    assert_eq!(dish.read_line().await, "second");
+    dish.wait_for_stderr("a.b 1").await;
+    for invalid in [["--filter", "a*"], ["--max-layer", "16"]] {
+        let output = run(&["dish", invalid[0], invalid[1], &url], b"").await;
+        assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     }
 }

@@ -1,4 +1,5 @@
-//! What the `weida` command tells scripts, and people at a terminal: `--json`, the progress bar, the code of a missing reply.
+//! Tests of the `weida` command's output: `--json`, the progress bar, and the exit code for a
+//! missing reply.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -11,11 +12,11 @@ use weida::{
     Acknowledgement, Binding, Identity, Listener, Runtime, RuntimeConfig, ServerTls, TransferMeta,
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    let what = tokio::time::timeout(PATIENCE, what).await;
-    what.expect("took too long")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    let future = tokio::time::timeout(TEST_TIMEOUT, future).await;
+    future.expect("took too long")
 }
 
 fn command(program: &str, arguments: &[&str]) -> Command {
@@ -31,29 +32,31 @@ fn command(program: &str, arguments: &[&str]) -> Command {
 
 async fn weida(arguments: &[&str]) -> Output {
     let child = command(env!("CARGO_BIN_EXE_weida"), arguments).spawn();
-    soon(child.unwrap().wait_with_output()).await.unwrap()
+    with_timeout(child.unwrap().wait_with_output())
+        .await
+        .unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The one line there is, as JSON.
-fn told(bytes: &[u8]) -> Value {
+/// Parses `bytes`, which must be a single line of JSON.
+fn parse_json_line(bytes: &[u8]) -> Value {
     let text = text(bytes);
     assert_eq!(text.lines().count(), 1, "{text}");
     serde_json::from_str(&text).unwrap()
 }
 
-/// The other side of the command, in this process.
-struct Peer {
+/// An in-process server for the command to connect to.
+struct Server {
     runtime: Runtime,
     listener: Listener,
     binding: Binding,
     fingerprint: String,
 }
 
-impl Peer {
+impl Server {
     async fn start() -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
@@ -75,7 +78,7 @@ impl Peer {
     }
 }
 
-/// A file of so many bytes.
+/// Creates a temporary file of `bytes` bytes.
 fn file(bytes: usize) -> (tempfile::NamedTempFile, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), vec![b'x'; bytes]).unwrap();
@@ -83,85 +86,84 @@ fn file(bytes: usize) -> (tempfile::NamedTempFile, String) {
     (file, path)
 }
 
-/// One line of JSON on stderr: stdout is for payload.
 #[tokio::test]
-async fn send_tells_its_receipt_as_json() {
-    let peer = Peer::start().await;
-    let puller = peer.listener.puller("/jobs").unwrap();
+async fn send_prints_json_receipt_to_stderr() {
+    let server = Server::start().await;
+    let puller = server.listener.puller("/jobs").unwrap();
     let (_file, path) = file(5);
-    let output = weida(&["send", "--json", &peer.url("/jobs"), &path]).await;
+    let output = weida(&["send", "--json", &server.url("/jobs"), &path]).await;
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     assert_eq!(
-        told(&output.stderr),
+        parse_json_line(&output.stderr),
         json!({ "schema": 1, "receipt": true, "bytes": 5 })
     );
     assert!(output.stdout.is_empty());
-    let body = soon(puller.recv()).await.unwrap().collect(16).await;
+    let body = with_timeout(puller.recv()).await.unwrap().collect(16).await;
     assert_eq!(body.unwrap(), b"xxxxx");
 }
 
-/// With `--wait` the exit code says whether the level was reported of the whole payload.
+/// With `--wait`, the command succeeds only if the level is reported for the whole payload.
 #[tokio::test]
 async fn send_waits_for_a_report() {
-    let peer = Peer::start().await;
-    let puller = peer.listener.puller("/jobs").unwrap();
+    let server = Server::start().await;
+    let puller = server.listener.puller("/jobs").unwrap();
     let (_file, path) = file(5);
-    let url = peer.url("/jobs");
+    let url = server.url("/jobs");
     let arguments = ["send", "--json", "--wait", "accepted", &url, &path];
     for (offset, code) in [(5, 0), (4, 1)] {
-        let taking = async {
-            let transfer = soon(puller.recv()).await.unwrap();
+        let receiving = async {
+            let transfer = with_timeout(puller.recv()).await.unwrap();
             let mut reporter = transfer.reporter().unwrap();
             assert_eq!(transfer.collect(16).await.unwrap(), b"xxxxx");
             let accepted = Acknowledgement::Accepted.into();
             reporter.report(accepted, offset).await.unwrap();
-            // The command may have heard enough and be gone.
+            // The command may already have exited.
             drop(reporter.finish().await);
         };
-        let (output, ()) = tokio::join!(weida(&arguments), taking);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{said}");
+        let (output, ()) = tokio::join!(weida(&arguments), receiving);
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{stderr}");
         if code == 0 {
             let line = json!({ "schema": 1, "receipt": true, "bytes": 5, "reported": "accepted" });
-            assert_eq!(told(&output.stderr), line);
+            assert_eq!(parse_json_line(&output.stderr), line);
         } else {
-            assert!(said.contains("not confirmed as accepted"), "{said}");
+            assert!(stderr.contains("not confirmed as accepted"), "{stderr}");
         }
     }
 }
 
 #[tokio::test]
-async fn request_tells_its_reply_as_json_beside_the_payload() {
-    let peer = Peer::start().await;
-    let replier = peer.listener.replier("/ask").unwrap();
-    let url = peer.url("/ask");
-    let answering = async {
-        let mut request = soon(replier.accept()).await.unwrap();
-        // Unread, it would not count as delivered.
-        drop(soon(request.body().read_capped(64)).await.unwrap());
+async fn request_prints_json_summary_to_stderr() {
+    let server = Server::start().await;
+    let replier = server.listener.replier("/ask").unwrap();
+    let url = server.url("/ask");
+    let replying = async {
+        let mut request = with_timeout(replier.accept()).await.unwrap();
+        // Read the body, since an unread request is rejected.
+        drop(with_timeout(request.body().read_capped(64)).await.unwrap());
         let mut reply = request.reply(TransferMeta::default()).await.unwrap();
         reply.write_all(b"forty-two").await.unwrap();
-        // The command may be gone before its receipt for the last bytes is.
+        // The command may exit before acknowledging the last bytes.
         drop(reply.finish().unwrap().delivered().await);
     };
     let arguments = ["request", "--json", &url];
-    let (output, ()) = tokio::join!(weida(&arguments), answering);
+    let (output, ()) = tokio::join!(weida(&arguments), replying);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     assert_eq!(
-        told(&output.stderr),
+        parse_json_line(&output.stderr),
         json!({ "schema": 1, "reply": true, "bytes": 9 })
     );
     assert_eq!(text(&output.stdout), "forty-two");
 }
 
-/// Each message is a line; a payload that is no text is given as hexadecimal digits.
+/// A payload that is not UTF-8 is printed as hex.
 #[tokio::test]
 async fn sub_prints_messages_as_json_lines() {
-    let peer = Peer::start().await;
-    let publisher = peer.listener.publisher("/md").unwrap();
-    let url = peer.url("/md");
+    let server = Server::start().await;
+    let publisher = server.listener.publisher("/md").unwrap();
+    let url = server.url("/md");
     let publishing = async {
-        soon(async {
+        with_timeout(async {
             while publisher.subscriber_count() == 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -180,7 +182,7 @@ async fn sub_prints_messages_as_json_lines() {
     let line = |topic: &str, bytes: usize, key: &str, payload: &str| {
         json!({
             "schema": 1, "topic": topic, "bytes": bytes, "content_type": null,
-            "peer": peer.fingerprint, key: payload,
+            "peer": server.fingerprint, key: payload,
         })
     };
     assert_eq!(
@@ -197,57 +199,57 @@ async fn sub_prints_messages_as_json_lines() {
     );
 }
 
-/// A replier that took the request and lets it go is exit code 5, and the sentence says what is known.
 #[tokio::test]
-async fn cli_1_exit_5_when_no_reply_comes() {
-    let peer = Peer::start().await;
-    let replier = peer.listener.replier("/ask").unwrap();
-    let url = peer.url("/ask");
-    let silent = async { drop(soon(replier.accept()).await.unwrap()) };
+async fn dropped_request_exits_5() {
+    let server = Server::start().await;
+    let replier = server.listener.replier("/ask").unwrap();
+    let url = server.url("/ask");
+    let dropping = async { drop(with_timeout(replier.accept()).await.unwrap()) };
     let arguments = ["request", &url];
-    let (output, ()) = tokio::join!(weida(&arguments), silent);
+    let (output, ()) = tokio::join!(weida(&arguments), dropping);
     assert_eq!(output.status.code(), Some(5), "{}", text(&output.stderr));
     assert!(output.stdout.is_empty());
     assert!(!output.stderr.is_empty(), "an error message is printed");
 }
 
-/// `send` at a pseudo-terminal: the code and everything that stood there.
-async fn at_a_terminal(url: &str, path: &str) -> (Option<i32>, String) {
+/// Runs `send` on a pseudo-terminal and returns its exit code and output.
+async fn send_on_terminal(url: &str, path: &str) -> (Option<i32>, String) {
     let line = format!("{} send '{url}' {path}", env!("CARGO_BIN_EXE_weida"));
     let child = command("script", &["-qec", &line, "/dev/null"])
         .env("TERM", "xterm")
         .spawn();
-    let output = soon(child.unwrap().wait_with_output()).await.unwrap();
+    let output = with_timeout(child.unwrap().wait_with_output())
+        .await
+        .unwrap();
     (output.status.code(), text(&output.stdout))
 }
 
-/// Who waits for a large body at a terminal sees how far it is; scripts and short waits get the result alone.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_body_shows_its_progress_at_a_terminal_only() {
+async fn progress_bar_appears_only_for_large_bodies_on_a_terminal() {
     const LARGE: usize = 48 << 20;
-    let peer = Peer::start().await;
-    let puller = peer.listener.puller("/jobs").unwrap();
-    let mut taking = tokio::task::JoinSet::new();
-    taking.spawn(async move {
+    let server = Server::start().await;
+    let puller = server.listener.puller("/jobs").unwrap();
+    let mut receiving = tokio::task::JoinSet::new();
+    receiving.spawn(async move {
         while let Ok(transfer) = puller.recv().await {
             transfer.collect(LARGE).await.unwrap();
         }
     });
-    let url = peer.url("/jobs");
+    let url = server.url("/jobs");
     let (_large, large) = file(LARGE);
     let (_small, small) = file(1000);
 
-    let (code, shown) = at_a_terminal(&url, &large).await;
-    assert_eq!(code, Some(0), "{shown}");
-    assert!(shown.contains("/48.00 MiB "), "{shown}");
-    assert!(shown.contains("MiB/s"), "{shown}");
-    let (_, last) = shown.rsplit_once('\u{1b}').unwrap();
+    let (code, screen) = send_on_terminal(&url, &large).await;
+    assert_eq!(code, Some(0), "{screen}");
+    assert!(screen.contains("/48.00 MiB "), "{screen}");
+    assert!(screen.contains("MiB/s"), "{screen}");
+    let (_, last) = screen.rsplit_once('\u{1b}').unwrap();
     assert!(last.contains("receipt: "), "the bar is gone: {last:?}");
 
-    let (code, shown) = at_a_terminal(&url, &small).await;
-    assert_eq!(code, Some(0), "{shown}");
+    let (code, screen) = send_on_terminal(&url, &small).await;
+    assert_eq!(code, Some(0), "{screen}");
     assert_eq!(
-        shown.trim_end(),
+        screen.trim_end(),
         "receipt: the peer's transport holds 1000 bytes"
     );
     let output = weida(&["send", &url, &large]).await;
@@ -255,5 +257,5 @@ async fn a_large_body_shows_its_progress_at_a_terminal_only() {
         text(&output.stderr).trim_end(),
         format!("receipt: the peer's transport holds {LARGE} bytes")
     );
-    drop(peer.runtime);
+    drop(server.runtime);
 }

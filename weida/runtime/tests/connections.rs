@@ -1,4 +1,4 @@
-//! Dialling, pooling, caps and liveness. `[weida 3, 5, 6]`, `[weida S8]`
+//! Tests of connection setup, pooling, limits and idle timeouts.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -10,33 +10,33 @@ use std::time::Duration;
 
 use common::raw::{HELLO, RawClient, RawServer, close_code, send_uni};
 use common::relay::Relay;
-use common::{Server, client, eventually, soon, stays_pending};
+use common::{Server, client, eventually, stays_pending, with_timeout};
 use weida::{
     ClientTls, ClientTrust, Discovery, Error, Exec, Identity, IdentitySource, Limits, LossCause,
     PeerEvent, PeerIdentity, Resolved, Resolver, Runtime, RuntimeConfig, ServerTls, SharedResolver,
     TransferMeta, Trust, TrustSource,
 };
 
-/// AD-8: the transport is part of the address; nothing falls back.
 #[tokio::test]
-async fn ad_8_nothing_falls_back_to_another_transport() {
+async fn transports_do_not_fall_back() {
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    let error = soon(peer.connect("weida+pipe://name/x")).await.unwrap_err();
+    let error = with_timeout(peer.connect("weida+pipe://name/x"))
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::InvalidAddress(_)), "{error}");
     for url in [
         "weida+unix://%2Fnowhere%2Fw.sock/x",
         "weida+inproc://nobody-binds-this/x",
     ] {
-        let error = soon(peer.connect(url)).await.unwrap_err();
+        let error = with_timeout(peer.connect(url)).await.unwrap_err();
         assert!(matches!(error, Error::Io(_)), "{url}: {error}");
     }
     assert_eq!(peer.peer_count(), 0);
 }
 
-/// AD-11: a portless address is a set, unless sets are off.
 #[tokio::test]
-async fn ad_11_a_portless_address_may_be_switched_off() {
+async fn single_discovery_rejects_addresses_without_port() {
     let config = RuntimeConfig {
         discovery: Discovery::Single,
         ..RuntimeConfig::default()
@@ -44,31 +44,31 @@ async fn ad_11_a_portless_address_may_be_switched_off() {
     let runtime = Runtime::new(config).unwrap();
     let fingerprint = Identity::generate().unwrap().fingerprint().unwrap();
     let peer = runtime.peer(Trust::by_address());
-    let error = soon(peer.connect(&format!("weida://{fingerprint}@localhost/x")))
+    let error = with_timeout(peer.connect(&format!("weida://{fingerprint}@localhost/x")))
         .await
         .unwrap_err();
     assert!(matches!(error, Error::InvalidAddress(_)), "{error}");
 }
 
 #[derive(Debug)]
-struct Table(Vec<SocketAddr>);
+struct StaticResolver(Vec<SocketAddr>);
 
-impl Resolver for Table {
+impl Resolver for StaticResolver {
     fn resolve<'a>(&'a self, _: &'a Exec, _: &'a str, _: Option<u16>, _: usize) -> Resolved<'a> {
         Box::pin(async { Ok(self.0.clone()) })
     }
 }
 
-/// AD-9 and AD-12: a silent first address costs the attempt timeout, not a
-/// handshake timeout; where a name points is the resolver's to say.
+/// An unresponsive first address delays the connection by the attempt timeout, not by the handshake
+/// timeout.
 #[tokio::test]
-async fn ad_9_ad_12_a_silent_first_address_is_passed_over() {
+async fn unresponsive_first_address_is_skipped() {
     let server = Server::start().await;
     let silent = tokio::net::UdpSocket::bind(common::loopback())
         .await
         .unwrap();
     let config = RuntimeConfig {
-        resolver: SharedResolver::new(Table(vec![
+        resolver: SharedResolver::new(StaticResolver(vec![
             silent.local_addr().unwrap(),
             server.binding.local_addr(),
         ])),
@@ -76,23 +76,22 @@ async fn ad_9_ad_12_a_silent_first_address_is_passed_over() {
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let url = format!("weida://{}@a.name.of.ours:1/x", server.fingerprint);
-    soon(peer.connect(&url)).await.unwrap();
-    let took = began.elapsed();
-    assert!(took >= Duration::from_millis(250), "{took:?}");
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    with_timeout(peer.connect(&url)).await.unwrap();
+    let elapsed = started.elapsed();
+    assert!(elapsed >= Duration::from_millis(250), "{elapsed:?}");
+    assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
 }
 
-/// ID-5: a wrong pin names the key that answered.
 #[tokio::test]
-async fn id_5_a_wrong_pin_is_untrusted_with_what_answered() {
+async fn wrong_pin_reports_the_presented_key() {
     let server = Server::start().await;
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    let stranger = Identity::generate().unwrap().fingerprint().unwrap();
-    let url = format!("weida://{stranger}@{}/x", server.binding.local_addr());
-    let error = soon(peer.connect(&url)).await.unwrap_err();
+    let other_key = Identity::generate().unwrap().fingerprint().unwrap();
+    let url = format!("weida://{other_key}@{}/x", server.binding.local_addr());
+    let error = with_timeout(peer.connect(&url)).await.unwrap_err();
     assert!(
         matches!(error, Error::Untrusted(fp) if fp == server.fingerprint),
         "{error}"
@@ -104,9 +103,8 @@ async fn id_5_a_wrong_pin_is_untrusted_with_what_answered() {
     );
 }
 
-/// 6.1 and S8-8: equal terms share a connection, different ones never do.
 #[tokio::test]
-async fn s8_8_only_equal_terms_share_a_connection() {
+async fn only_identical_tls_configs_share_a_connection() {
     let server = Server::start().await;
     let acceptor = server.listener.acceptor("/x").unwrap();
     let _other = server.listener.acceptor("/y").unwrap();
@@ -127,9 +125,9 @@ async fn s8_8_only_equal_terms_share_a_connection() {
     ];
     let mut ids = Vec::new();
     for (peer, url) in &peers {
-        soon(peer.connect(url)).await.unwrap();
+        with_timeout(peer.connect(url)).await.unwrap();
         peer.send(TransferMeta::default(), b"x").await.unwrap();
-        let weida::Incoming::Stream(stream) = soon(acceptor.accept()).await.unwrap() else {
+        let weida::Incoming::Stream(stream) = with_timeout(acceptor.accept()).await.unwrap() else {
             panic!("a one-way stream");
         };
         ids.push(stream.connection());
@@ -139,34 +137,33 @@ async fn s8_8_only_equal_terms_share_a_connection() {
     assert_eq!(distinct.len(), 4, "{ids:?}");
 }
 
-/// CN-4: two racing dials of one target end up on one connection.
 #[tokio::test]
-async fn cn_4_racing_dials_share_the_winner() {
+async fn concurrent_connects_share_one_connection() {
     let server = Server::start().await;
     let acceptor = server.listener.acceptor("/x").unwrap();
     let runtime = client();
     let peers: Vec<_> = (0..8).map(|_| runtime.peer(Trust::by_address())).collect();
     let url = server.url("/x");
     let dials = peers.iter().map(|peer| peer.connect(&url));
-    for dialled in soon(futures_util::future::join_all(dials)).await {
-        dialled.unwrap();
+    for result in with_timeout(futures_util::future::join_all(dials)).await {
+        result.unwrap();
     }
     let mut ids = std::collections::HashSet::new();
     for peer in &peers {
         peer.send(TransferMeta::default(), b"").await.unwrap();
-        if let weida::Incoming::Stream(stream) = soon(acceptor.accept()).await.unwrap() {
+        if let weida::Incoming::Stream(stream) = with_timeout(acceptor.accept()).await.unwrap() {
             ids.insert(stream.connection());
         }
     }
     assert_eq!(ids.len(), 1);
 }
 
-/// CN-3 and S8-10: a second connection of the same authority and terms must
-/// prove the key the live ones proved.
+/// A second connection with the same authority and TLS configuration must present the same key as
+/// the open ones.
 #[tokio::test]
-async fn cn_3_s8_10_another_key_behind_the_address_is_refused() {
+async fn different_key_for_the_same_authority_is_rejected() {
     let (one, two) = (Server::start().await, Server::start().await);
-    // A name whose meaning changes between dials: a balancer in one address.
+    // Simulates a load balancer: the name resolves to a different server each time.
     #[derive(Debug)]
     struct Balancer(std::sync::Mutex<Vec<SocketAddr>>);
     impl Resolver for Balancer {
@@ -181,35 +178,38 @@ async fn cn_3_s8_10_another_key_behind_the_address_is_refused() {
             Box::pin(async move { Ok(vec![next]) })
         }
     }
-    let turns = vec![
+    let addresses = vec![
         one.binding.local_addr(),
         two.binding.local_addr(),
         one.binding.local_addr(),
     ];
     let config = RuntimeConfig {
-        resolver: SharedResolver::new(Balancer(std::sync::Mutex::new(turns))),
+        resolver: SharedResolver::new(Balancer(std::sync::Mutex::new(addresses))),
         ..RuntimeConfig::default()
     };
     let runtime = Runtime::new(config).unwrap();
     let trust = Trust::pin(one.fingerprint).and_pin(two.fingerprint);
     let peer = runtime.peer(trust);
-    soon(peer.connect("weida://cluster:7443/a")).await.unwrap();
-    let error = soon(peer.connect("weida://cluster:7443/b"))
+    with_timeout(peer.connect("weida://cluster:7443/a"))
+        .await
+        .unwrap();
+    let error = with_timeout(peer.connect("weida://cluster:7443/b"))
         .await
         .unwrap_err();
     assert!(
         matches!(error, Error::Untrusted(fp) if fp == two.fingerprint),
         "{error}"
     );
-    // S8-9: the same key on a further path needs nothing but the proof.
-    soon(peer.connect("weida://cluster:7443/c")).await.unwrap();
+    // The first server's key is accepted for another path.
+    with_timeout(peer.connect("weida://cluster:7443/c"))
+        .await
+        .unwrap();
     assert_eq!(peer.peer_count(), 2);
 }
 
-/// CN-5: unused, a pooled connection closes after the linger; a redial inside
-/// it is the same connection.
+/// An unused pooled connection is reused during the linger period and closed after it.
 #[tokio::test]
-async fn cn_5_an_unused_connection_lingers_and_closes() {
+async fn unused_connection_closes_after_lingering() {
     let server = Server::start().await;
     let acceptor = server.listener.acceptor("/x").unwrap();
     let config = RuntimeConfig {
@@ -224,33 +224,32 @@ async fn cn_5_an_unused_connection_lingers_and_closes() {
     let url = server.url("/x");
     let connection_of = async |peer: &weida::Peer| {
         peer.send(TransferMeta::default(), b"").await.unwrap();
-        match soon(acceptor.accept()).await.unwrap() {
+        match with_timeout(acceptor.accept()).await.unwrap() {
             weida::Incoming::Stream(stream) => stream.connection(),
             other => panic!("{other:?}"),
         }
     };
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&url)).await.unwrap();
+    with_timeout(peer.connect(&url)).await.unwrap();
     let first = connection_of(&peer).await;
     assert!(peer.disconnect(&url));
-    soon(peer.connect(&url)).await.unwrap();
+    with_timeout(peer.connect(&url)).await.unwrap();
     assert_eq!(
         connection_of(&peer).await,
         first,
         "reused during the linger period"
     );
     drop(peer);
-    // Subscribed events end with their connection: a way to see it close.
+    // Wait for the linger period to expire.
     tokio::time::sleep(Duration::from_millis(2000)).await;
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&url)).await.unwrap();
+    with_timeout(peer.connect(&url)).await.unwrap();
     assert_ne!(connection_of(&peer).await, first, "closed after the linger");
 }
 
-/// CN-7: only the dialler pings; a binding with a short idle time loses a
-/// silent peer, and the cause is kept (CN-12).
+/// Only the client sends keep-alives, so a server with a shorter idle timeout drops an idle client.
 #[tokio::test]
-async fn cn_7_cn_12_the_smaller_idle_time_governs() {
+async fn smaller_idle_timeout_applies() {
     let config = RuntimeConfig {
         limits: Limits {
             idle_timeout: Duration::from_millis(500),
@@ -258,16 +257,16 @@ async fn cn_7_cn_12_the_smaller_idle_time_governs() {
         },
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     let mut events = peer.events();
-    let Some(PeerEvent::Lost { cause, .. }) = soon(events.recv()).await else {
+    let Some(PeerEvent::Lost { cause, .. }) = with_timeout(events.recv()).await else {
         panic!("lost");
     };
     assert_eq!(cause, LossCause::IdleTimeout);
-    // A dialler that pings often enough keeps it.
+    // A client with a short enough keep-alive interval stays connected.
     let config = RuntimeConfig {
         limits: Limits {
             keep_alive: Duration::from_millis(100),
@@ -275,35 +274,37 @@ async fn cn_7_cn_12_the_smaller_idle_time_governs() {
         },
         ..RuntimeConfig::default()
     };
-    let lively = Runtime::new(config).unwrap();
-    let peer = lively.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    let keep_alive_client = Runtime::new(config).unwrap();
+    let peer = keep_alive_client.peer(Trust::by_address());
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1200)).await;
     assert_eq!(peer.peer_count(), 1);
 }
 
-/// CN-8: past `max_connections` a dial is refused before any state exists.
 #[tokio::test]
-async fn cn_8_a_binding_refuses_past_its_cap() {
+async fn binding_rejects_connections_above_max_connections() {
     let config = RuntimeConfig {
         max_connections: 2,
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let addr = server.binding.local_addr();
-    let held = [
-        RawClient::greeted(addr).await,
-        RawClient::greeted(addr).await,
+    let open = [
+        RawClient::handshake(addr).await,
+        RawClient::handshake(addr).await,
     ];
-    let refused = soon(RawClient::dial(addr)).await.map(drop).unwrap_err();
-    let code = match refused {
+    let error = with_timeout(RawClient::dial(addr))
+        .await
+        .map(drop)
+        .unwrap_err();
+    let code = match error {
         quinn::ConnectionError::ConnectionClosed(close) => u64::from(close.error_code),
         other => panic!("{other}"),
     };
     assert_eq!(code, 2, "CONNECTION_REFUSED");
-    let [one, _two] = held;
+    let [one, _two] = open;
     one.connection.close(0u32.into(), b"");
-    let again = async {
+    let reconnect = async {
         loop {
             if let Ok(raw) = RawClient::dial(addr).await {
                 break raw;
@@ -311,18 +312,17 @@ async fn cn_8_a_binding_refuses_past_its_cap() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    soon(again).await;
+    with_timeout(reconnect).await;
 }
 
-/// CN-9 and S8-11: per proved key; anonymous clients are each their own peer.
 #[tokio::test]
-async fn cn_9_s8_11_a_proved_key_has_its_own_cap() {
+async fn connections_are_limited_per_authenticated_key() {
     let config = RuntimeConfig {
         max_connections_per_peer: 2,
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
-    let required = server
+    let server = Server::with_config(config).await;
+    let mtls_binding = server
         .listener
         .bind_quic(
             common::loopback(),
@@ -337,53 +337,55 @@ async fn cn_9_s8_11_a_proved_key_has_its_own_cap() {
         format!(
             "weida://{}@{}{path}",
             server.fingerprint,
-            required.local_addr()
+            mtls_binding.local_addr()
         )
     };
-    soon(peer.connect(&url("/a"))).await.unwrap();
-    soon(peer.connect(&url("/b"))).await.unwrap();
-    let error = soon(peer.connect(&url("/c"))).await.unwrap_err();
+    with_timeout(peer.connect(&url("/a"))).await.unwrap();
+    with_timeout(peer.connect(&url("/b"))).await.unwrap();
+    let error = with_timeout(peer.connect(&url("/c"))).await.unwrap_err();
     let reason = error.close_reason().map(str::to_owned);
     assert!(matches!(error, Error::LimitExceeded(Some(_))), "{error}");
     assert_eq!(
         reason.as_deref(),
         Some("more than 2 connections from one peer")
     );
-    let stranger = Identity::generate().unwrap();
-    let other = runtime.peer(ClientTls::new(Trust::by_address()).with_identity(stranger));
-    soon(other.connect(&url("/a"))).await.unwrap();
-    // Anonymous ones are not counted per peer.
+    let other_identity = Identity::generate().unwrap();
+    let other = runtime.peer(ClientTls::new(Trust::by_address()).with_identity(other_identity));
+    with_timeout(other.connect(&url("/a"))).await.unwrap();
+    // The limit does not apply to anonymous clients.
     let anonymous = runtime.peer(Trust::by_address());
     for path in ["/a", "/b", "/c", "/d"] {
-        soon(anonymous.connect(&server.url(path))).await.unwrap();
+        with_timeout(anonymous.connect(&server.url(path)))
+            .await
+            .unwrap();
     }
 }
 
-/// CN-10: from the threshold on, an unproved address is answered by a Retry,
-/// which a real client follows.
+/// Above the threshold, the server validates addresses with a QUIC Retry.
 #[tokio::test]
-async fn cn_10_a_retry_is_followed_and_handshakes_are_capped() {
+async fn client_follows_retry_and_handshakes_are_limited() {
     let config = RuntimeConfig {
         retry_above_handshakes: 0,
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
 
     let config = RuntimeConfig {
         max_handshakes: 0,
         ..RuntimeConfig::default()
     };
-    let closed = Server::with(config).await;
-    let error = soon(peer.connect(&closed.url("/x"))).await.unwrap_err();
+    let closed = Server::with_config(config).await;
+    let error = with_timeout(peer.connect(&closed.url("/x")))
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::ConnectionLost(_)), "{error}");
 }
 
-/// CN-11: no HELLO in time costs the connection, in both roles.
 #[tokio::test]
-async fn cn_11_a_peer_without_hello_is_dropped() {
+async fn hello_timeout_closes_the_connection_in_both_roles() {
     let config = || RuntimeConfig {
         limits: Limits {
             hello_timeout_ms: 200,
@@ -391,8 +393,8 @@ async fn cn_11_a_peer_without_hello_is_dropped() {
         },
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config()).await;
-    let raw = soon(RawClient::dial(server.binding.local_addr()))
+    let server = Server::with_config(config()).await;
+    let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
         .await
         .unwrap();
     assert_eq!(close_code(&raw.connection).await, 4);
@@ -400,37 +402,37 @@ async fn cn_11_a_peer_without_hello_is_dropped() {
     let silent = RawServer::start("/x");
     let runtime = Runtime::new(config()).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    let (dialled, connection) = tokio::join!(soon(peer.connect(&silent.url)), silent.accept());
-    let error = dialled.unwrap_err();
+    let (result, connection) =
+        tokio::join!(with_timeout(peer.connect(&silent.url)), silent.accept());
+    let error = result.unwrap_err();
     assert!(
-        matches!(&error, Error::Io(late) if late.kind() == ErrorKind::TimedOut),
+        matches!(&error, Error::Io(source) if source.kind() == ErrorKind::TimedOut),
         "{error}"
     );
     assert_eq!(close_code(&connection).await, 4);
 }
 
-/// CN-1: `connect` returns only once HELLO is negotiated.
 #[tokio::test]
-async fn cn_1_connect_waits_for_hello() {
+async fn connect_waits_for_hello() {
     let server = RawServer::start("/x");
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    let mut dialling = Box::pin(peer.connect(&server.url));
+    let mut connecting = Box::pin(peer.connect(&server.url));
     let connection = tokio::select! {
         connection = server.accept() => connection,
-        result = &mut dialling => panic!("early: {result:?}"),
+        result = &mut connecting => panic!("early: {result:?}"),
     };
-    assert!(stays_pending(&mut dialling).await);
+    assert!(stays_pending(&mut connecting).await);
     send_uni(&connection, HELLO).await;
-    soon(dialling).await.unwrap();
+    with_timeout(connecting).await.unwrap();
     assert_eq!(peer.peer_count(), 1);
 }
 
-/// ID-11: every connection of one key on one binding, and nobody else's.
+/// Closes all connections of that key on that binding, and no others.
 #[tokio::test]
-async fn id_11_a_peer_is_disconnected_by_its_key() {
+async fn disconnect_closes_all_connections_of_one_key() {
     let server = Server::start().await;
-    let required = server
+    let mtls_binding = server
         .listener
         .bind_quic(
             common::loopback(),
@@ -442,7 +444,7 @@ async fn id_11_a_peer_is_disconnected_by_its_key() {
         format!(
             "weida://{}@{}{path}",
             server.fingerprint,
-            required.local_addr()
+            mtls_binding.local_addr()
         )
     };
     let (one, two) = (Identity::generate().unwrap(), Identity::generate().unwrap());
@@ -451,20 +453,20 @@ async fn id_11_a_peer_is_disconnected_by_its_key() {
         runtime.peer(ClientTls::new(Trust::by_address()).with_identity(identity.clone()))
     };
     let (a, b) = (dial(&one), dial(&two));
-    soon(a.connect(&url("/a"))).await.unwrap();
-    soon(a.connect(&url("/b"))).await.unwrap();
-    soon(b.connect(&url("/a"))).await.unwrap();
+    with_timeout(a.connect(&url("/a"))).await.unwrap();
+    with_timeout(a.connect(&url("/b"))).await.unwrap();
+    with_timeout(b.connect(&url("/a"))).await.unwrap();
     let mut events = a.events();
     let key = one.fingerprint().unwrap();
     let mut closed = 0;
     eventually(|| {
-        closed += required.disconnect(key);
+        closed += mtls_binding.disconnect(key);
         closed >= 2
     })
     .await;
     assert_eq!(closed, 2);
     assert_eq!(server.binding.disconnect(key), 0, "another binding");
-    let Some(PeerEvent::Lost { cause, .. }) = soon(events.recv()).await else {
+    let Some(PeerEvent::Lost { cause, .. }) = with_timeout(events.recv()).await else {
         panic!("lost");
     };
     let LossCause::PeerClosed(Some(reason)) = cause else {
@@ -475,16 +477,15 @@ async fn id_11_a_peer_is_disconnected_by_its_key() {
         (7, "disconnected by the application")
     );
     assert_eq!(b.peer_count(), 1);
-    // Not a ban: it comes back by its own policy.
+    // Disconnecting is not a ban, so the client reconnects.
     eventually(|| a.peer_count() == 2).await;
 }
 
-/// S8-1, S8-6 and ID-9: a proved key is the peer, the same on every connection
-/// and after a reconnect, and its chain comes with it.
+/// The identity and certificate chain come from the handshake and are stable across connections.
 #[tokio::test]
-async fn s8_6_the_same_key_is_the_same_peer() {
+async fn same_key_yields_the_same_peer_identity() {
     let server = Server::start().await;
-    let required = server
+    let mtls_binding = server
         .listener
         .bind_quic(
             common::loopback(),
@@ -493,63 +494,66 @@ async fn s8_6_the_same_key_is_the_same_peer() {
         .await
         .unwrap();
     let puller = server.listener.puller("/x").unwrap();
-    let url = format!("weida://{}@{}/x", server.fingerprint, required.local_addr());
+    let url = format!(
+        "weida://{}@{}/x",
+        server.fingerprint,
+        mtls_binding.local_addr()
+    );
     let identity = Identity::generate().unwrap();
     let key = identity.fingerprint().unwrap();
     for _ in 0..2 {
         let runtime = client();
         let pusher =
             runtime.pusher(ClientTls::new(Trust::by_address()).with_identity(identity.clone()));
-        soon(pusher.connect(&url)).await.unwrap();
-        // S8-2: what the header claims changes nothing.
-        let claim = TransferMeta::default()
+        with_timeout(pusher.connect(&url)).await.unwrap();
+        // Header fields do not affect the identity.
+        let spoofed = TransferMeta::default()
             .with_topic(server.fingerprint.to_string())
             .with_content_type(server.fingerprint.to_string());
-        pusher.send_with(claim, b"x").await.unwrap();
-        let arrived = soon(puller.recv()).await.unwrap();
-        let meta = arrived.meta();
+        pusher.send_with(spoofed, b"x").await.unwrap();
+        let incoming = with_timeout(puller.recv()).await.unwrap();
+        let meta = incoming.meta();
         assert_eq!(meta.peer.as_ref().and_then(|peer| peer.key()), Some(key));
         assert_eq!(meta.peer_chain.as_ref().unwrap().certs().len(), 1);
-        soon(runtime.shutdown()).await;
+        with_timeout(runtime.shutdown()).await;
     }
 }
 
-/// A dialler that goes on sending and never ends its handshake gives its place back long before it gives up.
+/// The server aborts an incomplete handshake long before the client gives up.
 #[tokio::test]
-async fn inv_1_a_handshake_that_never_ends_is_ended() {
+async fn incomplete_handshake_times_out() {
     let limits = Limits {
         hello_timeout_ms: 200,
         ..Limits::default()
     };
-    let server = Server::with(RuntimeConfig {
+    let server = Server::with_config(RuntimeConfig {
         limits,
         ..RuntimeConfig::default()
     })
     .await;
     let relay = Relay::start(server.binding.local_addr()).await;
-    // The first packet of the handshake, and each repetition of it, arrive; no answer does.
-    relay.cut_down();
+    // The client's Initial packets arrive, but the server's responses are dropped.
+    relay.drop_server_packets();
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
     tokio::select! {
-        ended = peer.connect(&url) => panic!("the client gave up first: {ended:?}"),
+        result = peer.connect(&url) => panic!("the client gave up first: {result:?}"),
         () = eventually(|| server.binding.stats().handshakes_failed == 1) => {}
     }
 }
 
-/// Those who never end their handshake keep nobody out: with all places taken, the
-/// oldest makes room.
+/// When all handshake slots are in use, the oldest handshake is evicted.
 #[tokio::test]
-async fn cn_10_a_stalled_handshake_makes_room_for_a_new_dial() {
+async fn stalled_handshake_is_evicted_for_a_new_client() {
     let mut config = RuntimeConfig {
         max_handshakes: 1,
         ..RuntimeConfig::default()
     };
     config.limits.hello_timeout_ms = 600_000;
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let relay = Relay::start(server.binding.local_addr()).await;
-    relay.cut_down();
+    relay.drop_server_packets();
     let runtime = client();
     let stalled = runtime.peer(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
@@ -557,19 +561,19 @@ async fn cn_10_a_stalled_handshake_makes_room_for_a_new_dial() {
     assert!(stays_pending(&mut stalling).await);
     let peer = runtime.peer(Trust::by_address());
     let url = server.url("/x");
-    let entering = async {
+    let connecting = async {
         while peer.connect(&url).await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    soon(entering).await;
+    with_timeout(connecting).await;
     assert!(server.binding.stats().handshakes_failed > 0);
 }
 
-/// A connection was judged by what its sources held when it was dialled: who dials
-/// later, on what they hold now, gets one of its own.
+/// After the identity or trust source changes, a new endpoint does not reuse connections that were
+/// authenticated before.
 #[tokio::test]
-async fn s8_5_a_later_endpoint_is_judged_anew() {
+async fn rotated_identity_or_trust_prevents_connection_reuse() {
     let server = Server::start().await;
     let tls = ServerTls::new(server.identity.clone()).require_client(ClientTrust::AnyKey);
     let binding = server.listener.bind_quic(common::loopback(), tls).await;
@@ -582,36 +586,39 @@ async fn s8_5_a_later_endpoint_is_judged_anew() {
     let tls = ClientTls::new(trust.clone()).with_identity(identity.clone());
     let url = format!("weida://{addr}/x");
     let runtime = client();
-    let proved = async |pusher: &weida::Pusher| {
-        soon(pusher.send(b"")).await.unwrap();
-        let peer = soon(puller.recv()).await.unwrap().meta().peer;
+    let authenticated_key = async |pusher: &weida::Pusher| {
+        with_timeout(pusher.send(b"")).await.unwrap();
+        let peer = with_timeout(puller.recv()).await.unwrap().meta().peer;
         peer.as_ref().and_then(PeerIdentity::key)
     };
     let early = runtime.pusher(tls.clone());
-    soon(early.connect(&url)).await.unwrap();
+    with_timeout(early.connect(&url)).await.unwrap();
     identity.update(two).unwrap();
     let late = runtime.pusher(tls.clone());
-    soon(late.connect(&url)).await.unwrap();
-    assert_eq!(proved(&late).await, Some(keys[1]));
+    with_timeout(late.connect(&url)).await.unwrap();
+    assert_eq!(authenticated_key(&late).await, Some(keys[1]));
     assert_eq!(
-        proved(&early).await,
+        authenticated_key(&early).await,
         Some(keys[0]),
         "the existing connection keeps its identity"
     );
     trust.update(Trust::pin(keys[0]));
-    let refused = soon(runtime.pusher(tls).connect(&url)).await.unwrap_err();
+    let error = with_timeout(runtime.pusher(tls).connect(&url))
+        .await
+        .unwrap_err();
     assert!(
-        matches!(refused, Error::Untrusted(key) if key == server.fingerprint),
-        "{refused}"
+        matches!(error, Error::Untrusted(key) if key == server.fingerprint),
+        "{error}"
     );
     assert_eq!((early.peer_count(), late.peer_count()), (1, 1));
 }
 
-/// A binding that wants a key refuses after the client's side looks complete.
+/// In TLS 1.3, the server rejects a missing certificate after the client has completed its
+/// handshake.
 #[tokio::test]
-async fn wire_3_3_an_anonymous_client_is_refused_as_a_tls_failure() {
+async fn missing_client_certificate_is_a_tls_error() {
     let server = Server::start().await;
-    let required = server
+    let mtls_binding = server
         .listener
         .bind_quic(
             common::loopback(),
@@ -621,42 +628,44 @@ async fn wire_3_3_an_anonymous_client_is_refused_as_a_tls_failure() {
         .unwrap();
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    let url = format!("weida://{}@{}/x", server.fingerprint, required.local_addr());
-    let error = soon(peer.connect(&url)).await.unwrap_err();
+    let url = format!(
+        "weida://{}@{}/x",
+        server.fingerprint,
+        mtls_binding.local_addr()
+    );
+    let error = with_timeout(peer.connect(&url)).await.unwrap_err();
     assert!(matches!(error, Error::Tls(_)), "{error}");
 }
 
-/// CN-6 and the raw core: an acceptor sees both stream kinds and subscription
-/// events, and delivers on the connection they came on.
 #[tokio::test]
-async fn cn_6_a_raw_acceptor_sees_everything_and_answers_on_the_same_connection() {
+async fn acceptor_receives_subscription_events_and_delivers() {
     let server = Server::start().await;
     let acceptor = server.listener.acceptor("/q").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
-    let other = RawClient::greeted(server.binding.local_addr()).await;
-    // SUBSCRIBE /q "a", twice; CREDIT limit 5; UNSUBSCRIBE /q "a"; and of an
-    // unknown filter.
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
+    let other = RawClient::handshake(server.binding.local_addr()).await;
+    // Sends SUBSCRIBE twice, CREDIT, then UNSUBSCRIBE for an unknown and for the known filter.
     let subscribe = [0x57, 3, 8, 0xA2, 0, 0x62, b'/', b'q', 1, 0x61, b'a'];
     send_uni(&raw.connection, &subscribe).await;
-    let weida::Incoming::Subscribed(consumer) = soon(acceptor.accept()).await.unwrap() else {
+    let weida::Incoming::Subscribed(consumer) = with_timeout(acceptor.accept()).await.unwrap()
+    else {
         panic!("subscribed");
     };
     assert_eq!((consumer.path(), consumer.filter()), ("/q", "a"));
     send_uni(&raw.connection, &subscribe).await;
     let credit = [0x57, 5, 10, 0xA3, 0, 0x62, b'/', b'q', 1, 0x61, b'a', 2, 5];
     send_uni(&raw.connection, &credit).await;
-    let weida::Incoming::Credit(grant) = soon(acceptor.accept()).await.unwrap() else {
+    let weida::Incoming::Credit(grant) = with_timeout(acceptor.accept()).await.unwrap() else {
         panic!("a duplicate SUBSCRIBE produces no event");
     };
     assert_eq!(
         (grant.id, &*grant.filter, grant.limit),
         (consumer.id(), "a", 5)
     );
-    soon(consumer.deliver(TransferMeta::default().with_topic("a"), b"m"))
+    with_timeout(consumer.deliver(TransferMeta::default().with_topic("a"), b"m"))
         .await
         .unwrap();
-    let mut copy = soon(raw.connection.accept_uni()).await.unwrap();
-    let bytes = soon(copy.read_to_end(64)).await.unwrap();
+    let mut copy = with_timeout(raw.connection.accept_uni()).await.unwrap();
+    let bytes = with_timeout(copy.read_to_end(64)).await.unwrap();
     assert!(bytes.ends_with(b"m"));
     assert!(stays_pending(other.connection.accept_uni()).await);
     let mut unknown = subscribe;
@@ -666,15 +675,15 @@ async fn cn_6_a_raw_acceptor_sees_everything_and_answers_on_the_same_connection(
     let mut known = subscribe;
     known[1] = 4;
     send_uni(&raw.connection, &known).await;
-    let event = soon(acceptor.accept()).await.unwrap();
+    let event = with_timeout(acceptor.accept()).await.unwrap();
     let weida::Incoming::Unsubscribed { filter, .. } = event else {
         panic!("{event:?}");
     };
     assert_eq!(filter.as_deref(), Some("a"));
     send_uni(&raw.connection, &subscribe).await;
-    drop(soon(acceptor.accept()).await.unwrap());
+    drop(with_timeout(acceptor.accept()).await.unwrap());
     raw.connection.close(0u32.into(), b"");
-    let event = soon(acceptor.accept()).await.unwrap();
+    let event = with_timeout(acceptor.accept()).await.unwrap();
     let weida::Incoming::Unsubscribed { id, filter } = event else {
         panic!("{event:?}");
     };

@@ -1,5 +1,4 @@
-//! Futures and streams of an owned runtime under an executor that knows nothing
-//! of Tokio, on every transport. `[weida RT-1, RT-2]`
+//! Tests that an owned runtime works under a non-tokio executor, on every transport.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -18,11 +17,10 @@ use weida::{
     Trust, UnixAddr,
 };
 
-/// Anything that takes longer than this is a failure.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for operations that are expected to succeed.
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A whole executor: one thread, one future, no Tokio context. It panics instead
-/// of waiting for ever.
+/// A minimal executor without a tokio context. Panics on timeout.
 fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(Thread);
     impl Wake for Unpark {
@@ -34,39 +32,39 @@ fn block_on<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut cx = Context::from_waker(&waker);
     let mut future = pin!(future);
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
             return output;
         }
-        let left = PATIENCE
-            .checked_sub(begun.elapsed())
+        let remaining = TEST_TIMEOUT
+            .checked_sub(started.elapsed())
             .expect("took too long");
-        std::thread::park_timeout(left);
+        std::thread::park_timeout(remaining);
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Via {
+enum Transport {
     Quic,
     Inproc(&'static str),
     Unix,
 }
 
-/// A bound namespace of an owned runtime.
-struct World {
+/// An owned runtime with a listener bound on one transport.
+struct Fixture {
     runtime: Runtime,
     listener: Listener,
     _bound: (Box<dyn Debug>, Option<tempfile::TempDir>),
     base: String,
 }
 
-impl World {
-    async fn start(via: Via) -> Self {
+impl Fixture {
+    async fn start(transport: Transport) -> Self {
         let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
-        let (bound, base): ((Box<dyn Debug>, _), _) = match via {
-            Via::Quic => {
+        let (bound, base): ((Box<dyn Debug>, _), _) = match transport {
+            Transport::Quic => {
                 let identity = Identity::generate().unwrap();
                 let key = identity.fingerprint().unwrap();
                 let addr = ([127, 0, 0, 1], 0).into();
@@ -74,11 +72,11 @@ impl World {
                 let base = format!("weida://{key}@{}", binding.local_addr());
                 ((Box::new(binding), None), base)
             }
-            Via::Inproc(bus) => {
+            Transport::Inproc(bus) => {
                 let bound = listener.bind_inproc(bus).unwrap();
                 ((Box::new(bound), None), format!("weida+inproc://{bus}"))
             }
-            Via::Unix => {
+            Transport::Unix => {
                 let dir = tempfile::tempdir().unwrap();
                 let path = dir.path().join("w.sock");
                 let bound = listener.bind_unix(&path).unwrap();
@@ -101,25 +99,25 @@ impl World {
         format!("{}{path}", self.base)
     }
 
-    /// A transfer that was opened and the same where it arrived.
+    /// Opens a transfer and returns both of its ends.
     async fn transfer(&self) -> (OutgoingTransfer, IncomingTransfer) {
         let puller = self.listener.puller("/pull").unwrap();
         let pusher = self.runtime.pusher(Trust::by_address());
         pusher.connect(&self.url("/pull")).await.unwrap();
         let mut out = pusher.open(TransferMeta::default()).await.unwrap();
-        // A socket shows a transfer with its first byte.
+        // On a Unix socket, a transfer arrives only with its first byte.
         out.write_all(b"!").await.unwrap();
-        let mut arrived = puller.recv().await.unwrap();
-        assert_eq!(arrived.read_chunk(1).await.unwrap().unwrap(), "!");
-        (out, arrived)
+        let mut incoming = puller.recv().await.unwrap();
+        assert_eq!(incoming.read_chunk(1).await.unwrap().unwrap(), "!");
+        (out, incoming)
     }
 }
 
-async fn request_and_reply(via: Via) {
-    let world = World::start(via).await;
-    let replier = world.listener.replier("/rep").unwrap();
-    let requester = world.runtime.requester(Trust::by_address());
-    requester.connect(&world.url("/rep")).await.unwrap();
+async fn request_and_reply(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
+    let replier = fixture.listener.replier("/rep").unwrap();
+    let requester = fixture.runtime.requester(Trust::by_address());
+    requester.connect(&fixture.url("/rep")).await.unwrap();
     let serve = async {
         let mut request = replier.accept().await.unwrap();
         let body = request.body().read_capped(64).await.unwrap();
@@ -129,18 +127,18 @@ async fn request_and_reply(via: Via) {
     };
     let (reply, ()) = join!(requester.request(b"ping"), serve);
     assert_eq!(reply.unwrap().collect(64).await.unwrap(), b"ping");
-    world.runtime.shutdown().await;
+    fixture.runtime.shutdown().await;
 }
 
-async fn push_and_pull(via: Via) {
-    let world = World::start(via).await;
-    let puller = world.listener.puller("/pull").unwrap();
-    let pusher = world.runtime.pusher(Trust::by_address());
-    pusher.connect(&world.url("/pull")).await.unwrap();
+async fn push_and_pull(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
+    let puller = fixture.listener.puller("/pull").unwrap();
+    let pusher = fixture.runtime.pusher(Trust::by_address());
+    pusher.connect(&fixture.url("/pull")).await.unwrap();
     pusher.send(b"one").await.unwrap();
     let mut open = pusher.open(TransferMeta::default()).await.unwrap();
-    // Its timer is made where no timer driver is.
-    open.expire_at(tokio::time::Instant::now().into_std() + PATIENCE);
+    // Creates a timer outside a tokio context.
+    open.expire_at(tokio::time::Instant::now().into_std() + TEST_TIMEOUT);
     open.write_all(b"two").await.unwrap();
     let receipt = open.finish().unwrap();
     let mut bodies = Vec::new();
@@ -150,20 +148,20 @@ async fn push_and_pull(via: Via) {
     bodies.sort();
     assert_eq!(bodies, [&b"one"[..], b"two"]);
     receipt.delivered().await.unwrap();
-    let drained = world.runtime.drain(PATIENCE).await;
-    assert_eq!(drained.outstanding, 0, "{via:?}");
+    let drained = fixture.runtime.drain(TEST_TIMEOUT).await;
+    assert_eq!(drained.outstanding, 0, "{transport:?}");
 }
 
-async fn publish_and_subscribe(via: Via) {
-    let world = World::start(via).await;
-    let publisher = world.listener.publisher("/pub").unwrap();
-    let subscriber = world.runtime.subscriber(Trust::by_address());
-    subscriber.connect(&world.url("/pub")).await.unwrap();
+async fn publish_and_subscribe(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
+    let publisher = fixture.listener.publisher("/pub").unwrap();
+    let subscriber = fixture.runtime.subscriber(Trust::by_address());
+    subscriber.connect(&fixture.url("/pub")).await.unwrap();
     subscriber.subscribe("a.#").await.unwrap();
-    let exec = world.runtime.exec();
-    let begun = exec.now();
+    let exec = fixture.runtime.exec();
+    let started = exec.now();
     while publisher.publish("a.b", "x").unwrap() == 0 {
-        assert!(begun.elapsed() < PATIENCE, "no subscriber registered");
+        assert!(started.elapsed() < TEST_TIMEOUT, "no subscriber registered");
         exec.sleep(Duration::from_millis(5)).await;
     }
     let copy = subscriber.recv().await.unwrap();
@@ -171,74 +169,102 @@ async fn publish_and_subscribe(via: Via) {
     assert_eq!(copy.collect(64).await.unwrap(), b"x");
 }
 
-/// 8 MiB from one side to the other, which no window holds whole.
-const COPIED: u64 = 8 << 20;
+/// Payload size: 8 MiB, more than the stream window.
+const PAYLOAD_BYTES: u64 = 8 << 20;
 
-async fn futures_copy(via: Via) {
-    let world = World::start(via).await;
-    let (mut out, mut arrived) = world.transfer().await;
+async fn futures_copy(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
+    let (mut out, mut incoming) = fixture.transfer().await;
     let write = async {
-        let source = futures_util::io::repeat(5).take(COPIED);
+        let source = futures_util::io::repeat(5).take(PAYLOAD_BYTES);
         let copied = futures_util::io::copy(source, &mut out).await.unwrap();
         out.close().await.unwrap();
         copied
     };
     let read = async {
         let mut sink = futures_util::io::sink();
-        futures_util::io::copy(&mut arrived, &mut sink).await
+        futures_util::io::copy(&mut incoming, &mut sink).await
     };
     let (written, read) = join!(write, read);
-    assert_eq!((written, read.unwrap()), (COPIED, COPIED), "{via:?}");
+    assert_eq!(
+        (written, read.unwrap()),
+        (PAYLOAD_BYTES, PAYLOAD_BYTES),
+        "{transport:?}"
+    );
 }
 
-async fn tokio_copy(via: Via) {
-    let world = World::start(via).await;
-    let (mut out, mut arrived) = world.transfer().await;
+async fn tokio_copy(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
+    let (mut out, mut incoming) = fixture.transfer().await;
     let write = async {
-        let mut source = tokio::io::AsyncReadExt::take(tokio::io::repeat(5), COPIED);
+        let mut source = tokio::io::AsyncReadExt::take(tokio::io::repeat(5), PAYLOAD_BYTES);
         let copied = tokio::io::copy(&mut source, &mut out).await.unwrap();
         tokio::io::AsyncWriteExt::shutdown(&mut out).await.unwrap();
         copied
     };
     let read = async {
         let mut sink = tokio::io::sink();
-        tokio::io::copy(&mut arrived, &mut sink).await
+        tokio::io::copy(&mut incoming, &mut sink).await
     };
     let (written, read) = join!(write, read);
-    assert_eq!((written, read.unwrap()), (COPIED, COPIED), "{via:?}");
+    assert_eq!(
+        (written, read.unwrap()),
+        (PAYLOAD_BYTES, PAYLOAD_BYTES),
+        "{transport:?}"
+    );
 }
 
 #[test]
-fn rt_1_any_executor_drives_request_and_reply() {
-    for via in [Via::Quic, Via::Inproc("executors-req"), Via::Unix] {
-        block_on(request_and_reply(via));
+fn any_executor_drives_request_and_reply() {
+    for transport in [
+        Transport::Quic,
+        Transport::Inproc("executors-req"),
+        Transport::Unix,
+    ] {
+        block_on(request_and_reply(transport));
     }
 }
 
 #[test]
-fn rt_1_any_executor_drives_push_and_pull() {
-    for via in [Via::Quic, Via::Inproc("executors-push"), Via::Unix] {
-        block_on(push_and_pull(via));
+fn any_executor_drives_push_and_pull() {
+    for transport in [
+        Transport::Quic,
+        Transport::Inproc("executors-push"),
+        Transport::Unix,
+    ] {
+        block_on(push_and_pull(transport));
     }
 }
 
 #[test]
-fn rt_1_any_executor_drives_publish_and_subscribe() {
-    for via in [Via::Quic, Via::Inproc("executors-pub"), Via::Unix] {
-        block_on(publish_and_subscribe(via));
+fn any_executor_drives_publish_and_subscribe() {
+    for transport in [
+        Transport::Quic,
+        Transport::Inproc("executors-pub"),
+        Transport::Unix,
+    ] {
+        block_on(publish_and_subscribe(transport));
     }
 }
 
 #[test]
-fn rt_2_futures_io_copies_through_transfers_on_every_transport() {
-    for via in [Via::Quic, Via::Inproc("executors-futures"), Via::Unix] {
-        block_on(futures_copy(via));
+fn futures_io_copies_through_transfers_on_every_transport() {
+    for transport in [
+        Transport::Quic,
+        Transport::Inproc("executors-futures"),
+        Transport::Unix,
+    ] {
+        block_on(futures_copy(transport));
     }
 }
 
 #[test]
-fn rt_2_tokio_io_copies_through_transfers_on_every_transport() {
-    for via in [Via::Quic, Via::Inproc("executors-tokio"), Via::Unix] {
-        block_on(tokio_copy(via));
+fn tokio_io_copies_through_transfers_on_every_transport() {
+    for transport in [
+        Transport::Quic,
+        Transport::Inproc("executors-tokio"),
+        Transport::Unix,
+    ] {
+        block_on(tokio_copy(transport));
     }
 }

@@ -1,20 +1,19 @@
-//! Malformed input: every row of wire 17, from a raw peer, in both roles. Each
-//! test first shows that the valid neighbour passes.
+//! Tests of malformed input from a raw peer, in both roles. See
+//! `docs/wire-protocol.md#malformed-input`.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
 use common::raw::{
-    HELLO, RawClient, RawServer, alive, close_code, open_uni, send_bi, send_uni, stop_code,
+    HELLO, RawClient, RawServer, close_code, is_alive, open_uni, send_bi, send_uni, stop_code,
 };
-use common::{Server, client, soon, stays_pending};
+use common::{Server, client, stays_pending, with_timeout};
 use quinn::Connection;
 use weida::{Error, Limits, Puller, Replier, Runtime, RuntimeConfig, TransferMeta, Trust};
 
-/// Something that answers, so that a living connection can be told from a dead
-/// one.
-struct World {
+/// A server with a puller, and a replier for checking that a connection is still alive.
+struct Fixture {
     server: Server,
     _echo: tokio::task::JoinSet<()>,
     puller: Puller,
@@ -28,17 +27,17 @@ async fn echo(replier: Replier) {
     }
 }
 
-impl World {
+impl Fixture {
     async fn start() -> Self {
-        Self::with(Limits::default()).await
+        Self::with_limits(Limits::default()).await
     }
 
-    async fn with(limits: Limits) -> Self {
+    async fn with_limits(limits: Limits) -> Self {
         let config = RuntimeConfig {
             limits,
             ..RuntimeConfig::default()
         };
-        let server = Server::with(config).await;
+        let server = Server::with_config(config).await;
         let replier = server.listener.replier("/e").unwrap();
         let puller = server.listener.puller("/p").unwrap();
         Self {
@@ -48,23 +47,23 @@ impl World {
         }
     }
 
-    async fn raw(&self) -> RawClient {
-        RawClient::greeted(self.server.binding.local_addr()).await
+    async fn raw_client(&self) -> RawClient {
+        RawClient::handshake(self.server.binding.local_addr()).await
     }
 }
 
 /// DATA {endpoint /p} and a payload.
 const PUSH: &[u8] = &[0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'p', b'x'];
 
-/// Sends `bytes` on a fresh greeted connection of each role and expects the
-/// close code.
-async fn closes(bytes: &[u8], code: u64) {
-    let world = World::start().await;
-    let raw = world.raw().await;
+/// Asserts that `bytes`, sent after HELLO, makes both a server and a client close the connection
+/// with `code`.
+async fn assert_closes(bytes: &[u8], code: u64) {
+    let fixture = Fixture::start().await;
+    let raw = fixture.raw_client().await;
     send_uni(&raw.connection, PUSH).await;
-    soon(world.puller.recv()).await.unwrap();
+    with_timeout(fixture.puller.recv()).await.unwrap();
     assert!(
-        alive(&raw.connection, "/e").await,
+        is_alive(&raw.connection, "/e").await,
         "valid input is accepted"
     );
     send_uni(&raw.connection, bytes).await;
@@ -77,8 +76,11 @@ async fn closes(bytes: &[u8], code: u64) {
     let server = RawServer::start("/x");
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    let (dialled, connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
-    dialled.unwrap();
+    let (connected, connection) = tokio::join!(
+        with_timeout(peer.connect(&server.url)),
+        server.accept_with_hello()
+    );
+    connected.unwrap();
     send_uni(&connection, bytes).await;
     assert_eq!(
         close_code(&connection).await,
@@ -87,10 +89,10 @@ async fn closes(bytes: &[u8], code: u64) {
     );
 }
 
-/// The same before HELLO: what is wrong is judged without waiting for it.
-async fn closes_before_hello(bytes: &[u8], code: u64) {
+/// Asserts that `bytes`, sent before HELLO, makes a server close the connection with `code`.
+async fn assert_closes_before_hello(bytes: &[u8], code: u64) {
     let server = Server::start().await;
-    let raw = soon(RawClient::dial(server.binding.local_addr()))
+    let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
         .await
         .unwrap();
     send_uni(&raw.connection, bytes).await;
@@ -98,7 +100,7 @@ async fn closes_before_hello(bytes: &[u8], code: u64) {
 }
 
 #[tokio::test]
-async fn wire_17_bad_preambles_close_before_hello() {
+async fn invalid_preamble_closes_the_connection() {
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         &[0x57, 9, 1, 0xA0],
@@ -110,25 +112,26 @@ async fn wire_17_bad_preambles_close_before_hello() {
         &[0x57, 1],
         &[],
     ] {
-        closes_before_hello(bytes, 2).await;
-        closes(bytes, 2).await;
+        assert_closes_before_hello(bytes, 2).await;
+        assert_closes(bytes, 2).await;
     }
 }
 
-/// INV-1: a header length past the cap is refused before anything is held;
-/// exactly the cap is legal.
 #[tokio::test]
-async fn inv_1_a_header_of_exactly_the_cap_is_legal() {
-    let world = World::start().await;
-    let raw = world.raw().await;
+async fn header_of_maximum_size_is_accepted() {
+    let fixture = Fixture::start().await;
+    let raw = fixture.raw_client().await;
     send_uni(&raw.connection, &largest_head()).await;
-    let arrived = soon(world.puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.collect(64)).await.unwrap(), b"payload");
+    let incoming = with_timeout(fixture.puller.recv()).await.unwrap();
+    assert_eq!(
+        with_timeout(incoming.collect(64)).await.unwrap(),
+        b"payload"
+    );
 }
 
-/// A payload for /p behind a header of 16384 bytes.
+/// Returns a message for `/p` with a header of 16384 bytes.
 fn largest_head() -> Vec<u8> {
-    // Key 64: a byte string that fills it.
+    // Pad the header with a byte string under key 64.
     let mut header = vec![0xA2, 0, 0x62, b'/', b'p', 0x18, 0x40, 0x59];
     let fill = 16_384 - header.len() - 2;
     header.extend_from_slice(&(fill as u16).to_be_bytes());
@@ -139,10 +142,9 @@ fn largest_head() -> Vec<u8> {
     frame
 }
 
-/// INV-1: a few large heads wait for a slow reader beside their streams; the rest
-/// stay in the windows, where their sender feels them.
+/// With a slow reader, only a few large headers are buffered. Flow control holds back the rest.
 #[tokio::test]
-async fn inv_1_large_heads_wait_unread() {
+async fn large_headers_are_subject_to_backpressure() {
     const SENT: usize = 64;
     let mut config = RuntimeConfig {
         endpoint_queue: 1,
@@ -150,9 +152,9 @@ async fn inv_1_large_heads_wait_unread() {
     };
     config.limits.max_header_streams = 4;
     config.limits.connection_receive_window = 256 << 10;
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let puller = server.listener.puller("/p").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
     let mut sending = Box::pin(async {
         for _ in 0..SENT {
             send_uni(&raw.connection, &largest_head()).await;
@@ -164,15 +166,18 @@ async fn inv_1_large_heads_wait_unread() {
     );
     let reading = async {
         for _ in 0..SENT {
-            let arrived = soon(puller.recv()).await.unwrap();
-            assert_eq!(soon(arrived.collect(64)).await.unwrap(), b"payload");
+            let incoming = with_timeout(puller.recv()).await.unwrap();
+            assert_eq!(
+                with_timeout(incoming.collect(64)).await.unwrap(),
+                b"payload"
+            );
         }
     };
     tokio::join!(sending, reading);
 }
 
 #[tokio::test]
-async fn wire_17_undecodable_headers_close() {
+async fn undecodable_header_closes_the_connection() {
     for header in [
         // empty, not a map, indefinite, duplicate key, trailing byte
         &[][..],
@@ -187,24 +192,24 @@ async fn wire_17_undecodable_headers_close() {
     ] {
         let mut frame = vec![0x57, 1, header.len() as u8];
         frame.extend_from_slice(header);
-        closes(&frame, 2).await;
+        assert_closes(&frame, 2).await;
     }
 }
 
 #[tokio::test]
-async fn wire_17_frames_in_the_wrong_place_close() {
-    // S17-3: ERROR on a one-way stream.
-    closes(&[0x57, 2, 3, 0xA1, 0, 5], 2).await;
+async fn misplaced_frame_closes_the_connection() {
+    // ERROR on a unidirectional stream.
+    assert_closes(&[0x57, 2, 3, 0xA1, 0, 5], 2).await;
     // Second HELLO.
-    closes(HELLO, 2).await;
+    assert_closes(HELLO, 2).await;
     // FLOW and REPORT without their capability.
-    closes(&[0x57, 7, 7, 0xA2, 0, 0x62, b'/', b'v', 1, 7], 2).await;
-    closes(&[0x57, 8, 1, 0xA0], 2).await;
+    assert_closes(&[0x57, 7, 7, 0xA2, 0, 0x62, b'/', b'v', 1, 7], 2).await;
+    assert_closes(&[0x57, 8, 1, 0xA0], 2).await;
 }
 
-/// S17-21: an exchange opens with DATA, judged before HELLO.
+/// Checked even before HELLO.
 #[tokio::test]
-async fn s17_21_an_exchange_opens_with_data() {
+async fn bidirectional_stream_must_start_with_data() {
     let frames: [&[u8]; 3] = [
         HELLO,
         &[0x57, 3, 8, 0xA2, 0, 0x62, b'/', b'q', 1, 0x61, b'a'],
@@ -212,7 +217,7 @@ async fn s17_21_an_exchange_opens_with_data() {
     ];
     for frame in frames {
         let server = Server::start().await;
-        let raw = soon(RawClient::dial(server.binding.local_addr()))
+        let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
             .await
             .unwrap();
         drop(send_bi(&raw.connection, frame).await);
@@ -220,9 +225,8 @@ async fn s17_21_an_exchange_opens_with_data() {
     }
 }
 
-/// S17-11, S17-15: a malformed filter closes; a valid one does not.
 #[tokio::test]
-async fn s17_11_a_malformed_filter_closes() {
+async fn malformed_filter_closes_the_connection() {
     let subscribe = |kind: u8, filter: &str| {
         let mut header = vec![0xA2, 0, 0x62, b'/', b't', 1];
         if filter.len() < 24 {
@@ -241,38 +245,37 @@ async fn s17_11_a_malformed_filter_closes() {
         frame.extend_from_slice(&header);
         frame
     };
-    let world = World::start().await;
-    let raw = world.raw().await;
+    let fixture = Fixture::start().await;
+    let raw = fixture.raw_client().await;
     for (kind, filter) in [(3, ""), (3, "#"), (3, "a.*.b"), (4, "never.held")] {
         send_uni(&raw.connection, &subscribe(kind, filter)).await;
     }
-    assert!(alive(&raw.connection, "/e").await);
+    assert!(is_alive(&raw.connection, "/e").await);
     let long = "a".repeat(257);
     for filter in ["a*b", "a#", "#.b", &long] {
-        closes(&subscribe(3, filter), 2).await;
-        closes(&subscribe(4, filter), 2).await;
+        assert_closes(&subscribe(3, filter), 2).await;
+        assert_closes(&subscribe(4, filter), 2).await;
     }
 }
 
-/// S17-12 and INV-4: one filter too many closes with 5 and a reason.
 #[tokio::test]
-async fn s17_12_one_subscription_too_many_closes_with_a_reason() {
+async fn exceeding_max_subscriptions_closes_with_a_reason() {
     let limits = Limits {
         max_subscriptions: 3,
         ..Limits::default()
     };
-    let world = World::with(limits).await;
-    let raw = world.raw().await;
+    let fixture = Fixture::with_limits(limits).await;
+    let raw = fixture.raw_client().await;
     let subscribe = |path: u8, filter: u8| [0x57, 3, 8, 0xA2, 0, 0x62, b'/', path, 1, 0x61, filter];
     for (path, filter) in [(b'a', b'1'), (b'a', b'2'), (b'b', b'1'), (b'a', b'1')] {
         send_uni(&raw.connection, &subscribe(path, filter)).await;
     }
     assert!(
-        alive(&raw.connection, "/e").await,
+        is_alive(&raw.connection, "/e").await,
         "a duplicate subscription is counted once"
     );
     send_uni(&raw.connection, &subscribe(b'c', b'9')).await;
-    let reason = soon(raw.connection.closed()).await;
+    let reason = with_timeout(raw.connection.closed()).await;
     let quinn::ConnectionError::ApplicationClosed(close) = reason else {
         panic!("{reason}");
     };
@@ -280,16 +283,14 @@ async fn s17_12_one_subscription_too_many_closes_with_a_reason() {
     assert!(!close.reason.is_empty());
 }
 
-/// Everything the table ignores or answers on the stream leaves the connection
-/// alive.
 #[tokio::test]
-async fn wire_17_what_is_ignored_or_stopped_leaves_the_connection() {
-    let world = World::start().await;
-    let raw = world.raw().await;
-    // CURSOR for an unknown id, whatever follows: STOP(3).
+async fn stream_level_errors_keep_the_connection_open() {
+    let fixture = Fixture::start().await;
+    let raw = fixture.raw_client().await;
+    // CURSOR for an unknown report ID: STOP_SENDING with CANCELED.
     let cursor = open_uni(&raw.connection, &[0x57, 6, 3, 0xA1, 0, 1, 6, 0]).await;
     assert_eq!(stop_code(&cursor).await, Some(3));
-    // CREDIT where no queue serves the path; UNSUBSCRIBE of the unknown.
+    // CREDIT for a path without a queue, and UNSUBSCRIBE for an unknown subscription.
     let credit = [0x57, 5, 10, 0xA3, 0, 0x62, b'/', b'p', 1, 0x61, b'a', 2, 5];
     send_uni(&raw.connection, &credit).await;
     send_uni(
@@ -301,65 +302,63 @@ async fn wire_17_what_is_ignored_or_stopped_leaves_the_connection() {
     let mut extra = vec![0x57, 3, 8, 0xA2, 0, 0x62, b'/', b'q', 1, 0x61, b'a'];
     extra.extend_from_slice(&[0xFF; 100]);
     send_uni(&raw.connection, &extra).await;
-    // A control frame is received whole: its stream is not stopped.
-    let whole = [0x57, 3, 8, 0xA2, 0, 0x62, b'/', b'q', 1, 0x61, b'b'];
-    let mut late = open_uni(&raw.connection, &whole).await;
+    // The stream of a control frame is not stopped, whenever its FIN arrives.
+    let frame = [0x57, 3, 8, 0xA2, 0, 0x62, b'/', b'q', 1, 0x61, b'b'];
+    let mut late = open_uni(&raw.connection, &frame).await;
     assert!(
-        alive(&raw.connection, "/e").await,
+        is_alive(&raw.connection, "/e").await,
         "it was read without its FIN"
     );
     late.finish().unwrap();
     assert_eq!(stop_code(&late).await, None);
-    let at_once = send_uni(&raw.connection, &whole).await;
-    assert_eq!(stop_code(&at_once).await, None);
-    // FIN inside a header: the stream is given up.
+    let immediate = send_uni(&raw.connection, &frame).await;
+    assert_eq!(stop_code(&immediate).await, None);
+    // FIN inside a header: the stream is discarded.
     send_uni(&raw.connection, &[0x57, 1, 9, 0xA1, 0]).await;
     // Misrouted DATA.
     let unknown = open_uni(&raw.connection, &[0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'z']).await;
     assert_eq!(stop_code(&unknown).await, Some(8));
     let wrong = open_uni(&raw.connection, &[0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'e']).await;
     assert_eq!(stop_code(&wrong).await, Some(9));
-    // An endpoint no path could be: unknown, not malformed.
+    // An invalid path is treated as unknown, not as malformed.
     let odd = open_uni(&raw.connection, &[0x57, 1, 4, 0xA1, 0, 0x61, b'j']).await;
     assert_eq!(stop_code(&odd).await, Some(8));
-    // Misrouted exchanges: ERROR, FIN, and a stop of the request half.
+    // Misrouted requests: ERROR and FIN on the reply stream, STOP_SENDING on the request stream.
     for (path, error, stop) in [(b'z', 1, 8), (b'p', 3, 9)] {
-        let (mut send, mut recv) = soon(raw.connection.open_bi()).await.unwrap();
+        let (mut send, mut recv) = with_timeout(raw.connection.open_bi()).await.unwrap();
         send.write_all(&[0x57, 1, 5, 0xA1, 0, 0x62, b'/', path])
             .await
             .unwrap();
-        let answer = soon(recv.read_to_end(64)).await.unwrap();
-        assert_eq!(answer, [0x57, 2, 3, 0xA1, 0, error]);
+        let response = with_timeout(recv.read_to_end(64)).await.unwrap();
+        assert_eq!(response, [0x57, 2, 3, 0xA1, 0, error]);
         assert_eq!(stop_code(&send).await, Some(stop));
     }
-    // content_len that lies, traceparent that does not parse, unknown keys.
+    // A wrong `content_len`, an invalid `traceparent` and an unknown key.
     let odd = [
         0x57, 1, 15, 0xA4, 0, 0x62, b'/', b'p', 1, 0x19, 0xFF, 0xFF, 3, 0x61, b'?', 0x18, 0x63,
         0xF6, 0,
     ];
     send_uni(&raw.connection, &odd).await;
-    let arrived = soon(world.puller.recv()).await.unwrap();
-    assert_eq!(arrived.meta().content_len, Some(65_535));
-    assert_eq!(arrived.meta().trace, None);
-    assert_eq!(soon(arrived.collect(8)).await.unwrap(), [0]);
+    let incoming = with_timeout(fixture.puller.recv()).await.unwrap();
+    assert_eq!(incoming.meta().content_len, Some(65_535));
+    assert_eq!(incoming.meta().trace, None);
+    assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), [0]);
     // An empty payload.
     send_uni(&raw.connection, &PUSH[..8]).await;
-    let arrived = soon(world.puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"");
-    assert!(alive(&raw.connection, "/e").await);
+    let incoming = with_timeout(fixture.puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"");
+    assert!(is_alive(&raw.connection, "/e").await);
 }
 
-/// INV-1: stalled heads cost their streams, not the connection, and no more
-/// than the slots are read at once.
 #[tokio::test]
-async fn inv_1_stalled_heads_are_stopped_and_the_connection_lives() {
+async fn stalled_headers_time_out_without_closing_the_connection() {
     let limits = Limits {
         header_timeout_ms: 300,
         max_header_streams: 2,
         ..Limits::default()
     };
-    let world = World::with(limits).await;
-    let raw = world.raw().await;
+    let fixture = Fixture::with_limits(limits).await;
+    let raw = fixture.raw_client().await;
     let mut stalled = Vec::new();
     for head in [
         &[0x57][..],
@@ -372,48 +371,46 @@ async fn inv_1_stalled_heads_are_stopped_and_the_connection_lives() {
     for stream in &stalled {
         assert_eq!(stop_code(stream).await, Some(3));
     }
-    let (mut send, mut recv) = soon(raw.connection.open_bi()).await.unwrap();
+    let (mut send, mut recv) = with_timeout(raw.connection.open_bi()).await.unwrap();
     send.write_all(&[0x57, 1]).await.unwrap();
     assert_eq!(stop_code(&send).await, Some(3));
-    let reset = soon(recv.read_to_end(8)).await.unwrap_err();
+    let reset = with_timeout(recv.read_to_end(8)).await.unwrap_err();
     let quinn::ReadToEndError::Read(quinn::ReadError::Reset(code)) = reset else {
         panic!("{reset}");
     };
     assert_eq!(code, 3u32.into());
-    assert!(alive(&raw.connection, "/e").await);
+    assert!(is_alive(&raw.connection, "/e").await);
 }
 
-/// CN-11: streams that arrive before HELLO are parked, even in a crowd that
-/// fills every head slot.
+/// This also holds if there are more early streams than header slots.
 #[tokio::test]
-async fn cn_11_streams_before_hello_are_parked() {
+async fn streams_before_hello_are_deferred() {
     let limits = Limits {
         max_header_streams: 2,
         ..Limits::default()
     };
-    let world = World::with(limits).await;
-    let raw = soon(RawClient::dial(world.server.binding.local_addr()))
+    let fixture = Fixture::with_limits(limits).await;
+    let raw = with_timeout(RawClient::dial(fixture.server.binding.local_addr()))
         .await
         .unwrap();
     for _ in 0..10 {
         send_uni(&raw.connection, PUSH).await;
     }
     assert!(
-        stays_pending(world.puller.recv()).await,
+        stays_pending(fixture.puller.recv()).await,
         "not interpreted yet"
     );
     send_uni(&raw.connection, HELLO).await;
     for _ in 0..10 {
-        let arrived = soon(world.puller.recv()).await.unwrap();
-        assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"x");
+        let incoming = with_timeout(fixture.puller.recv()).await.unwrap();
+        assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"x");
     }
 }
 
-/// A HELLO, a push and a close in one breath: the push is delivered.
 #[tokio::test]
-async fn tx_10_a_push_before_an_immediate_close_is_delivered() {
-    let world = World::start().await;
-    let raw = soon(RawClient::dial(world.server.binding.local_addr()))
+async fn a_push_before_an_immediate_close_is_delivered() {
+    let fixture = Fixture::start().await;
+    let raw = with_timeout(RawClient::dial(fixture.server.binding.local_addr()))
         .await
         .unwrap();
     send_uni(&raw.connection, HELLO).await;
@@ -424,16 +421,15 @@ async fn tx_10_a_push_before_an_immediate_close_is_delivered() {
         "the server's transport received it"
     );
     raw.connection.close(0u32.into(), b"bye");
-    let arrived = soon(world.puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"x");
+    let incoming = with_timeout(fixture.puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"x");
 }
 
-/// Negotiation: no common version, a capability we lack, a guarantee we do not
-/// offer; and HELLOs that are malformed instead.
+/// Failed negotiation closes with code 4, and a malformed HELLO with code 2.
 #[tokio::test]
-async fn wire_17_hello_negotiation_and_violation_codes() {
+async fn invalid_hello_closes_with_the_matching_code() {
     let rejected: [(&[u8], u64); 7] = [
-        // N1, N2, N3 of wire 25.3.
+        // Test vectors N1, N2 and N3.
         (
             &[
                 0x57, 0, 0x0E, 0xA5, 0, 0x81, 1, 1, 0x19, 0x40, 0, 2, 1, 3, 0x80, 4, 0x80,
@@ -453,7 +449,7 @@ async fn wire_17_hello_negotiation_and_violation_codes() {
             ],
             4,
         ),
-        // No versions at all is legal CBOR and fails negotiation.
+        // An empty version list is well-formed but fails negotiation.
         (
             &[
                 0x57, 0, 0x0D, 0xA5, 0, 0x80, 1, 0x19, 0x40, 0, 2, 1, 3, 0x80, 4, 0x80,
@@ -484,7 +480,7 @@ async fn wire_17_hello_negotiation_and_violation_codes() {
     ];
     for (hello, code) in rejected {
         let server = Server::start().await;
-        let raw = soon(RawClient::dial(server.binding.local_addr()))
+        let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
             .await
             .unwrap();
         send_uni(&raw.connection, hello).await;
@@ -497,14 +493,14 @@ async fn wire_17_hello_negotiation_and_violation_codes() {
         let server = RawServer::start("/x");
         let runtime = client();
         let peer = runtime.peer(Trust::by_address());
-        let say = async {
+        let send_hello = async {
             let connection = server.accept().await;
             send_uni(&connection, hello).await;
             close_code(&connection).await
         };
-        let (dialled, closed) = tokio::join!(soon(peer.connect(&server.url)), say);
+        let (connected, closed) = tokio::join!(with_timeout(peer.connect(&server.url)), send_hello);
         assert_eq!(closed, code, "as client {hello:02X?}");
-        let error = dialled.unwrap_err();
+        let error = connected.unwrap_err();
         match code {
             4 => assert!(matches!(error, Error::Negotiation(_)), "{error}"),
             _ => assert!(matches!(error, Error::Protocol(_)), "{error}"),
@@ -512,9 +508,8 @@ async fn wire_17_hello_negotiation_and_violation_codes() {
     }
 }
 
-/// A peer's close is read by its code, and its sentence kept (S17-30).
 #[tokio::test]
-async fn s17_30_a_close_is_read_by_its_code_and_keeps_its_sentence() {
+async fn peer_close_maps_to_an_error_with_its_reason() {
     type Check = fn(&Error) -> bool;
     let checks: [(u32, Check); 4] = [
         (2, |error| matches!(error, Error::Protocol(_))),
@@ -530,11 +525,16 @@ async fn s17_30_a_close_is_read_by_its_code_and_keeps_its_sentence() {
         };
         let runtime = Runtime::new(config).unwrap();
         let peer = runtime.peer(Trust::by_address());
-        let (dialled, connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
-        dialled.unwrap();
-        let mut transfer = soon(peer.open(TransferMeta::default())).await.unwrap();
+        let (connected, connection) = tokio::join!(
+            with_timeout(peer.connect(&server.url)),
+            server.accept_with_hello()
+        );
+        connected.unwrap();
+        let mut transfer = with_timeout(peer.open(TransferMeta::default()))
+            .await
+            .unwrap();
         connection.close(code.into(), b"because\nof this");
-        let error = soon(async {
+        let error = with_timeout(async {
             loop {
                 if let Err(error) = transfer.write_all(b"x").await {
                     break error;
@@ -552,20 +552,21 @@ async fn s17_30_a_close_is_read_by_its_code_and_keeps_its_sentence() {
     }
 }
 
-/// A bad answer fails its exchange and nothing else.
 #[tokio::test]
-async fn wire_17_a_bad_reply_fails_one_exchange_only() {
+async fn malformed_reply_fails_only_its_request() {
     let server = RawServer::start("/x");
     let runtime = client();
     let requester = runtime.requester(Trust::by_address());
-    let (dialled, connection) =
-        tokio::join!(soon(requester.connect(&server.url)), server.greeted());
-    dialled.unwrap();
-    async fn answer(connection: &Connection, bytes: &[u8]) {
-        let (mut send, _recv) = soon(connection.accept_bi()).await.unwrap();
+    let (connected, connection) = tokio::join!(
+        with_timeout(requester.connect(&server.url)),
+        server.accept_with_hello()
+    );
+    connected.unwrap();
+    async fn reply_with(connection: &Connection, bytes: &[u8]) {
+        let (mut send, _recv) = with_timeout(connection.accept_bi()).await.unwrap();
         send.write_all(bytes).await.unwrap();
         drop(send.finish());
-        drop(soon(send.stopped()).await);
+        drop(with_timeout(send.stopped()).await);
     }
     let bad: [&[u8]; 7] = [
         b"HTTP",
@@ -577,44 +578,49 @@ async fn wire_17_a_bad_reply_fails_one_exchange_only() {
         &[0x57, 3, 1, 0xA0],
     ];
     for bytes in bad {
-        let (reply, ()) = tokio::join!(soon(requester.request(b"?")), answer(&connection, bytes));
+        let (reply, ()) = tokio::join!(
+            with_timeout(requester.request(b"?")),
+            reply_with(&connection, bytes)
+        );
         let error = reply.map(drop).unwrap_err();
         assert!(matches!(error, Error::Protocol(_)), "{bytes:02X?}: {error}");
     }
-    // A code nobody defined fails generically; NO_REPLY is typed.
+    // An undefined error code becomes a generic transport error.
     let (reply, ()) = tokio::join!(
-        soon(requester.request(b"?")),
-        answer(&connection, &[0x57, 2, 4, 0xA1, 0, 0x18, 99])
+        with_timeout(requester.request(b"?")),
+        reply_with(&connection, &[0x57, 2, 4, 0xA1, 0, 0x18, 99])
     );
     assert!(matches!(reply.map(drop).unwrap_err(), Error::Transport(_)));
     // A reset before the head.
     let reset = async {
-        let (mut send, _recv) = soon(connection.accept_bi()).await.unwrap();
+        let (mut send, _recv) = with_timeout(connection.accept_bi()).await.unwrap();
         send.reset(3u32.into()).unwrap();
     };
-    let (reply, ()) = tokio::join!(soon(requester.request(b"?")), reset);
+    let (reply, ()) = tokio::join!(with_timeout(requester.request(b"?")), reset);
     assert!(matches!(reply.map(drop).unwrap_err(), Error::Canceled));
-    // The connection lives: a good answer still comes through.
+    // The connection is still usable.
     let (reply, ()) = tokio::join!(
-        soon(requester.request(b"?")),
-        answer(&connection, &[0x57, 1, 1, 0xA0, b'o', b'k'])
+        with_timeout(requester.request(b"?")),
+        reply_with(&connection, &[0x57, 1, 1, 0xA0, b'o', b'k'])
     );
-    assert_eq!(soon(reply.unwrap().collect(8)).await.unwrap(), b"ok");
-    // The endpoint key is ignored on a reply half.
+    assert_eq!(
+        with_timeout(reply.unwrap().collect(8)).await.unwrap(),
+        b"ok"
+    );
+    // The endpoint key is ignored in a reply.
     let (reply, ()) = tokio::join!(
-        soon(requester.request(b"?")),
-        answer(&connection, &[0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'q'])
+        with_timeout(requester.request(b"?")),
+        reply_with(&connection, &[0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'q'])
     );
     assert_eq!(reply.unwrap().meta().endpoint, None);
 }
 
-/// An ALPN of somebody else fails the handshake.
 #[tokio::test]
-async fn wire_2_another_alpn_fails_the_handshake() {
+async fn wrong_alpn_fails_the_handshake() {
     let server = Server::start().await;
     let addr = server.binding.local_addr();
     for alpn in [&b"h3"[..], b"weida-raft/0"] {
-        let error = soon(RawClient::dial_with(addr, alpn))
+        let error = with_timeout(RawClient::dial_with_alpn(addr, alpn))
             .await
             .map(drop)
             .unwrap_err();
@@ -625,22 +631,20 @@ async fn wire_2_another_alpn_fails_the_handshake() {
         };
         assert_eq!(code, 0x178, "no_application_protocol");
     }
-    soon(RawClient::dial(addr)).await.unwrap();
+    with_timeout(RawClient::dial(addr)).await.unwrap();
 }
 
-/// A flood of garbage on many connections leaves another client's exchange
-/// working.
 #[tokio::test]
-async fn a_hostile_crowd_does_not_stop_a_neighbour() {
-    let world = World::start().await;
-    let neighbour = world.raw().await;
+async fn garbage_on_other_connections_does_not_affect_a_client() {
+    let fixture = Fixture::start().await;
+    let other_client = fixture.raw_client().await;
     for n in 0..20u8 {
-        let raw = world.raw().await;
+        let raw = fixture.raw_client().await;
         for _ in 0..5 {
             drop(open_uni(&raw.connection, &[0x57, 1, 0x40]).await);
         }
         send_uni(&raw.connection, &[n; 64]).await;
         assert_eq!(close_code(&raw.connection).await, 2);
-        assert!(alive(&neighbour.connection, "/e").await);
+        assert!(is_alive(&other_client.connection, "/e").await);
     }
 }

@@ -1,12 +1,12 @@
-//! Payloads larger than memory should be. `[weida 7.4]`
+//! Tests that large payloads are streamed in constant memory.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
-use common::{Server, client, soon};
+use common::{Server, client, with_timeout};
 use weida::{TransferMeta, Trust};
 
-/// Peak resident memory of this process, in bytes.
+/// Returns the peak resident memory of this process, in bytes.
 fn peak_resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status
@@ -17,16 +17,16 @@ fn peak_resident_bytes() -> u64 {
     kib * 1024
 }
 
-/// LG-1 in its short form: both ends, both directions at once, in one process
-/// whose peak stays far below the payload.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lg_1_an_echo_of_a_large_payload_keeps_memory_constant() {
+async fn large_echo_uses_constant_memory() {
     const TOTAL_BYTES: usize = 256 << 20;
     let server = Server::start().await;
     let replier = server.listener.replier("/echo").unwrap();
     let runtime = client();
     let requester = runtime.requester(Trust::by_address());
-    soon(requester.connect(&server.url("/echo"))).await.unwrap();
+    with_timeout(requester.connect(&server.url("/echo")))
+        .await
+        .unwrap();
     let echo = async {
         let mut request = replier.accept().await.unwrap();
         let mut body = request.take_body();

@@ -1,5 +1,4 @@
-//! Runtimes: where they run, what a close frees, what a drain counts.
-//! `[weida 4, 15]`
+//! Tests of the runtime's lifecycle: creation, shutdown and draining.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -7,21 +6,20 @@ mod common;
 
 use std::time::Duration;
 
-use common::{Server, client, eventually, soon, stays_pending};
+use common::{Server, client, eventually, stays_pending, with_timeout};
 use weida::{
     Discovery, Drained, Error, Identity, Limits, LossCause, OutboxFull, ReconnectPolicy, Runtime,
     RuntimeConfig, TransferMeta, Trust,
 };
 use weida_testkit::free_address;
 
-/// RT-1: an owned reactor, and futures driven by somebody else's executor.
 #[test]
-fn rt_1_a_foreign_executor_drives_every_future() {
+fn owned_runtime_works_under_another_executor() {
     let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
     let identity = Identity::generate().unwrap();
     let fingerprint = identity.fingerprint().unwrap();
     let listener = runtime.listener();
-    let body = futures_executor_block_on(async {
+    let body = block_on(async {
         let binding = listener
             .bind_quic(common::loopback(), identity)
             .await
@@ -49,8 +47,8 @@ fn rt_1_a_foreign_executor_drives_every_future() {
     assert_eq!(body, b"pushed");
 }
 
-/// A minimal executor of its own: no Tokio context anywhere.
-fn futures_executor_block_on<F: Future>(future: F) -> F::Output {
+/// A minimal executor without a tokio context.
+fn block_on<F: Future>(future: F) -> F::Output {
     use std::sync::Arc;
     use std::task::{Context, Poll, Wake, Waker};
     struct Unpark(std::thread::Thread);
@@ -66,12 +64,12 @@ fn futures_executor_block_on<F: Future>(future: F) -> F::Output {
         if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
             return output;
         }
-        std::thread::park_timeout(common::PATIENCE);
+        std::thread::park_timeout(common::TEST_TIMEOUT);
     }
 }
 
 #[test]
-fn rt_no_reactor_is_an_error_and_zero_workers_too() {
+fn runtime_requires_tokio_context_and_workers() {
     let error = Runtime::new(RuntimeConfig::default())
         .map(drop)
         .unwrap_err();
@@ -84,9 +82,8 @@ fn rt_no_reactor_is_an_error_and_zero_workers_too() {
     assert!(matches!(error, Error::Runtime(_)), "{error}");
 }
 
-/// RT-3: the last handle of an owned reactor may go on one of its own workers.
 #[test]
-fn rt_3_an_owned_reactor_may_be_dropped_by_its_own_worker() {
+fn owned_runtime_can_be_dropped_on_its_own_worker() {
     let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
     let handle = runtime.exec().handle().clone();
     let (done, wait) = std::sync::mpsc::channel();
@@ -94,21 +91,21 @@ fn rt_3_an_owned_reactor_may_be_dropped_by_its_own_worker() {
         drop(runtime);
         done.send(()).unwrap();
     });
-    wait.recv_timeout(common::PATIENCE).unwrap();
+    wait.recv_timeout(common::TEST_TIMEOUT).unwrap();
 }
 
-/// RT-4: nothing outside the executor seam spawns or sleeps.
+/// Spawning and timers must go through `Exec`, so that the API works outside a tokio context.
 #[test]
-fn rt_4_one_type_spawns_and_sleeps() {
+fn only_the_exec_module_spawns_and_sleeps() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut folders = vec![root.clone()];
+    let mut dirs = vec![root.clone()];
     let mut read = 0;
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 if !path.ends_with("bin") {
-                    folders.push(path);
+                    dirs.push(path);
                 }
                 continue;
             }
@@ -135,9 +132,8 @@ fn rt_4_one_type_spawns_and_sleeps() {
     assert!(read > 20, "the scan found the sources");
 }
 
-/// DR-1: abortive and bounded, even towards a peer that answers nothing.
 #[tokio::test]
-async fn dr_1_shutdown_returns_within_its_budget() {
+async fn shutdown_is_bounded_with_an_unresponsive_peer() {
     let server = Server::start().await;
     let relay = common::relay::Relay::start(server.binding.local_addr()).await;
     let config = RuntimeConfig {
@@ -147,11 +143,11 @@ async fn dr_1_shutdown_returns_within_its_budget() {
     let runtime = Runtime::new(config).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
-    soon(pusher.connect(&url)).await.unwrap();
-    relay.cut();
-    let began = tokio::time::Instant::now();
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    relay.partition();
+    let started = tokio::time::Instant::now();
     runtime.clone().shutdown().await;
-    assert!(began.elapsed() < Duration::from_secs(2));
+    assert!(started.elapsed() < Duration::from_secs(2));
     let error = pusher
         .open(TransferMeta::default())
         .await
@@ -163,28 +159,29 @@ async fn dr_1_shutdown_returns_within_its_budget() {
     );
 }
 
-/// DR-2 and DR-6: what was finished arrives under a drain, and is counted.
 #[tokio::test]
-async fn dr_2_dr_6_a_drain_waits_for_finished_transfers() {
+async fn drain_waits_for_finished_transfers() {
     let server = Server::start().await;
     let puller = server.listener.puller("/x").unwrap();
     let relay = common::relay::Relay::start(server.binding.local_addr()).await;
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
-    soon(pusher.connect(&url)).await.unwrap();
-    let mut unfinished = soon(pusher.open(TransferMeta::default())).await.unwrap();
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    let mut unfinished = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
     unfinished.write_all(b"open").await.unwrap();
-    let _open = soon(puller.recv()).await.unwrap();
-    relay.cut();
+    let _open = with_timeout(puller.recv()).await.unwrap();
+    relay.partition();
     for _ in 0..3 {
         pusher.send(b"finished").await.unwrap();
     }
     let mut drain = Box::pin(runtime.clone().drain(Duration::from_secs(15)));
     assert!(stays_pending(&mut drain).await, "nothing gets through yet");
     relay.heal();
-    let drained = soon(drain).await;
-    // DR-5: the unfinished one is no part of it.
+    let drained = with_timeout(drain).await;
+    // The unfinished transfer is not counted.
     assert_eq!(
         drained,
         Drained {
@@ -193,27 +190,29 @@ async fn dr_2_dr_6_a_drain_waits_for_finished_transfers() {
         }
     );
     for _ in 0..3 {
-        let arrived = soon(puller.recv()).await.unwrap();
-        assert_eq!(soon(arrived.collect(16)).await.unwrap(), b"finished");
+        let incoming = with_timeout(puller.recv()).await.unwrap();
+        assert_eq!(
+            with_timeout(incoming.collect(16)).await.unwrap(),
+            b"finished"
+        );
     }
 }
 
-/// DR-3: an expired drain is a number.
 #[tokio::test]
-async fn dr_3_an_expired_drain_is_a_number() {
+async fn expired_drain_counts_outstanding_transfers() {
     let server = Server::start().await;
     let _never_read = server.listener.puller("/x").unwrap();
     let relay = common::relay::Relay::start(server.binding.local_addr()).await;
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
-    soon(pusher.connect(&url)).await.unwrap();
-    relay.cut();
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    relay.partition();
     for _ in 0..3 {
         pusher.send(b"never acknowledged").await.unwrap();
     }
-    let began = tokio::time::Instant::now();
-    let drained = soon(runtime.clone().drain(Duration::from_millis(300))).await;
+    let started = tokio::time::Instant::now();
+    let drained = with_timeout(runtime.clone().drain(Duration::from_millis(300))).await;
     assert_eq!(
         drained,
         Drained {
@@ -221,36 +220,38 @@ async fn dr_3_an_expired_drain_is_a_number() {
             outstanding: 3
         }
     );
-    assert!(began.elapsed() < Duration::from_secs(3));
+    assert!(started.elapsed() < Duration::from_secs(3));
 }
 
-/// DR-4: late work is refused on old connections, and no new one is accepted.
 #[tokio::test]
-async fn dr_4_a_draining_side_refuses_late_streams() {
+async fn draining_runtime_rejects_new_streams_and_connections() {
     let server = Server::start().await;
     let _replier = server.listener.replier("/rep").unwrap();
     let _puller = server.listener.puller("/pull").unwrap();
     let runtime = client();
     let requester = runtime.requester(Trust::by_address());
-    soon(requester.connect(&server.url("/rep"))).await.unwrap();
+    with_timeout(requester.connect(&server.url("/rep")))
+        .await
+        .unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&server.url("/pull"))).await.unwrap();
-    // Something unacknowledged keeps the drain going: a push of the server's
-    // own toward a reader that never reads.
+    with_timeout(pusher.connect(&server.url("/pull")))
+        .await
+        .unwrap();
+    // An unacknowledged push from the server keeps the drain in progress.
     let sink = Server::start().await;
     let _sink = sink.listener.puller("/sink").unwrap();
     let relay = common::relay::Relay::start(sink.binding.local_addr()).await;
-    let own = server.runtime.pusher(Trust::by_address());
-    soon(own.connect(&sink.url_via(relay.addr(), "/sink")))
+    let server_pusher = server.runtime.pusher(Trust::by_address());
+    with_timeout(server_pusher.connect(&sink.url_via(relay.addr(), "/sink")))
         .await
         .unwrap();
-    relay.cut();
-    own.send(b"stuck").await.unwrap();
+    relay.partition();
+    server_pusher.send(b"stuck").await.unwrap();
     let draining = server.runtime.clone().drain(Duration::from_secs(3));
     let url = server.url("/rep");
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let error = soon(requester.request(b"late"))
+        let error = with_timeout(requester.request(b"late"))
             .await
             .map(drop)
             .unwrap_err();
@@ -258,8 +259,10 @@ async fn dr_4_a_draining_side_refuses_late_streams() {
             matches!(error, Error::Rejected | Error::Canceled),
             "{error}"
         );
-        let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
-        let error = soon(async {
+        let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+            .await
+            .unwrap();
+        let error = with_timeout(async {
             loop {
                 if let Err(error) = transfer.write_all(&[0; 1024]).await {
                     break error;
@@ -270,37 +273,41 @@ async fn dr_4_a_draining_side_refuses_late_streams() {
         .await;
         assert!(matches!(error, Error::Rejected), "{error}");
         let fresh = client();
-        let newcomer = fresh.requester(Trust::by_address());
-        let error = soon(newcomer.connect(&url)).await.unwrap_err();
+        let new_client = fresh.requester(Trust::by_address());
+        let error = with_timeout(new_client.connect(&url)).await.unwrap_err();
         assert!(matches!(error, Error::ConnectionLost(_)), "{error}");
     };
-    let (drained, ()) = tokio::join!(soon(draining), late);
+    let (drained, ()) = tokio::join!(with_timeout(draining), late);
     assert_eq!(drained.outstanding, 1);
 }
 
-/// DR-7: the port is free once a close returns, even under surviving handles.
+/// The port is free when `close` returns, even if handles are still alive.
 #[tokio::test]
-async fn dr_7_a_closed_binding_frees_its_port() {
+async fn closed_binding_frees_its_port() {
     let identity = Identity::generate().unwrap();
-    let server = Server::bound(RuntimeConfig::default(), identity, free_address()).await;
+    let server = Server::bind(RuntimeConfig::default(), identity, free_address()).await;
     let puller = server.listener.puller("/x").unwrap();
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&server.url("/x"))).await.unwrap();
-    let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+    with_timeout(pusher.connect(&server.url("/x")))
+        .await
+        .unwrap();
+    let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
     transfer.write_all(b"x").await.unwrap();
-    let held = soon(puller.recv()).await.unwrap();
+    let incoming = with_timeout(puller.recv()).await.unwrap();
     let addr = server.binding.local_addr();
-    soon(server.binding.close()).await;
-    let again = server
+    with_timeout(server.binding.close()).await;
+    let rebound = server
         .listener
         .bind_quic(addr, server.identity.clone())
         .await
         .unwrap();
-    assert_eq!(again.local_addr(), addr);
-    soon(server.runtime.clone().shutdown()).await;
+    assert_eq!(rebound.local_addr(), addr);
+    with_timeout(server.runtime.clone().shutdown()).await;
     std::net::UdpSocket::bind(addr).unwrap();
-    drop(held);
+    drop(incoming);
 }
 
 #[tokio::test]
@@ -308,7 +315,7 @@ async fn a_dropped_runtime_closes_everything() {
     let server = Server::start().await;
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     let Server {
         runtime: serving,
         listener,
@@ -319,36 +326,34 @@ async fn a_dropped_runtime_closes_everything() {
     eventually(|| peer.peer_count() == 0).await;
 }
 
-/// The reactor goes with the last handle, and not before its peers were told: they
-/// would hold dead connections for as long as 30 s.
+/// Without CONNECTION_CLOSE, peers would keep the connections until the idle timeout.
 #[tokio::test]
-async fn a_dropped_runtime_of_its_own_says_goodbye() {
+async fn dropped_owned_runtime_notifies_its_peers() {
     let server = Server::start().await;
     let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     eventually(|| server.binding.connection_count() == 1).await;
     drop((peer, runtime));
     eventually(|| server.binding.connection_count() == 0).await;
 }
 
 #[tokio::test]
-async fn waiting_endpoints_hear_of_a_shutdown() {
+async fn shutdown_wakes_pending_receivers() {
     let server = Server::start().await;
     let puller = server.listener.puller("/x").unwrap();
     let mut waiting = Box::pin(puller.recv());
     assert!(stays_pending(&mut waiting).await);
-    soon(server.runtime.shutdown()).await;
-    let error = soon(waiting).await.map(drop).unwrap_err();
+    with_timeout(server.runtime.shutdown()).await;
+    let error = with_timeout(waiting).await.map(drop).unwrap_err();
     assert!(
         matches!(error, Error::ConnectionLost(LossCause::LocallyClosed)),
         "{error}"
     );
 }
 
-/// 15.4: documents and code cannot drift.
 #[test]
-fn every_default_of_the_runtime_configuration_is_pinned() {
+fn config_defaults_match_the_documented_values() {
     let config = RuntimeConfig::default();
     assert_eq!(config.limits, Limits::default());
     assert_eq!(config.max_connections, 1024);
@@ -378,9 +383,8 @@ fn every_default_of_the_runtime_configuration_is_pinned() {
     assert_eq!(config.reconnect, policy);
 }
 
-/// DR-1: nobody waits to hear of the end of a dial that nobody answered.
 #[tokio::test]
-async fn a_dial_that_nobody_answers_does_not_hold_the_end() {
+async fn unanswered_connect_does_not_delay_shutdown() {
     let silent = tokio::net::UdpSocket::bind(common::loopback())
         .await
         .unwrap();
@@ -390,15 +394,15 @@ async fn a_dial_that_nobody_answers_does_not_hold_the_end() {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let pusher = runtime.pusher(Trust::by_address());
         stays_pending(pusher.connect(&url)).await;
-        let ended = async {
+        let stopping = async {
             if drains {
                 runtime.drain(Duration::from_secs(5)).await;
             } else {
                 runtime.shutdown().await;
             }
         };
-        // A tenth of a second is promised; the three that a QUIC stack would wait are not.
-        tokio::time::timeout(Duration::from_millis(900), ended)
+        // Shutdown should take about 100 ms, not QUIC's draining period of about 3 s.
+        tokio::time::timeout(Duration::from_millis(900), stopping)
             .await
             .expect("shutdown completes promptly");
     }

@@ -1,6 +1,5 @@
-//! Programs for the published crate compile with only their `use` lines
-//! changed: the calls of its documentation, in its shapes. What does not is in
-//! `docs/migration.md`.
+//! Checks that code written for the published `weida` crate still compiles. The differences are
+//! listed in `docs/migration.md`.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use weida::{
 };
 
 /// The first example of the published documentation.
-async fn ask(url: &str) -> Result<()> {
+async fn send_request(url: &str) -> Result<()> {
     let runtime = Runtime::new(RuntimeConfig::default())?;
     let requester = runtime.requester(Trust::by_address());
     requester.connect(url).await?;
@@ -36,7 +35,7 @@ async fn the_documented_request_works() {
         identity.fingerprint().unwrap(),
         binding.local_addr()
     );
-    let answer = async {
+    let serve = async {
         let mut request = replier.accept().await?;
         let body = request.body().read_capped(64 * 1024).await?;
         let mut reply = request.reply(TransferMeta::default()).await?;
@@ -44,17 +43,16 @@ async fn the_documented_request_works() {
         reply.finish()?;
         Result::<()>::Ok(())
     };
-    let both = async { tokio::join!(ask(&url), answer) };
-    let (asked, answered) = tokio::time::timeout(Duration::from_secs(20), both)
+    let both = async { tokio::join!(send_request(&url), serve) };
+    let (requested, served) = tokio::time::timeout(Duration::from_secs(20), both)
         .await
         .unwrap();
-    asked.unwrap();
-    answered.unwrap();
+    requested.unwrap();
+    served.unwrap();
 }
 
-/// Identity and trust in every documented shape.
 #[test]
-fn identity_and_trust_take_what_they_took() {
+fn identity_and_trust_api_is_compatible() {
     let identity = Identity::generate_for(["localhost", "127.0.0.1"]).unwrap();
     let pem = identity.to_pem().unwrap();
     let _: Identity = Identity::from_pem(pem.as_str(), pem.as_bytes());
@@ -90,9 +88,8 @@ fn identity_and_trust_take_what_they_took() {
     assert_ne!(config.resolver, SharedResolver::default());
 }
 
-/// Publish and subscribe in every documented shape.
 #[tokio::test]
-async fn local_bindings_take_what_they_took() {
+async fn local_binding_api_is_compatible() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let bus: weida::LocalBinding = runtime.listener().bind_inproc("names").unwrap();
     assert_eq!(bus.bus(), "names");
@@ -103,7 +100,7 @@ async fn local_bindings_take_what_they_took() {
 }
 
 #[tokio::test]
-async fn publish_and_subscribe_take_what_they_took() {
+async fn pubsub_api_is_compatible() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let publisher: Publisher = runtime.listener().publisher("/p").unwrap();
     assert_eq!(publisher.path(), "/p");

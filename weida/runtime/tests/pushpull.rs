@@ -1,4 +1,4 @@
-//! Push/Pull, and the flow control under it. `[weida 8, 10]`
+//! Tests of push/pull and its flow control.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -6,13 +6,15 @@ mod common;
 
 use std::time::Duration;
 
-use common::{Server, client, eventually, soon, stays_pending};
+use common::{Server, client, eventually, stays_pending, with_timeout};
 use weida::{Error, Limits, Puller, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust};
 
 async fn pair(server: &Server, runtime: &Runtime, path: &str) -> (Pusher, Puller) {
     let puller = server.listener.puller(path).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&server.url(path))).await.unwrap();
+    with_timeout(pusher.connect(&server.url(path)))
+        .await
+        .unwrap();
     (pusher, puller)
 }
 
@@ -31,7 +33,7 @@ async fn a_pushed_body_arrives_once_with_its_metadata() {
         )
         .unwrap();
     pusher.send_with(meta, b"job-1").await.unwrap();
-    let transfer = soon(puller.recv()).await.unwrap();
+    let transfer = with_timeout(puller.recv()).await.unwrap();
     let meta = transfer.meta();
     assert_eq!(meta.endpoint.as_deref(), Some("/jobs"));
     assert_eq!(meta.content_type.as_deref(), Some("text/plain"));
@@ -44,28 +46,32 @@ async fn a_pushed_body_arrives_once_with_its_metadata() {
     assert_eq!(meta.extension(65), None);
     assert_eq!(meta.peer, None, "an anonymous client has no identity");
     assert_eq!(meta.trace, None, "no trace context is generated");
-    assert_eq!(soon(transfer.collect(64)).await.unwrap(), b"job-1");
+    assert_eq!(with_timeout(transfer.collect(64)).await.unwrap(), b"job-1");
     assert!(stays_pending(puller.recv()).await, "no duplicate arrives");
 }
 
 #[tokio::test]
-async fn pp_1_eight_sends_over_two_pullers_split_evenly() {
-    let (one, two) = (Server::start().await, Server::start().await);
+async fn pushes_are_distributed_round_robin() {
+    let (push_one, two) = (Server::start().await, Server::start().await);
     let (a, b) = (
-        one.listener.puller("/jobs").unwrap(),
+        push_one.listener.puller("/jobs").unwrap(),
         two.listener.puller("/jobs").unwrap(),
     );
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&one.url("/jobs"))).await.unwrap();
-    soon(pusher.connect(&two.url("/jobs"))).await.unwrap();
+    with_timeout(pusher.connect(&push_one.url("/jobs")))
+        .await
+        .unwrap();
+    with_timeout(pusher.connect(&two.url("/jobs")))
+        .await
+        .unwrap();
     assert_eq!(pusher.peer_count(), 2);
     for n in 0..8u8 {
         pusher.send(&[n]).await.unwrap();
     }
     for puller in [&a, &b] {
         for _ in 0..4 {
-            soon(puller.recv()).await.unwrap();
+            with_timeout(puller.recv()).await.unwrap();
         }
         assert!(stays_pending(puller.recv()).await);
     }
@@ -89,7 +95,7 @@ async fn ten_thousand_small_pushes_all_arrive_exactly_once() {
             assert!(!std::mem::replace(&mut seen[n], true), "{n} twice");
         }
     };
-    soon(async { tokio::join!(send, receive) }).await;
+    with_timeout(async { tokio::join!(send, receive) }).await;
 }
 
 fn streams(uni: u32) -> RuntimeConfig {
@@ -103,57 +109,55 @@ fn streams(uni: u32) -> RuntimeConfig {
     }
 }
 
-/// FC-2 and FC-3: a queued transfer still owns its stream, so a deeper queue
-/// does not raise the budget; reading one to its end gives the credit back.
+/// A queued transfer still occupies its stream. Only reading it to the end returns the credit.
 #[tokio::test]
-async fn fc_2_fc_3_the_stream_budget_is_the_message_credit() {
-    // One of the budget's three streams carries HELLO and is given back.
-    let server = Server::with(streams(2)).await;
+async fn stream_limit_bounds_unread_messages() {
+    // The HELLO stream's credit is returned as soon as it has been read.
+    let server = Server::with_config(streams(2)).await;
     let runtime = client();
     let (pusher, puller) = pair(&server, &runtime, "/jobs").await;
     for n in 0..2u8 {
-        soon(pusher.send(&[n])).await.unwrap();
+        with_timeout(pusher.send(&[n])).await.unwrap();
     }
     let mut third = Box::pin(pusher.open(TransferMeta::default()));
     assert!(stays_pending(&mut third).await, "the budget is used up");
-    let first = soon(puller.recv()).await.unwrap();
+    let first = with_timeout(puller.recv()).await.unwrap();
     assert!(
         stays_pending(&mut third).await,
         "receiving without reading returns no credit"
     );
-    soon(first.collect(16)).await.unwrap();
-    soon(third).await.unwrap();
+    with_timeout(first.collect(16)).await.unwrap();
+    with_timeout(third).await.unwrap();
 }
 
 #[tokio::test]
-async fn fc_5_a_dropped_wait_leaks_no_slot() {
-    let server = Server::with(streams(2)).await;
+async fn canceled_open_leaks_no_stream_credit() {
+    let server = Server::with_config(streams(2)).await;
     let runtime = client();
     let (pusher, puller) = pair(&server, &runtime, "/jobs").await;
     for n in 0..2u8 {
-        soon(pusher.send(&[n])).await.unwrap();
+        with_timeout(pusher.send(&[n])).await.unwrap();
     }
     for _ in 0..5 {
         assert!(stays_pending(pusher.open(TransferMeta::default())).await);
     }
     for _ in 0..2 {
-        soon(soon(puller.recv()).await.unwrap().collect(16))
+        with_timeout(with_timeout(puller.recv()).await.unwrap().collect(16))
             .await
             .unwrap();
     }
     for n in 0..2u8 {
-        soon(pusher.send(&[n])).await.unwrap();
+        with_timeout(pusher.send(&[n])).await.unwrap();
     }
     for _ in 0..2 {
-        soon(puller.recv()).await.unwrap();
+        with_timeout(puller.recv()).await.unwrap();
     }
 }
 
-/// FC-1: streams share the connection's window: with 64 KiB per stream and
-/// 256 KiB in all, unread 32 KiB payloads stall once the sum is used up, and
-/// one read releases the next.
+/// Unread 32 KiB payloads stall once they fill the 256 KiB connection window. Reading unblocks the
+/// sender.
 #[tokio::test]
-async fn fc_1_unread_streams_share_the_connection_window() {
+async fn unread_streams_share_the_connection_window() {
     let config = RuntimeConfig {
         limits: Limits {
             stream_receive_window: 64 << 10,
@@ -162,18 +166,18 @@ async fn fc_1_unread_streams_share_the_connection_window() {
         },
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let runtime = client();
     let (pusher, puller) = pair(&server, &runtime, "/jobs").await;
     let body = vec![7; 32 << 10];
-    let one = async || {
+    let push_one = async || {
         let mut transfer = pusher.open(TransferMeta::default()).await?;
         transfer.write_all(&body).await?;
         transfer.finish()?.delivered().await
     };
     let mut stalled = None;
     for n in 1..=12 {
-        let mut sending = Box::pin(one());
+        let mut sending = Box::pin(push_one());
         let limit = Duration::from_millis(500);
         match tokio::time::timeout(limit, &mut sending).await {
             Ok(receipt) => receipt.unwrap(),
@@ -187,17 +191,20 @@ async fn fc_1_unread_streams_share_the_connection_window() {
     assert!((7..=9).contains(&n), "stalled at stream {n}");
     let read = async {
         for _ in 0..2 {
-            let transfer = soon(puller.recv()).await.unwrap();
-            assert_eq!(soon(transfer.collect(64 << 10)).await.unwrap(), body);
+            let transfer = with_timeout(puller.recv()).await.unwrap();
+            assert_eq!(
+                with_timeout(transfer.collect(64 << 10)).await.unwrap(),
+                body
+            );
         }
     };
-    let (receipt, ()) = tokio::join!(soon(sending), read);
+    let (receipt, ()) = tokio::join!(with_timeout(sending), read);
     receipt.unwrap();
 }
 
-/// LG-4: the head shares the window with the payload.
+/// The header also counts against the stream window.
 #[tokio::test]
-async fn lg_4_a_payload_of_exactly_the_window_waits_for_its_reader() {
+async fn payload_of_window_size_waits_for_the_reader() {
     let config = RuntimeConfig {
         limits: Limits {
             stream_receive_window: 64 << 10,
@@ -205,10 +212,12 @@ async fn lg_4_a_payload_of_exactly_the_window_waits_for_its_reader() {
         },
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let runtime = client();
     let (pusher, puller) = pair(&server, &runtime, "/jobs").await;
-    let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+    let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
     let body = vec![1; 64 << 10];
     let send = async {
         transfer.write_all(&body).await?;
@@ -219,20 +228,21 @@ async fn lg_4_a_payload_of_exactly_the_window_waits_for_its_reader() {
         stays_pending(&mut send).await,
         "the payload has not been read yet"
     );
-    let arrived = soon(puller.recv()).await.unwrap();
-    let (receipt, read) = tokio::join!(soon(send), soon(arrived.collect(64 << 10)));
+    let incoming = with_timeout(puller.recv()).await.unwrap();
+    let (receipt, read) =
+        tokio::join!(with_timeout(send), with_timeout(incoming.collect(64 << 10)));
     receipt.unwrap();
     assert_eq!(read.unwrap(), body);
 }
 
-/// CN-2: one connection per dialled path.
+/// Each path has its own connection.
 #[tokio::test]
-async fn cn_2_a_stalled_path_does_not_stall_another() {
+async fn stalled_path_does_not_block_another() {
     let server = Server::start().await;
     let runtime = client();
     let (stalled, _never_read) = pair(&server, &runtime, "/stalled").await;
-    let (lively, puller) = pair(&server, &runtime, "/lively").await;
-    // Fills the path's whole connection window with unread payload.
+    let (active, puller) = pair(&server, &runtime, "/lively").await;
+    // Fill the path's connection window with unread payload.
     let body = vec![0; 1 << 20];
     let fill = async || {
         let mut transfer = stalled.open(TransferMeta::default()).await.unwrap();
@@ -245,16 +255,16 @@ async fn cn_2_a_stalled_path_does_not_stall_another() {
         assert!(tokio::time::timeout(limit, transfer).await.is_err());
     }
     for n in 0..100u8 {
-        soon(lively.send(&[n])).await.unwrap();
-        soon(soon(puller.recv()).await.unwrap().collect(1))
+        with_timeout(active.send(&[n])).await.unwrap();
+        with_timeout(with_timeout(puller.recv()).await.unwrap().collect(1))
             .await
             .unwrap();
     }
 }
 
-/// PP-3 and TX-6: a small push to nobody may say `Ok`; a large one never does.
+/// A small push may succeed before the rejection arrives.
 #[tokio::test]
-async fn pp_3_tx_6_a_large_push_to_nobody_always_fails() {
+async fn large_push_to_a_wrong_path_always_fails() {
     let server = Server::start().await;
     let _replier = server.listener.replier("/rep").unwrap();
     let _publisher = server.listener.publisher("/pub").unwrap();
@@ -265,11 +275,15 @@ async fn pp_3_tx_6_a_large_push_to_nobody_always_fails() {
         ("/pub", Error::Unsupported),
     ] {
         let pusher = runtime.pusher(Trust::by_address());
-        soon(pusher.connect(&server.url(path))).await.unwrap();
-        let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+        with_timeout(pusher.connect(&server.url(path)))
+            .await
+            .unwrap();
+        let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+            .await
+            .unwrap();
         let body = vec![0; 2 << 20];
-        let outcome = match soon(transfer.write_all(&body)).await {
-            Ok(()) => soon(transfer.finish().unwrap().delivered()).await,
+        let outcome = match with_timeout(transfer.write_all(&body)).await {
+            Ok(()) => with_timeout(transfer.finish().unwrap().delivered()).await,
             Err(error) => Err(error),
         };
         assert_eq!(outcome.unwrap_err().to_string(), expected.to_string());
@@ -282,61 +296,60 @@ async fn pp_3_tx_6_a_large_push_to_nobody_always_fails() {
     }
 }
 
-/// AD-2: a path is matched byte for byte.
 #[tokio::test]
-async fn ad_2_a_path_is_matched_byte_for_byte() {
+async fn a_path_is_matched_byte_for_byte() {
     let server = Server::start().await;
     let _a = server.listener.replier("/a").unwrap();
     let runtime = client();
     for path in ["/a/", "/a/b", "/A", "/a%20"] {
         let requester = runtime.requester(Trust::by_address());
-        soon(requester.connect(&server.url(path))).await.unwrap();
-        let error = soon(requester.request(b"")).await.unwrap_err();
+        with_timeout(requester.connect(&server.url(path)))
+            .await
+            .unwrap();
+        let error = with_timeout(requester.request(b"")).await.unwrap_err();
         assert!(matches!(error, Error::UnknownEndpoint), "{path}: {error}");
     }
 }
 
-/// AD-3: one owner per path, whatever the pattern; free again once dropped.
 #[tokio::test]
-async fn ad_3_a_path_has_one_owner() {
+async fn path_has_one_endpoint_at_a_time() {
     let server = Server::start().await;
-    let held = server.listener.replier("/x").unwrap();
-    let taken = |result: Result<(), Error>| matches!(result, Err(Error::AlreadyRegistered));
-    assert!(taken(server.listener.puller("/x").map(drop)));
-    assert!(taken(server.listener.replier("/x").map(drop)));
-    assert!(taken(server.listener.publisher("/x").map(drop)));
-    assert!(taken(server.listener.acceptor("/x").map(drop)));
-    drop(held);
+    let replier = server.listener.replier("/x").unwrap();
+    let is_registered = |result: Result<(), Error>| matches!(result, Err(Error::AlreadyRegistered));
+    assert!(is_registered(server.listener.puller("/x").map(drop)));
+    assert!(is_registered(server.listener.replier("/x").map(drop)));
+    assert!(is_registered(server.listener.publisher("/x").map(drop)));
+    assert!(is_registered(server.listener.acceptor("/x").map(drop)));
+    drop(replier);
     assert!(server.listener.puller("/x").is_ok());
     for bad in ["", "x", "/a\u{1}"] {
-        let refused = server.listener.puller(bad).map(drop);
-        assert!(
-            matches!(refused, Err(Error::InvalidEndpointPath)),
-            "{bad:?}"
-        );
+        let result = server.listener.puller(bad).map(drop);
+        assert!(matches!(result, Err(Error::InvalidEndpointPath)), "{bad:?}");
     }
 }
 
 #[tokio::test]
-async fn a_vanished_puller_answers_as_an_empty_path() {
+async fn dropped_puller_rejects_transfers_as_unknown_endpoint() {
     let config = RuntimeConfig {
         endpoint_queue: 1,
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let runtime = client();
     let (pusher, puller) = pair(&server, &runtime, "/x").await;
     let mut transfers = Vec::new();
     for _ in 0..3 {
-        let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+        let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+            .await
+            .unwrap();
         transfer.write_all(b"head").await.unwrap();
         transfers.push(transfer);
     }
-    // One is queued, the others wait for room.
+    // One transfer is queued and the others wait for space.
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop(puller);
     for mut transfer in transfers {
-        let error = soon(async {
+        let error = with_timeout(async {
             loop {
                 if let Err(error) = transfer.write_all(&[0; 1024]).await {
                     break error;

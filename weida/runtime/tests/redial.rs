@@ -1,4 +1,4 @@
-//! Slots, redials, events and the outbox. `[weida 6.2, 6.3]`
+//! Tests of reconnecting, connection events and the outbox.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use common::raw::RawServer;
 use common::relay::Relay;
-use common::{Server, client, eventually, soon, stays_pending};
+use common::{Server, client, eventually, stays_pending, with_timeout};
 use weida::{
     ClientTls, Error, GiveUp, Identity, LossCause, OutboxFull, PeerEvent, PeerEvents,
     ReconnectPolicy, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, TrustSource,
 };
 use weida_testkit::free_address;
 
-fn quick() -> RuntimeConfig {
+fn fast_reconnect() -> RuntimeConfig {
     RuntimeConfig {
         reconnect: ReconnectPolicy {
             initial: Duration::from_millis(20),
@@ -26,14 +26,16 @@ fn quick() -> RuntimeConfig {
     }
 }
 
-async fn event(events: &mut PeerEvents) -> PeerEvent {
-    soon(events.recv()).await.expect("the endpoint is alive")
+async fn next_event(events: &mut PeerEvents) -> PeerEvent {
+    with_timeout(events.recv())
+        .await
+        .expect("the endpoint is alive")
 }
 
-/// The next event that is not another attempt.
-async fn settled(events: &mut PeerEvents) -> PeerEvent {
+/// Returns the next event other than `Retrying`.
+async fn next_after_retries(events: &mut PeerEvents) -> PeerEvent {
     loop {
-        match event(events).await {
+        match next_event(events).await {
             PeerEvent::Retrying { .. } => {}
             other => return other,
         }
@@ -41,16 +43,16 @@ async fn settled(events: &mut PeerEvents) -> PeerEvent {
 }
 
 /// A server that can be stopped and started again on its port.
-struct Restartable {
+struct RestartableServer {
     server: Option<Server>,
     identity: Identity,
     addr: std::net::SocketAddr,
 }
 
-impl Restartable {
+impl RestartableServer {
     async fn start() -> Self {
         let identity = Identity::generate().unwrap();
-        let server = Server::bound(RuntimeConfig::default(), identity, free_address()).await;
+        let server = Server::bind(RuntimeConfig::default(), identity, free_address()).await;
         Self {
             identity: server.identity.clone(),
             addr: server.binding.local_addr(),
@@ -64,21 +66,21 @@ impl Restartable {
 
     async fn stop(&mut self) {
         let server = self.server.take().unwrap();
-        soon(server.runtime.shutdown()).await;
+        with_timeout(server.runtime.shutdown()).await;
     }
 
-    async fn start_again(&mut self) {
+    async fn restart(&mut self) {
         self.start_as(self.identity.clone()).await;
     }
 
     async fn start_as(&mut self, identity: Identity) {
         let config = RuntimeConfig::default();
-        self.server = Some(Server::bound(config, identity, self.addr).await);
+        self.server = Some(Server::bind(config, identity, self.addr).await);
     }
 }
 
 #[tokio::test]
-async fn rd_1_never_connected_fails_at_once() {
+async fn send_without_connect_fails_immediately() {
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
     let requester = runtime.requester(Trust::by_address());
@@ -95,27 +97,26 @@ async fn rd_1_never_connected_fails_at_once() {
     }
 }
 
-/// RD-1: down is not gone: an operation waits for the redial, and no longer
-/// than `send_timeout`.
+/// The wait is limited by `send_timeout`.
 #[tokio::test]
-async fn rd_1_an_operation_waits_for_the_redial() {
-    let mut place = Restartable::start().await;
-    let puller = place.server().listener.puller("/x").unwrap();
-    let runtime = Runtime::new(quick()).unwrap();
-    let impatient = Runtime::new(RuntimeConfig {
+async fn operation_waits_for_the_reconnect() {
+    let mut host = RestartableServer::start().await;
+    let puller = host.server().listener.puller("/x").unwrap();
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
+    let timeout_runtime = Runtime::new(RuntimeConfig {
         send_timeout: Some(Duration::from_millis(150)),
-        ..quick()
+        ..fast_reconnect()
     })
     .unwrap();
-    let url = place.server().url("/x");
-    let patient = runtime.pusher(Trust::by_address());
-    let hasty = impatient.pusher(Trust::by_address());
-    soon(patient.connect(&url)).await.unwrap();
-    soon(hasty.connect(&url)).await.unwrap();
+    let url = host.server().url("/x");
+    let waiting = runtime.pusher(Trust::by_address());
+    let timing_out = timeout_runtime.pusher(Trust::by_address());
+    with_timeout(waiting.connect(&url)).await.unwrap();
+    with_timeout(timing_out.connect(&url)).await.unwrap();
     drop(puller);
-    place.stop().await;
-    eventually(|| hasty.peer_count() == 0 && patient.peer_count() == 0).await;
-    let error = soon(hasty.open(TransferMeta::default()))
+    host.stop().await;
+    eventually(|| timing_out.peer_count() == 0 && waiting.peer_count() == 0).await;
+    let error = with_timeout(timing_out.open(TransferMeta::default()))
         .await
         .map(drop)
         .unwrap_err();
@@ -123,102 +124,109 @@ async fn rd_1_an_operation_waits_for_the_redial() {
         matches!(error, Error::ConnectionLost(LossCause::PeerClosed(_))),
         "{error:?}"
     );
-    let mut open = Box::pin(patient.open(TransferMeta::default()));
+    let mut open = Box::pin(waiting.open(TransferMeta::default()));
     assert!(stays_pending(&mut open).await);
-    place.start_again().await;
-    let puller = place.server().listener.puller("/x").unwrap();
-    let mut transfer = soon(open).await.unwrap();
+    host.restart().await;
+    let puller = host.server().listener.puller("/x").unwrap();
+    let mut transfer = with_timeout(open).await.unwrap();
     transfer.write_all(b"late").await.unwrap();
     transfer.finish().unwrap();
-    let arrived = soon(puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"late");
+    let incoming = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"late");
 }
 
-/// A killed process says no goodbye; its successor ends the connections it
-/// does not know, long before the idle timeout of 30 s would.
+/// A killed server sends no CONNECTION_CLOSE. Its successor sends a stateless reset long before the
+/// idle timeout.
 #[tokio::test]
-async fn rd_1_a_peer_that_died_in_silence_is_redialled_as_soon_as_it_is_back() {
-    let mut place = Restartable::start().await;
-    let puller = place.server().listener.puller("/x").unwrap();
-    let relay = Relay::start(place.addr).await;
-    let runtime = Runtime::new(quick()).unwrap();
+async fn crashed_server_is_detected_when_it_restarts() {
+    let mut host = RestartableServer::start().await;
+    let puller = host.server().listener.puller("/x").unwrap();
+    let relay = Relay::start(host.addr).await;
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    let url = place.server().url_via(relay.addr(), "/x");
-    soon(pusher.connect(&url)).await.unwrap();
+    let url = host.server().url_via(relay.addr(), "/x");
+    with_timeout(pusher.connect(&url)).await.unwrap();
     let mut events = pusher.events();
-    // Nothing that the server says while it stops gets through.
-    relay.cut();
+    // Drop the server's CONNECTION_CLOSE.
+    relay.partition();
     drop(puller);
-    place.stop().await;
-    place.start_again().await;
-    let puller = place.server().listener.puller("/x").unwrap();
+    host.stop().await;
+    host.restart().await;
+    let puller = host.server().listener.puller("/x").unwrap();
     relay.heal();
     assert_eq!(pusher.peer_count(), 1, "the client has not noticed yet");
-    let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
-    // Whether this one arrives is unknown to the dialler, and so it should be.
+    let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
+    // The outcome of this transfer is unknown.
     let _: weida::Result<()> = transfer.write_all(&[0; 2000]).await;
     let lost = tokio::time::timeout(Duration::from_secs(8), events.recv());
     let lost = lost.await.expect("far less than the idle timeout");
     assert!(matches!(lost, Some(PeerEvent::Lost { .. })), "{lost:?}");
-    soon(pusher.send(b"again")).await.unwrap();
-    let arrived = soon(puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"again");
+    with_timeout(pusher.send(b"again")).await.unwrap();
+    let incoming = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"again");
 }
 
-/// RD-2: another key at the address ends the slot.
 #[tokio::test]
-async fn rd_2_a_slot_pins_the_key_it_proved_first() {
-    let mut place = Restartable::start().await;
-    let runtime = Runtime::new(quick()).unwrap();
-    // Anchored trust would accept either key; the slot does not.
+async fn reconnect_rejects_a_changed_key() {
+    let mut host = RestartableServer::start().await;
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
+    // Both keys are trusted, but a reconnect requires the original one.
     let (one, two) = (
         Identity::generate_for(["localhost"]).unwrap(),
         Identity::generate_for(["localhost"]).unwrap(),
     );
-    place.stop().await;
-    place.start_as(one.clone()).await;
+    host.stop().await;
+    host.start_as(one.clone()).await;
     let trust = Trust::pin(one.fingerprint().unwrap()).and_pin(two.fingerprint().unwrap());
     let requester = runtime.requester(trust);
-    let url = format!("weida://{}/x", place.addr);
-    soon(requester.connect(&url)).await.unwrap();
+    let url = format!("weida://{}/x", host.addr);
+    with_timeout(requester.connect(&url)).await.unwrap();
     let mut events = requester.events();
-    place.stop().await;
-    place.start_as(two.clone()).await;
-    assert!(matches!(event(&mut events).await, PeerEvent::Lost { .. }));
-    let PeerEvent::GaveUp { why, .. } = settled(&mut events).await else {
+    host.stop().await;
+    host.start_as(two.clone()).await;
+    assert!(matches!(
+        next_event(&mut events).await,
+        PeerEvent::Lost { .. }
+    ));
+    let PeerEvent::GaveUp { why, .. } = next_after_retries(&mut events).await else {
         panic!("the changed key was accepted");
     };
     let presented = Some(two.fingerprint().unwrap());
     assert_eq!(why, GiveUp::PeerChanged { presented });
-    let error = soon(requester.request(b"")).await.map(drop).unwrap_err();
+    let error = with_timeout(requester.request(b""))
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(
         matches!(error, Error::Untrusted(fp) if Some(fp) == presented),
         "{error}"
     );
 }
 
-/// Whoever renews a CA file leaves nothing, or half of it, there for a moment.
+/// While a CA file is being replaced, it can be missing or incomplete.
 #[tokio::test]
-async fn rd_4_anchors_that_cannot_be_read_now_end_no_slot() {
-    let mut place = Restartable::start().await;
+async fn unreadable_ca_file_is_retried() {
+    let mut host = RestartableServer::start().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("ca.pem");
     let anchor = Identity::generate().unwrap().certificate_pem().unwrap();
     std::fs::write(&file, &anchor).unwrap();
-    let runtime = Runtime::new(quick()).unwrap();
-    let key = place.identity.fingerprint().unwrap();
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
+    let key = host.identity.fingerprint().unwrap();
     let pusher = runtime.pusher(Trust::pin(key).and_anchor_file(&file));
-    soon(pusher.connect(&format!("weida://{}/x", place.addr)))
+    with_timeout(pusher.connect(&format!("weida://{}/x", host.addr)))
         .await
         .unwrap();
     let mut events = pusher.events();
     std::fs::remove_file(&file).unwrap();
-    place.stop().await;
-    while !matches!(event(&mut events).await, PeerEvent::Lost { .. }) {}
-    soon(pusher.send(b"kept")).await.unwrap();
+    host.stop().await;
+    while !matches!(next_event(&mut events).await, PeerEvent::Lost { .. }) {}
+    with_timeout(pusher.send(b"kept")).await.unwrap();
     for missing in [true, false] {
         for _ in 0..2 {
-            let next = event(&mut events).await;
+            let next = next_event(&mut events).await;
             assert!(matches!(next, PeerEvent::Retrying { .. }), "{next:?}");
         }
         if missing {
@@ -226,53 +234,56 @@ async fn rd_4_anchors_that_cannot_be_read_now_end_no_slot() {
         }
     }
     std::fs::write(&file, &anchor).unwrap();
-    place.start_again().await;
-    let puller = place.server().listener.puller("/x").unwrap();
-    let kept = soon(puller.recv()).await.unwrap();
-    assert_eq!(soon(kept.collect(8)).await.unwrap(), b"kept");
+    host.restart().await;
+    let puller = host.server().listener.puller("/x").unwrap();
+    let queued = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(queued.collect(8)).await.unwrap(), b"kept");
 }
 
-/// The same at the other end: a binding that cannot read whom it lets in says
-/// nothing about this one.
 #[tokio::test]
-async fn rd_4_a_binding_that_cannot_judge_now_ends_no_slot() {
+async fn unreadable_ca_file_at_the_server_is_retried() {
     let server = Server::start().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("ca.pem");
-    let own = Identity::generate().unwrap();
-    let key = own.fingerprint().unwrap();
+    let client_identity = Identity::generate().unwrap();
+    let key = client_identity.fingerprint().unwrap();
     let trust = TrustSource::external(Trust::pin(key));
     let tls = ServerTls::new(server.identity.clone()).require_client(trust.clone());
     let binding = server.listener.bind_quic(common::loopback(), tls).await;
     let binding = binding.unwrap();
-    let runtime = Runtime::new(quick()).unwrap();
-    let peer = runtime.peer(ClientTls::new(Trust::by_address()).with_identity(own));
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
+    let peer = runtime.peer(ClientTls::new(Trust::by_address()).with_identity(client_identity));
     let url = format!("weida://{}@{}/x", server.fingerprint, binding.local_addr());
-    soon(peer.connect(&url)).await.unwrap();
+    with_timeout(peer.connect(&url)).await.unwrap();
     let mut events = peer.events();
     trust.update(Trust::pin(key).and_anchor_file(&file));
     eventually(|| binding.disconnect(key) == 1).await;
-    assert!(matches!(event(&mut events).await, PeerEvent::Lost { .. }));
+    assert!(matches!(
+        next_event(&mut events).await,
+        PeerEvent::Lost { .. }
+    ));
     for _ in 0..3 {
-        let next = event(&mut events).await;
+        let next = next_event(&mut events).await;
         assert!(matches!(next, PeerEvent::Retrying { .. }), "{next:?}");
     }
     let anchor = Identity::generate().unwrap().certificate_pem().unwrap();
     std::fs::write(&file, anchor).unwrap();
-    let back = settled(&mut events).await;
-    assert!(matches!(back, PeerEvent::Connected { .. }), "{back:?}");
+    let reconnected = next_after_retries(&mut events).await;
+    assert!(
+        matches!(reconnected, PeerEvent::Connected { .. }),
+        "{reconnected:?}"
+    );
 }
 
-/// RD-3: what this side closed is not redialled.
 #[tokio::test]
-async fn rd_3_a_locally_closed_connection_is_not_redialled() {
+async fn locally_closed_connection_is_not_reconnected() {
     let server = Server::start().await;
-    let runtime = Runtime::new(quick()).unwrap();
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     let mut events = peer.events();
-    soon(runtime.shutdown()).await;
-    while let Some(event) = soon(events.recv()).await {
+    with_timeout(runtime.shutdown()).await;
+    while let Some(event) = with_timeout(events.recv()).await {
         assert!(!matches!(
             event,
             PeerEvent::Retrying { .. } | PeerEvent::Connected { .. }
@@ -285,7 +296,7 @@ async fn rd_3_a_locally_closed_connection_is_not_redialled() {
             break;
         }
     }
-    let error = soon(peer.open(TransferMeta::default()))
+    let error = with_timeout(peer.open(TransferMeta::default()))
         .await
         .map(drop)
         .unwrap_err();
@@ -295,37 +306,40 @@ async fn rd_3_a_locally_closed_connection_is_not_redialled() {
     );
 }
 
-/// RD-4 and RD-7: every transition is seen, in order, and only live slots count.
 #[tokio::test]
-async fn rd_4_rd_7_every_transition_is_observable() {
-    let mut place = Restartable::start().await;
-    let runtime = Runtime::new(quick()).unwrap();
+async fn events_report_every_transition_in_order() {
+    let mut host = RestartableServer::start().await;
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
     let mut events = pusher.events();
-    let url = place.server().url("/x");
-    let fingerprint = place.server().fingerprint;
-    soon(pusher.connect(&url)).await.unwrap();
-    let PeerEvent::Connected { url: seen, peer } = event(&mut events).await else {
+    let url = host.server().url("/x");
+    let fingerprint = host.server().fingerprint;
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    let PeerEvent::Connected {
+        url: event_url,
+        peer,
+    } = next_event(&mut events).await
+    else {
         panic!("first Connected");
     };
-    assert_eq!(&*seen, url);
+    assert_eq!(&*event_url, url);
     assert_eq!(peer.and_then(|peer| peer.key()), Some(fingerprint));
-    place.stop().await;
-    let PeerEvent::Lost { cause, .. } = event(&mut events).await else {
+    host.stop().await;
+    let PeerEvent::Lost { cause, .. } = next_event(&mut events).await else {
         panic!("then Lost");
     };
     let LossCause::PeerClosed(Some(reason)) = cause else {
         panic!("a shutdown is a deliberate close: {cause:?}");
     };
     assert_eq!(reason.code(), weida::codes::SHUTDOWN);
-    let PeerEvent::Retrying { attempt: 1, .. } = event(&mut events).await else {
+    let PeerEvent::Retrying { attempt: 1, .. } = next_event(&mut events).await else {
         panic!("then Retrying");
     };
     assert_eq!(pusher.peer_count(), 0);
     assert!(pusher.connection_stats().is_empty());
-    place.start_again().await;
+    host.restart().await;
     assert!(matches!(
-        settled(&mut events).await,
+        next_after_retries(&mut events).await,
         PeerEvent::Connected { .. }
     ));
     assert_eq!(pusher.peer_count(), 1);
@@ -333,11 +347,11 @@ async fn rd_4_rd_7_every_transition_is_observable() {
     assert_eq!((&*stats[0].url, stats[0].redials), (url.as_str(), 1));
     assert!(stats[0].transport.unwrap().tx.datagrams > 0);
     drop(pusher);
-    assert!(soon(events.recv()).await.is_none());
+    assert!(with_timeout(events.recv()).await.is_none());
 }
 
 #[tokio::test]
-async fn rd_never_gives_up_at_once() {
+async fn never_policy_gives_up_immediately() {
     let server = Server::start().await;
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
@@ -345,15 +359,18 @@ async fn rd_never_gives_up_at_once() {
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    soon(peer.connect(&server.url("/x"))).await.unwrap();
+    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     let mut events = peer.events();
-    soon(server.runtime.shutdown()).await;
-    assert!(matches!(event(&mut events).await, PeerEvent::Lost { .. }));
-    let PeerEvent::GaveUp { why, .. } = event(&mut events).await else {
+    with_timeout(server.runtime.shutdown()).await;
+    assert!(matches!(
+        next_event(&mut events).await,
+        PeerEvent::Lost { .. }
+    ));
+    let PeerEvent::GaveUp { why, .. } = next_event(&mut events).await else {
         panic!("no redial");
     };
     assert_eq!(why, GiveUp::Policy { attempts: 0 });
-    let error = soon(peer.open(TransferMeta::default()))
+    let error = with_timeout(peer.open(TransferMeta::default()))
         .await
         .map(drop)
         .unwrap_err();
@@ -364,7 +381,7 @@ async fn rd_never_gives_up_at_once() {
 }
 
 #[tokio::test]
-async fn rd_a_policy_that_runs_out_says_how_often_it_tried() {
+async fn exhausted_policy_reports_its_attempts() {
     let server = RawServer::start("/x");
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy {
@@ -376,29 +393,36 @@ async fn rd_a_policy_that_runs_out_says_how_often_it_tried() {
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    let (connected, connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
+    let (connected, connection) = tokio::join!(
+        with_timeout(peer.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
     let mut events = peer.events();
     connection.close(0u32.into(), b"");
-    assert!(matches!(event(&mut events).await, PeerEvent::Lost { .. }));
+    assert!(matches!(
+        next_event(&mut events).await,
+        PeerEvent::Lost { .. }
+    ));
     for n in 1..=3 {
-        let PeerEvent::Retrying { attempt, .. } = event(&mut events).await else {
+        let PeerEvent::Retrying { attempt, .. } = next_event(&mut events).await else {
             panic!("attempt {n}");
         };
         assert_eq!(attempt, n);
-        // Refused before any state exists: a failed dial like any other.
-        soon(server.endpoint.accept()).await.unwrap().refuse();
+        // A refused connection counts as a failed attempt.
+        with_timeout(server.endpoint.accept())
+            .await
+            .unwrap()
+            .refuse();
     }
-    let PeerEvent::GaveUp { why, .. } = event(&mut events).await else {
+    let PeerEvent::GaveUp { why, .. } = next_event(&mut events).await else {
         panic!("the policy ran out");
     };
     assert_eq!(why, GiveUp::Policy { attempts: 3 });
 }
 
-/// RD: a deliberate close ends the slot only when the policy says so; a restart
-/// is redialled at once all the same.
 #[tokio::test]
-async fn rd_stop_on_peer_closed_spares_a_restart() {
+async fn stop_on_peer_closed_still_reconnects_after_a_restart() {
     let server = RawServer::start("/x");
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy {
@@ -411,35 +435,44 @@ async fn rd_stop_on_peer_closed_spares_a_restart() {
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
-    let (connected, connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
+    let (connected, connection) = tokio::join!(
+        with_timeout(peer.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
     let mut events = peer.events();
     connection.close(10u32.into(), b"successor");
-    let PeerEvent::Lost { cause, .. } = event(&mut events).await else {
+    let PeerEvent::Lost { cause, .. } = next_event(&mut events).await else {
         panic!("Lost first");
     };
     assert_eq!(cause, LossCause::PeerRestarting);
-    let PeerEvent::Retrying { delay, .. } = event(&mut events).await else {
-        panic!("redialled at once");
+    let PeerEvent::Retrying { delay, .. } = next_event(&mut events).await else {
+        panic!("redialed at once");
     };
     assert_eq!(delay, Duration::ZERO);
-    let connection = server.greeted().await;
+    let connection = server.accept_with_hello().await;
     assert!(matches!(
-        event(&mut events).await,
+        next_event(&mut events).await,
         PeerEvent::Connected { .. }
     ));
     connection.close(0u32.into(), b"enough");
-    assert!(matches!(event(&mut events).await, PeerEvent::Lost { .. }));
-    assert!(matches!(event(&mut events).await, PeerEvent::GaveUp { .. }));
+    assert!(matches!(
+        next_event(&mut events).await,
+        PeerEvent::Lost { .. }
+    ));
+    assert!(matches!(
+        next_event(&mut events).await,
+        PeerEvent::GaveUp { .. }
+    ));
 }
 
 #[tokio::test]
-async fn a_forgotten_address_is_gone() {
+async fn disconnect_removes_the_address() {
     let server = Server::start().await;
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
     let url = server.url("/x");
-    soon(pusher.connect(&url)).await.unwrap();
+    with_timeout(pusher.connect(&url)).await.unwrap();
     assert!(!pusher.disconnect("weida://elsewhere/x"));
     assert!(pusher.disconnect(&url));
     assert!(!pusher.disconnect(&url));
@@ -448,77 +481,74 @@ async fn a_forgotten_address_is_gone() {
     assert!(matches!(error, Error::NotConnected), "{error}");
 }
 
-/// OB-2: what is sent while the peer is away arrives after the redial, in order.
 #[tokio::test]
-async fn ob_2_the_outbox_is_written_in_order_after_the_redial() {
-    let mut place = Restartable::start().await;
-    let runtime = Runtime::new(quick()).unwrap();
+async fn outbox_is_flushed_in_order_after_a_reconnect() {
+    let mut host = RestartableServer::start().await;
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&place.server().url("/x")))
+    with_timeout(pusher.connect(&host.server().url("/x")))
         .await
         .unwrap();
-    place.stop().await;
+    host.stop().await;
     eventually(|| pusher.peer_count() == 0).await;
     for n in 0..50u8 {
-        soon(pusher.send(&[n])).await.unwrap();
+        with_timeout(pusher.send(&[n])).await.unwrap();
     }
-    place.start_again().await;
-    let puller = place.server().listener.puller("/x").unwrap();
-    // The path may be registered after the first bodies came back; those were
-    // refused, so register before the redial lands: the initial delay is 20 ms.
+    host.restart().await;
+    let puller = host.server().listener.puller("/x").unwrap();
+    // The first messages may arrive before the puller is registered and be rejected, so check only
+    // the order.
     let mut last = None;
     while last != Some(49) {
-        let arrived = soon(puller.recv()).await.unwrap();
-        let body = soon(arrived.collect(1)).await.unwrap();
+        let incoming = with_timeout(puller.recv()).await.unwrap();
+        let body = with_timeout(incoming.collect(1)).await.unwrap();
         assert!(last.is_none_or(|last| last < body[0]), "{last:?} {body:?}");
         last = Some(body[0]);
     }
     assert_eq!(pusher.dropped(), 0);
 }
 
-/// OB-3 and OB-4: two bounds, three answers.
 #[tokio::test]
-async fn ob_3_ob_4_inv_12_the_outbox_is_bounded_in_messages_and_bytes() {
+async fn full_outbox_applies_its_policy() {
     for policy in [OutboxFull::Block, OutboxFull::Drop, OutboxFull::Reject] {
-        let mut place = Restartable::start().await;
+        let mut host = RestartableServer::start().await;
         let config = RuntimeConfig {
             outbox_messages: 4,
             outbox_bytes: 1000,
             outbox_full: policy,
-            ..quick()
+            ..fast_reconnect()
         };
         let runtime = Runtime::new(config).unwrap();
         let pusher = runtime.pusher(Trust::by_address());
-        soon(pusher.connect(&place.server().url("/x")))
+        with_timeout(pusher.connect(&host.server().url("/x")))
             .await
             .unwrap();
-        place.stop().await;
+        host.stop().await;
         eventually(|| pusher.peer_count() == 0).await;
-        let too_big = soon(pusher.send(&[0; 1001])).await.unwrap_err();
+        let too_big = with_timeout(pusher.send(&[0; 1001])).await.unwrap_err();
         assert!(matches!(too_big, Error::LimitExceeded(None)), "{too_big}");
-        // One body is in the hand of the task that waits for the redial.
+        // The flush task holds one message in addition to the four in the outbox.
         for _ in 0..5 {
-            soon(pusher.send(&[1; 200])).await.unwrap();
+            with_timeout(pusher.send(&[1; 200])).await.unwrap();
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let sixth = pusher.send(&[2; 200]);
         match policy {
             OutboxFull::Block => assert!(stays_pending(sixth).await),
             OutboxFull::Drop => {
-                soon(sixth).await.unwrap();
+                with_timeout(sixth).await.unwrap();
                 assert_eq!(pusher.dropped(), 1);
             }
             OutboxFull::Reject => {
-                let error = soon(sixth).await.unwrap_err();
+                let error = with_timeout(sixth).await.unwrap_err();
                 assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
             }
         }
     }
 }
 
-/// OB-6: once nobody is left to wait for, `send` fails.
 #[tokio::test]
-async fn ob_6_send_fails_once_every_address_gave_up() {
+async fn send_fails_after_all_addresses_gave_up() {
     let server = Server::start().await;
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
@@ -526,8 +556,10 @@ async fn ob_6_send_fails_once_every_address_gave_up() {
     };
     let runtime = Runtime::new(config).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&server.url("/x"))).await.unwrap();
-    soon(server.runtime.shutdown()).await;
+    with_timeout(pusher.connect(&server.url("/x")))
+        .await
+        .unwrap();
+    with_timeout(server.runtime.shutdown()).await;
     eventually(|| pusher.peer_count() == 0).await;
     let failed = async {
         loop {
@@ -537,27 +569,32 @@ async fn ob_6_send_fails_once_every_address_gave_up() {
             }
         }
     };
-    let error = soon(failed).await;
+    let error = with_timeout(failed).await;
     assert!(matches!(error, Error::ConnectionLost(_)), "{error}");
 }
 
-/// OB-5: a body written to a connection that dies is gone, not resent.
 #[tokio::test]
-async fn ob_5_a_written_body_is_never_resent() {
+async fn written_message_is_never_resent() {
     let server = RawServer::start("/x");
-    let runtime = Runtime::new(quick()).unwrap();
+    let runtime = Runtime::new(fast_reconnect()).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    let (connected, connection) = tokio::join!(soon(pusher.connect(&server.url)), server.greeted());
+    let (connected, connection) = tokio::join!(
+        with_timeout(pusher.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
     pusher.send(b"once").await.unwrap();
-    let mut first = soon(connection.accept_uni()).await.unwrap();
+    let mut first = with_timeout(connection.accept_uni()).await.unwrap();
     let mut head = [0; 8];
-    soon(first.read_exact(&mut head)).await.unwrap();
+    with_timeout(first.read_exact(&mut head)).await.unwrap();
     connection.close(0u32.into(), b"dies");
-    let again = server.greeted().await;
-    assert!(stays_pending(again.accept_uni()).await, "nothing is resent");
+    let reconnected = server.accept_with_hello().await;
+    assert!(
+        stays_pending(reconnected.accept_uni()).await,
+        "nothing is resent"
+    );
     pusher.send(b"next").await.unwrap();
-    let mut second = soon(again.accept_uni()).await.unwrap();
-    let bytes = soon(second.read_to_end(64)).await.unwrap();
+    let mut second = with_timeout(reconnected.accept_uni()).await.unwrap();
+    let bytes = with_timeout(second.read_to_end(64)).await.unwrap();
     assert!(bytes.ends_with(b"next"));
 }

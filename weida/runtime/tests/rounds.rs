@@ -1,8 +1,7 @@
-//! Connections that come and go without a pause leave nothing of ours behind.
+//! Tests that connection churn leaks no memory.
 //!
-//! What is counted is what the process has allocated and not freed. Resident
-//! memory would tell of the allocator, which keeps what it was given back
-//! (`docs/runtime/tuning.md`). `[weida 16: INV-3]`
+//! The tests count live allocations rather than resident memory, because the allocator retains
+//! freed memory (see `docs/runtime/tuning.md`).
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
@@ -10,40 +9,39 @@ mod common;
 use std::alloc::System;
 use std::time::Duration;
 
-use common::{Server, client, eventually, soon};
+use common::{Server, client, eventually, with_timeout};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, Limits, Runtime, RuntimeConfig, Trust};
 
 #[global_allocator]
-static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// The count is of the whole process, and so is a test's turn.
-static TURN: Mutex<()> = Mutex::const_new(());
+/// Serializes the tests, because the allocation counters are process-wide.
+static SERIAL: Mutex<()> = Mutex::const_new(());
 
-const DIALS: usize = 10;
+const CONNECTIONS_PER_ROUND: usize = 10;
 const ROUNDS: usize = 6;
 
-/// What is allocated and not freed, in this process.
+/// The live allocations of this process.
 #[derive(Clone, Copy, Debug)]
-struct Live {
+struct LiveAllocations {
     objects: usize,
     bytes: usize,
 }
 
-impl Live {
+impl LiveAllocations {
     fn now() -> Self {
-        let stats = COUNTED.stats();
+        let stats = ALLOCATOR.stats();
         Self {
             objects: stats.allocations - stats.deallocations,
             bytes: stats.bytes_allocated - stats.bytes_deallocated,
         }
     }
 
-    /// What is left once it has not fallen for a while: QUIC forgets a
-    /// connection some round trips after its end. Taken too early it is too
-    /// much, and asks for less.
+    /// Returns the counts once they have stopped falling. QUIC frees a connection a few round trips
+    /// after it closes; sampling too early only makes the test more lenient.
     async fn settled() -> Self {
         let mut least = Self::now();
         let mut unchanged = 0;
@@ -59,22 +57,23 @@ impl Live {
         least
     }
 
-    /// Less than one object for two dials, and less than a socket: tables keep
-    /// the largest size they had, which varies with how many overlapped.
-    fn is_no_more_than(self, warm: Self) -> bool {
-        self.objects < warm.objects + DIALS * ROUNDS && self.bytes < warm.bytes + (1 << 20)
+    /// Compares with a baseline, allowing less than one object per two connections and 1 MiB.
+    /// Tables keep their peak capacity, which varies between runs.
+    fn is_no_more_than(self, baseline: Self) -> bool {
+        self.objects < baseline.objects + CONNECTIONS_PER_ROUND * ROUNDS
+            && self.bytes < baseline.bytes + (1 << 20)
     }
 }
 
-/// A puller at `/jobs` that reads whatever comes.
-async fn serving(config: RuntimeConfig) -> (Server, JoinSet<()>) {
-    let server = Server::with(config).await;
+/// Starts a server with a puller at `/jobs` that reads every message.
+async fn start_server(config: RuntimeConfig) -> (Server, JoinSet<()>) {
+    let server = Server::with_config(config).await;
     let puller = server.listener.puller("/jobs").unwrap();
     let mut reading = JoinSet::new();
     reading.spawn(async move {
         while let Ok(transfer) = puller.recv().await {
-            // A runtime that goes right behind its message may cut it off; a panic here
-            // would be counted, with the names it looks up.
+            // A client that shuts down may truncate its message. Do not panic, because the
+            // backtrace would allocate.
             if let Ok(body) = transfer.collect(8).await {
                 assert_eq!(body, b"one");
             }
@@ -83,51 +82,49 @@ async fn serving(config: RuntimeConfig) -> (Server, JoinSet<()>) {
     (server, reading)
 }
 
-/// As many dials at once, each with one message, none of them shared.
+/// Opens `DIALS` connections concurrently and sends one message on each.
 async fn round(server: &Server, runtime: impl Fn() -> Runtime) {
     let mut dials = JoinSet::new();
-    for _ in 0..DIALS {
+    for _ in 0..CONNECTIONS_PER_ROUND {
         let (runtime, url) = (runtime(), server.url("/jobs"));
         dials.spawn(async move {
-            // Another identity is another connection.
+            // A distinct identity prevents connection reuse.
             let tls = ClientTls::new(Trust::by_address());
             let pusher = runtime.pusher(tls.with_identity(Identity::generate().unwrap()));
             pusher.connect(&url).await.unwrap();
             pusher.send(b"one").await.unwrap();
         });
     }
-    soon(dials.join_all()).await;
+    with_timeout(dials.join_all()).await;
 }
 
-/// Rounds without a pause, until QUIC has forgotten them all; then twice as
-/// many of them leave no more than the first.
-async fn rounds(server: &Server, runtime: impl Fn() -> Runtime) {
-    let all = || async {
+/// Asserts that two batches of rounds leave no more allocations than a warm-up batch.
+async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
+    let run_batch = || async {
         for _ in 0..ROUNDS {
             round(server, &runtime).await;
         }
         eventually(|| server.binding.connection_count() == 0).await;
     };
-    all().await;
-    let warm = Live::settled().await;
-    all().await;
-    all().await;
-    eventually(|| Live::now().is_no_more_than(warm)).await;
+    run_batch().await;
+    let baseline = LiveAllocations::settled().await;
+    run_batch().await;
+    run_batch().await;
+    eventually(|| LiveAllocations::now().is_no_more_than(baseline)).await;
 }
 
-/// Each dial has a runtime of its own, with its own socket.
+/// Each connection has its own runtime and socket.
 #[tokio::test(flavor = "multi_thread")]
-async fn inv_3_runtimes_that_come_and_go_leave_nothing() {
-    let _turn = TURN.lock().await;
-    let (server, _reading) = serving(RuntimeConfig::default()).await;
-    rounds(&server, client).await;
+async fn runtime_churn_leaks_no_memory() {
+    let _guard = SERIAL.lock().await;
+    let (server, _reading) = start_server(RuntimeConfig::default()).await;
+    assert_no_leak(&server, client).await;
 }
 
-/// Each dial is a connection of one runtime, which keeps those that nobody uses
-/// for `idle_timeout`.
+/// All connections share one runtime, which keeps unused ones for `idle_timeout`.
 #[tokio::test(flavor = "multi_thread")]
-async fn inv_3_connections_that_come_and_go_leave_nothing() {
-    let _turn = TURN.lock().await;
+async fn connection_churn_leaks_no_memory() {
+    let _guard = SERIAL.lock().await;
     let config = || RuntimeConfig {
         limits: Limits {
             idle_timeout: Duration::from_secs(2),
@@ -136,7 +133,7 @@ async fn inv_3_connections_that_come_and_go_leave_nothing() {
         },
         ..RuntimeConfig::default()
     };
-    let (server, _reading) = serving(config()).await;
+    let (server, _reading) = start_server(config()).await;
     let runtime = Runtime::new(config()).unwrap();
-    rounds(&server, || runtime.clone()).await;
+    assert_no_leak(&server, || runtime.clone()).await;
 }

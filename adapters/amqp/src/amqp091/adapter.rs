@@ -15,7 +15,7 @@ use weida_bridge::{Adapter, ComponentContext, NamedLoss, report};
 
 use super::config::{Broker, BrokerOptions, Mechanism, ReplyMode, SinkConfig, SourceConfig};
 use super::connector::{Connector, ConnectorConfig};
-use super::ends::{ExchangeSink, QueueSource};
+use super::endpoints::{ExchangeSink, QueueSource};
 use crate::amqp10::client::Mechanism as Sasl;
 use crate::broker::{self, BrokerHandle};
 use crate::{check, reserved_routing_keys};
@@ -134,7 +134,7 @@ impl Adapter for Amqp091Broker {
             },
             namespace: Some(exchange.into()),
             losses,
-            ..broker::sink_caps(&cx.instance().name, sink.stores())
+            ..broker::sink_caps(&cx.instance().name, sink.is_durable())
         }
     }
 

@@ -74,7 +74,7 @@ pub struct SourceConfig {
     pub prefetch: Count<1, 65_535>,
     /// The properties to declare the queue with.
     pub declare: Option<Queue>,
-    /// What the gateway does about the queue when it connects. The default is `declare` with a
+    /// How the gateway prepares the queue when it connects. The default is `declare` with a
     /// `declare` table, `passive` with only `stream_offset`, and otherwise `if-missing`.
     pub topology: Option<TopologyMode>,
     /// Where to start in a stream queue: `"first"`, `"last"`, `"next"`, or an offset.
@@ -96,8 +96,8 @@ pub struct SinkConfig {
     pub declare: Option<Exchange>,
     /// A durable queue to declare and to bind to the exchange.
     pub bind: Option<QueueBinding>,
-    /// What the gateway does about the destination when it connects. The default is `declare` with
-    /// a `declare` or `bind` table, `if-missing` with `queue`, and otherwise `passive`.
+    /// How the gateway prepares the destination when it connects. The default is `declare` with a
+    /// `declare` or `bind` table, `if-missing` with `queue`, and otherwise `passive`.
     pub topology: Option<TopologyMode>,
     /// Whether the broker writes messages to disk.
     #[default(true)]
@@ -105,7 +105,7 @@ pub struct SinkConfig {
     /// Whether a message that reaches no queue is a failure. Otherwise the broker discards it.
     #[default(true)]
     pub mandatory: bool,
-    /// What a publisher confirm means. The default is `stored` for a durable queue with
+    /// The guarantee of a publisher confirm. The default is `stored` for a durable queue with
     /// `topology = "declare"`, and otherwise `accepted`.
     pub sink_durability: Option<Durability>,
     /// Makes the route carry requests, and selects how replies return. The default is `direct`.
@@ -114,7 +114,7 @@ pub struct SinkConfig {
     pub reply_queue: Option<String>,
 }
 
-/// What a route does about its queue or exchange. Nothing is ever changed or deleted.
+/// How a route prepares its queue or exchange. Nothing is ever changed or deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TopologyMode {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::config::Count;
-use weida_bridge::{ComponentContext, FabricError, Scope};
+use weida_bridge::{ComponentContext, RouteTableError, TaskScope};
 
 use super::config::Broker;
-use super::ends::{ExchangeSink, QueueSource};
-use super::link::{Link, LinkState};
-use crate::bridge::{SidePublisher, Sink, Source};
+use super::endpoints::{ExchangeSink, QueueSource};
+use super::managed_connection::{ConnectionSnapshot, ManagedConnection};
+use crate::bridge::{ExchangePublisher, QueueConsumer, ReplyPublisher};
 use crate::error::RunError;
 use crate::metrics::BrokerMetrics;
 
@@ -51,9 +51,9 @@ impl ConnectorConfig {
 /// Consumers and publishers use separate connections. A broker that is short of memory or disk
 /// stops reading from a connection that publishes, which would also hold up acknowledgements.
 pub struct Connector {
-    links: Vec<Link>,
-    sources: Vec<Source>,
-    sinks: Vec<Sink>,
+    connections: Vec<ManagedConnection>,
+    sources: Vec<QueueConsumer>,
+    sinks: Vec<ExchangePublisher>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
@@ -64,7 +64,10 @@ impl Connector {
     /// # Errors
     ///
     /// Fails if `cx` lacks one of the route ends.
-    pub fn new(mut config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, FabricError> {
+    pub fn new(
+        mut config: ConnectorConfig,
+        cx: &ComponentContext,
+    ) -> Result<Self, RouteTableError> {
         // A route may have a second channel open while it declares a queue.
         let channels = (2 * config.channels()).clamp(MIN_CHANNELS, u16::MAX.into());
         config
@@ -75,35 +78,37 @@ impl Connector {
         let publishers = config.publishers();
         let broker = Arc::new(config.broker);
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
-        let link = |purpose| Link {
+        let new_connection = |purpose| ManagedConnection {
             broker: Arc::clone(&broker),
             metrics: Arc::clone(&metrics),
-            state: watch::Sender::new(LinkState::START),
+            state: watch::Sender::new(ConnectionSnapshot::INITIAL),
             purpose,
         };
-        let (reading, writing) = (link("reads"), link("writes"));
+        let (consuming, publishing) = (new_connection("reads"), new_connection("writes"));
         let (mut sources, mut sinks, origin) = (Vec::new(), Vec::new(), broker.session());
         for source in config.sources {
-            let replies = Arc::new(SidePublisher::new(writing.subscribe()));
-            let (state, origin) = (reading.subscribe(), Arc::clone(&origin));
-            sources.push(Source::new(source, cx, &metrics, state, replies, origin)?);
+            let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
+            let (state, origin) = (consuming.subscribe(), Arc::clone(&origin));
+            sources.push(QueueConsumer::new(
+                source, cx, &metrics, state, replies, origin,
+            )?);
         }
         for sink in config.sinks {
-            let own_link = (publishers > 1).then(|| link("writes for one route"));
-            sinks.push(Sink::new(
+            let own_connection = (publishers > 1).then(|| new_connection("writes for one route"));
+            sinks.push(ExchangePublisher::new(
                 sink,
                 cx,
                 &metrics,
-                writing.subscribe(),
-                own_link,
+                publishing.subscribe(),
+                own_connection,
                 &broker,
             )?);
         }
         // A broker without routes still gets a connection, so that its status is known.
-        let reading = (!sources.is_empty() || publishers == 0).then_some(reading);
-        let writing = (publishers > 0).then_some(writing);
+        let consuming = (!sources.is_empty() || publishers == 0).then_some(consuming);
+        let publishing = (publishers > 0).then_some(publishing);
         Ok(Self {
-            links: reading.into_iter().chain(writing).collect(),
+            connections: consuming.into_iter().chain(publishing).collect(),
             sources,
             sinks,
             metrics,
@@ -128,7 +133,7 @@ impl Connector {
     /// Dropping the future aborts all connections and tasks.
     pub async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
         let Self {
-            links,
+            connections,
             sources,
             sinks,
             metrics,
@@ -136,13 +141,16 @@ impl Connector {
         } = self;
         metrics.reset_gauges();
         // The connections outlive the routes, which need them for their last acknowledgements.
-        let mut connections = Scope::new(&CancellationToken::new(), CLOSE_TIMEOUT);
-        let statuses: Vec<_> = links.iter().map(|_| metrics.status.connection()).collect();
-        for (link, status) in links.into_iter().zip(statuses) {
-            let stop = connections.token().clone();
-            connections.spawn(async move { link.run(status, &stop).await });
+        let mut connection_tasks = TaskScope::new(&CancellationToken::new(), CLOSE_TIMEOUT);
+        let statuses: Vec<_> = connections
+            .iter()
+            .map(|_| metrics.status.connection())
+            .collect();
+        for (connection, status) in connections.into_iter().zip(statuses) {
+            let stop = connection_tasks.token().clone();
+            connection_tasks.spawn(async move { connection.run(status, &stop).await });
         }
-        let mut routes = Scope::new(&stop, drain + CLOSE_TIMEOUT);
+        let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
         for source in sources {
             routes.spawn(source.run(routes.token().clone(), drain));
         }
@@ -154,7 +162,7 @@ impl Connector {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                Some(ended) = connections.join_next(), if connections.running() > 0 => {
+                Some(ended) = connection_tasks.join_next(), if connection_tasks.running() > 0 => {
                     panicked |= ended.is_err();
                 }
                 Some(ended) = routes.join_next(), if routes.running() > 0 => {
@@ -164,7 +172,7 @@ impl Connector {
             }
         }
         panicked |= routes.finish().await.panicked > 0;
-        panicked |= connections.finish().await.panicked > 0;
+        panicked |= connection_tasks.finish().await.panicked > 0;
         match panicked {
             true => Err(RunError::Panicked),
             false => Ok(()),
@@ -175,7 +183,7 @@ impl Connector {
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Connector")
-            .field("connections", &self.links.len())
+            .field("connections", &self.connections.len())
             .finish_non_exhaustive()
     }
 }

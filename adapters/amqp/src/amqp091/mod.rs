@@ -1,14 +1,14 @@
 //! The AMQP 0-9-1 client. It has one connection for consuming and one for publishing, and a channel
 //! per route.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! | --- | --- |
 //! | `config` | the configuration tables |
-//! | `adapter`, `ends`, `probe` | validation, and the interface to the gateway |
+//! | `adapter`, `endpoints`, `probe` | validation, and the interface to the gateway |
 //! | `connector` | starts and stops the connections and routes |
-//! | `link` | keeps one connection open |
+//! | `managed_connection` | keeps one connection open |
 //! | `topology` | checks and declares queues, exchanges and bindings |
-//! | `acks` | combines acknowledgements |
+//! | `acks` | batches acknowledgements |
 //! | `value` | field values and message properties |
 //! | `io` | wraps the `lapin` library |
 
@@ -16,9 +16,9 @@ mod acks;
 mod adapter;
 mod config;
 mod connector;
-mod ends;
+mod endpoints;
 mod io;
-mod link;
+mod managed_connection;
 mod probe;
 mod topology;
 mod value;
@@ -29,13 +29,14 @@ pub use config::{
     QueueKind, ReplyMode, SinkConfig, SourceConfig, StreamOffset, TopologyMode,
 };
 pub use connector::{Connector, ConnectorConfig};
-pub use ends::{ExchangeSink, QueueSource};
-pub use topology::{Binding, Declared, Topology};
+pub use endpoints::{ExchangeSink, QueueSource};
+pub use topology::{Binding, Declarations, Topology};
 pub use value::{Table, Value};
 
-pub(crate) use acks::Acks;
+pub(crate) use acks::AckBatcher;
 pub(crate) use io::{
-    Answer, Channel, Confirmation, Connection, Consume, Consumer, Delivered, Fault,
+    Channel, ChannelDelivery, ClientError, Connection, ConsumeOptions, Consumer, PublishResult,
+    PublisherConfirm,
 };
-pub(crate) use link::{Link, LinkState};
-pub(crate) use value::{NO_TEXT, Properties, Received};
+pub(crate) use managed_connection::{ConnectionSnapshot, ManagedConnection};
+pub(crate) use value::{INVALID_UTF8_MARKER, Properties, ReceivedMessage};

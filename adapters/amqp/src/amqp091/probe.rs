@@ -4,8 +4,8 @@ use weida_bridge::adapter::{ComponentError, ProbeResult};
 
 use super::config::ReplyMode;
 use super::connector::ConnectorConfig;
-use super::io::{Connection, Fault, open};
-use super::topology::{Object, Topology};
+use super::io::{ClientError, Connection, open};
+use super::topology::{BrokerObject, Topology};
 
 impl ConnectorConfig {
     /// Logs in and verifies each route's queue and exchange, without changing anything.
@@ -24,28 +24,29 @@ impl ConnectorConfig {
         for source in &self.sources {
             let (id, topology) = (&source.route.id, &source.topology);
             let binding = topology.declared().and_then(|all| all.bindings.first());
-            objects
-                .extend(binding.map(|binding| (id, topology, Object::Exchange(&binding.exchange))));
-            objects.push((id, topology, Object::Queue(&source.queue)));
+            objects.extend(
+                binding.map(|binding| (id, topology, BrokerObject::Exchange(&binding.exchange))),
+            );
+            objects.push((id, topology, BrokerObject::Queue(&source.queue)));
         }
         for sink in &self.sinks {
             let (id, topology, key) = (&sink.route.id, &sink.topology, &sink.route.topic);
             if !sink.exchange.is_empty() {
-                objects.push((id, topology, Object::Exchange(&sink.exchange)));
+                objects.push((id, topology, BrokerObject::Exchange(&sink.exchange)));
                 let queue = topology.declared().and_then(|all| all.queues.first());
-                objects.extend(queue.map(|queue| (id, topology, Object::Queue(&queue.name))));
+                objects.extend(queue.map(|queue| (id, topology, BrokerObject::Queue(&queue.name))));
             } else if key.is_static() {
-                objects.push((id, topology, Object::Queue(key.as_str())));
+                objects.push((id, topology, BrokerObject::Queue(key.as_str())));
             }
             if let ReplyMode::Queue(name) = &sink.reply {
-                objects.push((id, topology, Object::Queue(name)));
+                objects.push((id, topology, BrokerObject::Queue(name)));
             }
         }
-        objects.retain(|(.., object)| *object != Object::Queue(""));
+        objects.retain(|(.., object)| *object != BrokerObject::Queue(""));
         for (id, topology, object) in objects {
             let is_unbound_source = self.sources.iter().any(|source| {
                 source.route.id == *id
-                    && object == Object::Queue(&source.queue)
+                    && object == BrokerObject::Queue(&source.queue)
                     && matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty())
             });
             results.push(ProbeResult {
@@ -61,38 +62,40 @@ impl ConnectorConfig {
 async fn verify(
     connection: &Connection,
     topology: &Topology,
-    object: Object<'_>,
+    object: BrokerObject<'_>,
     is_unbound_source: bool,
 ) -> Result<String, ComponentError> {
-    let Err(fault) = object.check(connection).await else {
+    let Err(error) = object.check(connection).await else {
         return Ok(format!("{object} exists"));
     };
     let failure =
-        |help: String| Err(ComponentError::new(format!("{object}: {fault}")).with_help(help));
-    match fault {
+        |help: String| Err(ComponentError::new(format!("{object}: {error}")).with_help(help));
+    match error {
         // The gateway would declare it, but nothing would feed it. This is usually a typo.
-        Fault::Refused { code: 404, .. } if is_unbound_source => {
+        ClientError::Exception { code: 404, .. } if is_unbound_source => {
             let help = "correct its name, or add `declare = {}` to `from` to read a new queue";
             Err(ComponentError::new(format!("{object} does not exist")).with_help(help))
         }
-        Fault::Refused { code: 404, .. } if topology.declares(object) => Ok(format!(
+        ClientError::Exception { code: 404, .. } if topology.declares(object) => Ok(format!(
             "{object} does not exist yet; the gateway declares it, for which the login needs the \
              configure permission"
         )),
-        Fault::Refused { code: 404, .. } => {
+        ClientError::Exception { code: 404, .. } => {
             let help = match object {
-                Object::Queue(_) => format!("create {object} at the broker, or correct its name"),
-                Object::Exchange(_) => format!(
+                BrokerObject::Queue(_) => {
+                    format!("create {object} at the broker, or correct its name")
+                }
+                BrokerObject::Exchange(_) => format!(
                     "create {object} at the broker, or use `exchange = \"amq.topic\"`, which \
                      always exists"
                 ),
             };
             Err(ComponentError::new(format!("{object} does not exist")).with_help(help))
         }
-        Fault::Refused { code: 405, .. } => Ok(format!(
+        ClientError::Exception { code: 405, .. } => Ok(format!(
             "{object} exists, and is exclusive to another connection"
         )),
-        Fault::Refused { code: 403, .. } => failure(format!(
+        ClientError::Exception { code: 403, .. } => failure(format!(
             "grant the user access to {object} with `rabbitmqctl set_permissions`"
         )),
         _ => failure("see the broker's log for the cause".to_owned()),

@@ -5,28 +5,28 @@ use std::fmt;
 use std::time::Duration;
 
 use super::config::{Argument, Exchange, Queue, QueueKind, TopologyMode};
-use super::io::{Channel, Connection, Fault};
+use super::io::{Channel, ClientError, Connection};
 use super::value::{Table, Value};
 
 /// How long declarations may take. A broker that has lost its quorum responds late or never.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a route does before it uses a channel. See [`TopologyMode`].
+/// The setup that a route performs before it uses a channel. See [`TopologyMode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Topology {
-    /// Nothing.
+    /// No setup.
     Off,
     /// Checks that its queue or exchange exists.
     Passive,
     /// Declares everything.
-    Declare(Declared),
+    Declare(Declarations),
     /// Declares the queues and exchanges that do not exist, and all bindings.
-    IfMissing(Declared),
+    IfMissing(Declarations),
 }
 
 /// The objects that a route declares, in this order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Declared {
+pub struct Declarations {
     /// The exchanges.
     pub exchanges: Vec<Exchange>,
     /// The queues.
@@ -40,7 +40,7 @@ pub struct Declared {
 pub struct Binding {
     /// The exchange.
     pub exchange: Box<str>,
-    /// The queue. The empty name stands for the queue that the channel declared last.
+    /// The queue. An empty name refers to the queue that the channel declared last.
     pub queue: Box<str>,
     /// The binding key.
     pub routing_key: Box<str>,
@@ -90,7 +90,7 @@ impl Queue {
 
     /// Creates a queue that the broker names, and deletes with the connection.
     #[must_use]
-    pub fn of_connection() -> Self {
+    pub fn temporary() -> Self {
         Self {
             durable: false,
             exclusive: true,
@@ -100,13 +100,13 @@ impl Queue {
     }
 
     /// Returns whether a confirmed persistent message in this queue survives a power loss.
-    pub(super) const fn stores(&self) -> bool {
+    pub(super) const fn is_durable(&self) -> bool {
         self.durable && !self.exclusive && !matches!(self.kind, QueueKind::Stream)
     }
 
     fn arguments(&self) -> Table {
         let kind = match self.kind {
-            // Old brokers do not know the argument.
+            // Old brokers do not support the argument.
             QueueKind::Classic => None,
             QueueKind::Quorum => Some("quorum"),
             QueueKind::Stream => Some("stream"),
@@ -138,15 +138,15 @@ fn table(arguments: &BTreeMap<String, Argument>, named: &[(&str, Option<&str>)])
 
 /// A queue or an exchange at the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Object<'a> {
+pub(super) enum BrokerObject<'a> {
     Queue(&'a str),
     Exchange(&'a str),
 }
 
-impl Object<'_> {
-    /// Declares the object passively. This takes a channel of its own, because an error closes it.
-    pub(super) async fn check(self, connection: &Connection) -> Result<(), Fault> {
-        within(async {
+impl BrokerObject<'_> {
+    /// Declares the object passively. This uses a separate channel, because an error closes it.
+    pub(super) async fn check(self, connection: &Connection) -> Result<(), ClientError> {
+        with_response_timeout(async {
             let channel = connection.channel().await?;
             let checked = match self {
                 Self::Queue(name) => channel.check_queue(name).await,
@@ -158,20 +158,20 @@ impl Object<'_> {
         .await
     }
 
-    async fn is_missing(self, connection: &Connection) -> Result<bool, Fault> {
+    async fn is_missing(self, connection: &Connection) -> Result<bool, ClientError> {
         match self.check(connection).await {
-            Err(Fault::Refused { code: 404, .. }) => Ok(true),
+            Err(ClientError::Exception { code: 404, .. }) => Ok(true),
             // A user may publish to a queue that it cannot inspect, or that is exclusive.
             Ok(())
-            | Err(Fault::Refused {
+            | Err(ClientError::Exception {
                 code: 403 | 405, ..
             }) => Ok(false),
-            Err(fault) => Err(fault),
+            Err(error) => Err(error),
         }
     }
 }
 
-impl fmt::Display for Object<'_> {
+impl fmt::Display for BrokerObject<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Queue(name) => write!(f, "queue `{name}`"),
@@ -181,7 +181,7 @@ impl fmt::Display for Object<'_> {
 }
 
 impl Topology {
-    pub(super) fn new(mode: TopologyMode, declared: Declared) -> Self {
+    pub(super) fn new(mode: TopologyMode, declared: Declarations) -> Self {
         match mode {
             TopologyMode::Off => Self::Off,
             TopologyMode::Passive => Self::Passive,
@@ -190,7 +190,7 @@ impl Topology {
         }
     }
 
-    pub(crate) const fn declared(&self) -> Option<&Declared> {
+    pub(crate) const fn declared(&self) -> Option<&Declarations> {
         match self {
             Self::Declare(declared) | Self::IfMissing(declared) => Some(declared),
             Self::Off | Self::Passive => None,
@@ -208,20 +208,20 @@ impl Topology {
         exchanges.find(|exchange| *exchange.name == *name)
     }
 
-    pub(super) fn declares(&self, object: Object<'_>) -> bool {
+    pub(super) fn declares(&self, object: BrokerObject<'_>) -> bool {
         match object {
-            Object::Queue(name) => self.queue(name).is_some(),
-            Object::Exchange(name) => self.exchange(name).is_some(),
+            BrokerObject::Queue(name) => self.queue(name).is_some(),
+            BrokerObject::Exchange(name) => self.exchange(name).is_some(),
         }
     }
 
-    /// Returns whether the declarations certainly give `routing_key` a queue at `exchange`.
+    /// Returns whether the declarations guarantee that `exchange` routes `routing_key` to a queue.
     pub(crate) fn binds(&self, exchange: &str, routing_key: &str) -> bool {
         if exchange.is_empty() {
             return !routing_key.is_empty() && self.queue(routing_key).is_some();
         }
         let kind = match self {
-            // An existing exchange may have another type, and only an equal key binds for all.
+            // An existing exchange may have another type. Only an equal key matches for every type.
             Self::IfMissing(_) => Some("direct"),
             Self::Off | Self::Passive | Self::Declare(_) => {
                 self.exchange(exchange).map(Exchange::kind)
@@ -237,18 +237,18 @@ impl Topology {
         bindings.any(|binding| *binding.exchange == *exchange && selects(&binding.routing_key))
     }
 
-    /// Declares what [`IfMissing`](Self::IfMissing) finds missing, on short-lived channels. Does
-    /// nothing in the other modes.
-    pub(crate) async fn declare_missing(&self, connection: &Connection) -> Result<(), Fault> {
+    /// Declares the missing objects in [`IfMissing`](Self::IfMissing) mode, on short-lived
+    /// channels. Does nothing in the other modes.
+    pub(crate) async fn declare_missing(&self, connection: &Connection) -> Result<(), ClientError> {
         let Self::IfMissing(declared) = self else {
             return Ok(());
         };
-        let mut missing = Declared {
+        let mut missing = Declarations {
             bindings: declared.bindings.clone(),
-            ..Declared::default()
+            ..Declarations::default()
         };
         for exchange in &declared.exchanges {
-            if Object::Exchange(&exchange.name)
+            if BrokerObject::Exchange(&exchange.name)
                 .is_missing(connection)
                 .await?
             {
@@ -256,14 +256,17 @@ impl Topology {
             }
         }
         for queue in &declared.queues {
-            if Object::Queue(&queue.name).is_missing(connection).await? {
+            if BrokerObject::Queue(&queue.name)
+                .is_missing(connection)
+                .await?
+            {
                 missing.queues.push(queue.clone());
             }
         }
-        if missing == Declared::default() {
+        if missing == Declarations::default() {
             return Ok(());
         }
-        within(async {
+        with_response_timeout(async {
             let channel = connection.channel().await?;
             let result = missing.declare(&channel).await;
             channel.close().await;
@@ -277,12 +280,16 @@ impl Topology {
         &self,
         channel: &Channel,
         name: &str,
-    ) -> Result<Box<str>, Fault> {
+    ) -> Result<Box<str>, ClientError> {
         let mut chosen = None;
         match self {
             Self::Off => {}
-            Self::Passive | Self::IfMissing(_) => within(channel.check_queue(name)).await?,
-            Self::Declare(declared) => chosen = within(declared.declare(channel)).await?,
+            Self::Passive | Self::IfMissing(_) => {
+                with_response_timeout(channel.check_queue(name)).await?
+            }
+            Self::Declare(declared) => {
+                chosen = with_response_timeout(declared.declare(channel)).await?
+            }
         }
         Ok(chosen
             .filter(|_| name.is_empty())
@@ -294,11 +301,15 @@ impl Topology {
         &self,
         channel: &Channel,
         name: &str,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ClientError> {
         match self {
             // The default exchange always exists, and cannot be declared.
-            Self::Passive if !name.is_empty() => within(channel.check_exchange(name)).await,
-            Self::Declare(declared) => within(declared.declare(channel)).await.map(drop),
+            Self::Passive if !name.is_empty() => {
+                with_response_timeout(channel.check_exchange(name)).await
+            }
+            Self::Declare(declared) => with_response_timeout(declared.declare(channel))
+                .await
+                .map(drop),
             Self::Off | Self::Passive | Self::IfMissing(_) => Ok(()),
         }
     }
@@ -322,14 +333,16 @@ fn matches_topic(pattern: &str, routing_key: &str) -> bool {
     words.next().is_none()
 }
 
-async fn within<T>(request: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+async fn with_response_timeout<T>(
+    request: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
     let result = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request)).await;
-    result.unwrap_or(Err(Fault::Silent))
+    result.unwrap_or(Err(ClientError::Timeout))
 }
 
-impl Declared {
+impl Declarations {
     /// Declares everything, and returns the name of the first queue.
-    async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, Fault> {
+    async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, ClientError> {
         for exchange in &self.exchanges {
             channel
                 .declare_exchange(exchange, exchange.arguments())
@@ -351,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amqp_12_kinds_and_dead_letters_are_arguments_of_a_queue() {
+    fn queue_type_and_dead_letter_exchange_become_arguments() {
         let queue = Queue {
             kind: QueueKind::Quorum,
             dead_letter_exchange: Some("dlx".into()),
@@ -380,9 +393,8 @@ mod tests {
         }
     }
 
-    /// What a broker's confirmation certifies depends on the queue. [amqp 5.2]
     #[test]
-    fn amqp_5_2_streams_and_queues_of_a_connection_store_nothing() {
+    fn streams_and_temporary_queues_are_not_durable() {
         let stream = Queue {
             kind: QueueKind::Stream,
             ..Queue::new("log")
@@ -391,7 +403,9 @@ mod tests {
             durable: false,
             ..Queue::new("fast")
         };
-        assert!(Queue::new("orders").stores());
-        assert!(!stream.stores() && !transient.stores() && !Queue::of_connection().stores());
+        assert!(Queue::new("orders").is_durable());
+        assert!(
+            !stream.is_durable() && !transient.is_durable() && !Queue::temporary().is_durable()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Field values and messages of 0-9-1 as this crate sees them, without the library that reads them. [AMQP091 4.2.5]
+//! AMQP 0-9-1 field values and messages, independent of `lapin`. [AMQP091 4.2.5]
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A value of a field table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Value {
-    /// Nothing.
+    /// `V`: no value.
     Void,
     /// `t`
     Bool(bool),
@@ -28,18 +28,18 @@ pub enum Value {
     F32(f32),
     /// `d`
     F64(f64),
-    /// `D`: the mantissa over ten to the power of the scale.
+    /// `D`: `mantissa / 10^scale`.
     Decimal {
-        /// Digits after the point.
+        /// The number of decimal places.
         scale: u8,
-        /// All digits.
+        /// The unscaled value.
         mantissa: i32,
     },
-    /// `S` that is text.
+    /// `S`: a long string that is valid UTF-8.
     Text(Box<str>),
-    /// `S` that is none.
+    /// `S`: a long string that is not valid UTF-8.
     Octets(Vec<u8>),
-    /// `T`: seconds since 1970.
+    /// `T`: seconds since the Unix epoch.
     Timestamp(u64),
     /// `x`
     Bytes(Vec<u8>),
@@ -49,7 +49,7 @@ pub enum Value {
     Table(Table),
 }
 
-/// Names with values.
+/// A field table.
 pub type Table = Vec<(Box<str>, Value)>;
 
 impl From<&str> for Value {
@@ -58,7 +58,7 @@ impl From<&str> for Value {
     }
 }
 
-/// The properties of a message; a broker stores and hands on all of them, and reads a few.
+/// The properties of a message (class `basic`).
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Properties {
     pub(crate) content_type: Option<Box<str>>,
@@ -68,7 +68,7 @@ pub(crate) struct Properties {
     pub(crate) priority: Option<u8>,
     pub(crate) correlation_id: Option<Box<str>>,
     pub(crate) reply_to: Option<Box<str>>,
-    /// Milliseconds, as text.
+    /// The time to live in milliseconds, as a decimal string.
     pub(crate) expiration: Option<Box<str>>,
     pub(crate) message_id: Option<Box<str>>,
     pub(crate) timestamp: Option<u64>,
@@ -80,7 +80,9 @@ pub(crate) struct Properties {
 impl Properties {
     pub(crate) fn header(&self, name: &str) -> Option<&Value> {
         let mut headers = self.headers.iter();
-        headers.find(|(have, _)| **have == *name).map(|(_, it)| it)
+        headers
+            .find(|(key, _)| **key == *name)
+            .map(|(_, value)| value)
     }
 
     /// Returns the size of the content header frame that carries these properties.
@@ -110,8 +112,8 @@ impl Properties {
         FIXED + strings + headers + self.priority.map_or(0, |_| 1) + self.timestamp.map_or(0, |_| 8)
     }
 
-    /// The first key of the metadata whose name or value should be a short string and is none.
-    pub(crate) fn unsendable(&self) -> Option<&str> {
+    /// Returns the first header key whose name or value does not fit the required short string.
+    pub(crate) fn unencodable_key(&self) -> Option<&str> {
         let values = [
             ("content-type", &self.content_type),
             ("content-encoding", &self.content_encoding),
@@ -122,8 +124,10 @@ impl Properties {
         let values = values
             .into_iter()
             .filter_map(|(key, text)| Some((key, text.as_deref()?)));
-        let mut all = values.chain(self.headers.iter().map(|(name, _)| (&**name, &**name)));
-        all.find(|(_, text)| !is_short(text)).map(|(key, _)| key)
+        let mut candidates = values.chain(self.headers.iter().map(|(name, _)| (&**name, &**name)));
+        candidates
+            .find(|(_, text)| !is_short_string(text))
+            .map(|(key, _)| key)
     }
 }
 
@@ -149,14 +153,14 @@ fn value_len(value: &Value) -> usize {
     }
 }
 
-/// Whether this can be a short string. A NUL is refused by every broker's clients, and by the library.
-pub(crate) fn is_short(text: &str) -> bool {
+/// Returns whether `text` is a valid short string. Common clients and `lapin` reject NUL.
+pub(crate) fn is_short_string(text: &str) -> bool {
     text.len() <= usize::from(u8::MAX) && !text.contains('\0')
 }
 
 /// A message that a queue delivered.
 #[derive(Debug, Clone)]
-pub(crate) struct Received {
+pub(crate) struct ReceivedMessage {
     pub(crate) exchange: Box<str>,
     pub(crate) routing_key: Box<str>,
     pub(crate) redelivered: bool,
@@ -164,5 +168,6 @@ pub(crate) struct Received {
     pub(crate) payload: Bytes,
 }
 
-/// What stands where a broker sent bytes that are no text. No name or identifier may hold it, so such a message is known.
-pub(crate) const NO_TEXT: char = '\u{1a}';
+/// The replacement for each octet of a short string that is not valid UTF-8. Names and IDs may not
+/// contain it, so it marks a repaired message.
+pub(crate) const INVALID_UTF8_MARKER: char = '\u{1a}';

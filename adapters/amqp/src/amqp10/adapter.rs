@@ -18,10 +18,10 @@ use weida_bridge::{Adapter, ComponentContext, Level, report};
 use super::component::ListenerHandle;
 use super::config::{
     Config, DurableTerminus, EgressRoute, IngressRoute, ListenerOptions, ListenerSettings,
-    SettleMode, SinkConfig, SourceConfig, bare, default_topic, removed_headers,
+    SettleMode, SinkConfig, SourceConfig, default_topic, removed_headers, strip_slash,
 };
 use super::server::Server;
-use super::termini::Termini;
+use super::termini::TerminusRegistry;
 use crate::{AMQP, check};
 
 /// The bounds of the default of `max_sessions`.
@@ -189,8 +189,8 @@ impl Adapter for Amqp10Listener {
         let (instance, termini) = (spec.instance(), load_termini(&cx).await?);
         let name = Arc::clone(&instance.name);
         let server = Server::new(server_config(spec, termini.clone()), &cx)?;
-        let written = instance.common.bind.first().map_or("", String::as_str);
-        let text = written.parse::<Bind>()?.to_string();
+        let configured = instance.common.bind.first().map_or("", String::as_str);
+        let text = configured.parse::<Bind>()?.to_string();
         let mut listen = || TcpListener::bind(&text);
         let socket = cx.sockets.tcp(&name, &text, &mut listen);
         let socket = socket.map_err(|error| {
@@ -215,12 +215,14 @@ impl Adapter for Amqp10Listener {
 }
 
 /// Returns the durable links of all listeners. They are read from the store once per process.
-async fn load_termini(cx: &ComponentContext) -> Result<Option<Arc<Termini>>, ComponentError> {
+async fn load_termini(
+    cx: &ComponentContext,
+) -> Result<Option<Arc<TerminusRegistry>>, ComponentError> {
     let Some(store) = &cx.process.store else {
         return Ok(None);
     };
-    let shared = cx.shared::<OnceCell<Arc<Termini>>>();
-    let termini = shared.get_or_try_init(|| Termini::load(Arc::clone(store)));
+    let shared = cx.shared::<OnceCell<Arc<TerminusRegistry>>>();
+    let termini = shared.get_or_try_init(|| TerminusRegistry::load(Arc::clone(store)));
     Ok(Some(Arc::clone(termini.await?)))
 }
 
@@ -236,18 +238,21 @@ fn listener_settings(
     }
 }
 
-fn server_config(spec: &ComponentSpec<Amqp10Listener>, termini: Option<Arc<Termini>>) -> Config {
+fn server_config(
+    spec: &ComponentSpec<Amqp10Listener>,
+    termini: Option<Arc<TerminusRegistry>>,
+) -> Config {
     let ingress = spec.sources.iter().map(|end| IngressRoute {
         route: end.spec.route.clone(),
         table: end.config.clone(),
         default_topic: default_topic(&end.spec, &end.config.address),
-        drop_meta: removed_headers(&end.spec),
+        removed_headers: removed_headers(&end.spec),
     });
     let egress = spec.sinks.iter().map(|end| EgressRoute {
         route: end.spec.sink_route(),
         address: end.config.address.as_str().into(),
         fans_out: end.spec.sink.fan_out,
-        may_keep: end.spec.dead_letter != DeadLetterTarget::Source,
+        allows_durable: end.spec.dead_letter != DeadLetterTarget::Source,
     });
     Config {
         listener: listener_settings(spec.instance(), &spec.settings),
@@ -296,7 +301,7 @@ fn check_durable_links(
 }
 
 fn check_address(address: &str, section: &Section, out: &mut Diagnostics) {
-    if !(1..=MAX_ADDRESS).contains(&bare(address).len()) || address.contains('*') {
+    if !(1..=MAX_ADDRESS).contains(&strip_slash(address).len()) || address.contains('*') {
         report!(out, error "E035" at section.value("address"), "{address:?} is not a valid address";
             help: "set `address` to a name of 1 to {MAX_ADDRESS} bytes without `*`");
     }
@@ -307,7 +312,7 @@ fn check_unique<T>(ends: &[RouteEndSpec<T>], address: fn(&T) -> &String, out: &m
     let mut routes = HashMap::new();
     for end in ends {
         let (address, route) = (address(&end.config), &end.spec.route.id);
-        if let Some(other) = routes.insert(bare(address), route) {
+        if let Some(other) = routes.insert(strip_slash(address), route) {
             report!(out, error "E034" at end.section.value("address"),
                 "route `{other}` already uses address {address:?}";
                 help: "give route `{route}` another `address`");

@@ -1,17 +1,17 @@
-//! Who a client is: what it proved, and how grants may call it. [amqp 11]
+//! The identity of an authenticated client, and the principal names that ACL rules match.
 
 use sha2::{Digest, Sha256};
 use weida_bridge::Principal;
 
-/// A client that logged in.
+/// The identity of an authenticated client.
 #[derive(Debug, Clone)]
-pub(crate) struct Caller {
+pub(crate) struct ClientIdentity {
     pub(crate) principal: Principal,
-    /// The subject of its certificate, as grants spell it.
+    /// The certificate subject, in the form that ACL rules use.
     subject: Option<Box<str>>,
 }
 
-impl Caller {
+impl ClientIdentity {
     pub(crate) fn user(name: &str) -> Self {
         Self {
             principal: Principal::user(name),
@@ -26,27 +26,28 @@ impl Caller {
         }
     }
 
-    /// The holder of a certificate that TLS verified; `None` when it has no recognisable shape.
+    /// Creates the identity for a certificate that TLS has verified. Returns `None` if the DER
+    /// cannot be parsed.
     pub(crate) fn certificate(der: &[u8]) -> Option<Self> {
-        let (key, name) = certificate(der)?;
+        let (key, name) = parse_certificate(der)?;
         Some(Self {
             principal: Principal::certificate(&Sha256::digest(key).into()),
             subject: name.map(|name| format!("cert-subject:CN={name}").into()),
         })
     }
 
-    /// Everything that grants may call it.
-    pub(crate) fn spellings(&self) -> impl Iterator<Item = &str> {
+    /// Returns every principal name under which an ACL rule can match this client.
+    pub(crate) fn principal_names(&self) -> impl Iterator<Item = &str> {
         std::iter::once(self.principal.as_str()).chain(self.subject.as_deref())
     }
 }
 
-/// The key of a certificate, and the common name of its subject.
-fn certificate(der: &[u8]) -> Option<(&[u8], Option<&str>)> {
+/// Returns the `SubjectPublicKeyInfo` of a certificate and the common name of its subject.
+fn parse_certificate(der: &[u8]) -> Option<(&[u8], Option<&str>)> {
     const SEQUENCE: u8 = 0x30;
-    let (whole, _) = element(der, SEQUENCE)?;
-    let (signed, _) = element(whole, SEQUENCE)?;
-    // The version is left out of the oldest ones.
+    let (body, _) = element(der, SEQUENCE)?;
+    let (signed, _) = element(body, SEQUENCE)?;
+    // The version field is absent in X.509 v1.
     let rest = element(signed, 0xa0).map_or(signed, |(_, rest)| rest);
     let (_, rest) = element(rest, 0x02)?;
     let (_, rest) = element(rest, SEQUENCE)?; // signature
@@ -58,7 +59,7 @@ fn certificate(der: &[u8]) -> Option<(&[u8], Option<&str>)> {
     Some((key, common_name(subject)))
 }
 
-/// The last common name, which is the most specific one.
+/// Returns the last common name, which is the most specific one.
 fn common_name(mut subject: &[u8]) -> Option<&str> {
     let mut found = None;
     while let Some((set, rest)) = element(subject, 0x31) {
@@ -68,15 +69,15 @@ fn common_name(mut subject: &[u8]) -> Option<&str> {
             && let Some((name, _)) = element(value, *tag)
         {
             let text = std::str::from_utf8(name).ok();
-            // Nothing that could be taken for structure in a grant or a log line.
-            found = text.filter(|it| !it.is_empty() && !it.contains(char::is_control));
+            // Control characters could inject structure into an ACL rule or a log line.
+            found = text.filter(|text| !text.is_empty() && !text.contains(char::is_control));
         }
         subject = rest;
     }
     found
 }
 
-/// The content of an element at the front, and what follows it.
+/// Returns the content of the leading DER element if it has `tag`, and the bytes after it.
 fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (found, rest) = bytes.split_first()?;
     let (first, rest) = rest.split_first()?;
@@ -86,7 +87,7 @@ fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
             let (digits, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
             let size = digits
                 .iter()
-                .fold(0, |size, it| size << 8 | usize::from(*it));
+                .fold(0, |size, digit| size << 8 | usize::from(*digit));
             (size, rest)
         }
         _ => return None,
@@ -98,16 +99,15 @@ fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
 mod tests {
     use super::*;
 
-    /// Whatever bytes a certificate has: no panic, and no name that is none.
     #[test]
-    fn odd_certificates_are_nobody() {
-        for odd in [
+    fn malformed_certificate_has_no_identity() {
+        for malformed in [
             &b""[..],
             b"\x30",
             b"\x30\x84\xff\xff\xff\xff",
             b"\x30\x02\x30\x00",
         ] {
-            assert!(Caller::certificate(odd).is_none());
+            assert!(ClientIdentity::certificate(malformed).is_none());
         }
     }
 }

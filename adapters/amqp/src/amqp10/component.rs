@@ -7,12 +7,12 @@ use weida_bridge::Component;
 use weida_bridge::adapter::{
     ClientSession, ComponentContext, ComponentError, PreparedReload, ReloadPlan,
 };
+use weida_bridge::clients::ClientLoad;
 use weida_bridge::config::Bind;
-use weida_bridge::roster::Load;
 use weida_net::ServerTls;
 
 use super::adapter::Amqp10Listener;
-use super::termini::Termini;
+use super::termini::TerminusRegistry;
 
 /// The handle to a running listener. Any change except new certificates restarts it.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct ListenerHandle {
     pub(super) name: Arc<str>,
     pub(super) address: SocketAddr,
     pub(super) tls: Option<ServerTls>,
-    pub(super) termini: Option<Arc<Termini>>,
+    pub(super) termini: Option<Arc<TerminusRegistry>>,
 }
 
 impl Component<Amqp10Listener> for ListenerHandle {
@@ -50,11 +50,11 @@ impl Component<Amqp10Listener> for ListenerHandle {
             client_id: link.container_id.into(),
             principal: link.principal.into(),
             connected: link.is_attached,
-            load: Load {
+            load: ClientLoad {
                 filters: 1,
                 queued: usize::try_from(link.messages).unwrap_or(usize::MAX),
                 queued_bytes: usize::try_from(link.bytes).unwrap_or(usize::MAX),
-                ..Load::default()
+                ..ClientLoad::default()
             },
             ..ClientSession::default()
         });
@@ -66,6 +66,6 @@ impl Component<Amqp10Listener> for ListenerHandle {
             && self
                 .termini
                 .iter()
-                .any(|termini| termini.end_one(number) > 0)
+                .any(|termini| termini.delete_by_number(number) > 0)
     }
 }

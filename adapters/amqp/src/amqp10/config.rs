@@ -12,18 +12,19 @@ use weida_bridge::config::{
     Count, GIB, HOUR, KIB, Limits, ListenerConfig, MIB, SECOND, Size, Time,
 };
 use weida_bridge::names::syntax::{MQTT, NATS};
-use weida_bridge::{MetaNames, Route};
+use weida_bridge::{HeaderNames, Route};
 
-use super::termini::Termini;
+use super::termini::TerminusRegistry;
 
-/// The size of unsettled messages beyond which nothing more is read from a client, or sent to it.
-pub(crate) const HELD_BYTES: usize = 2 << 20;
-/// The size of unsettled messages beyond which a client gets no new credit.
-pub(crate) const FULL_BYTES: usize = HELD_BYTES / 2;
-/// The size of unwritten output beyond which nothing more is read or sent.
-pub(crate) const OUT_BYTES: usize = 256 << 10;
-/// The room for a message's sections beside its payload.
-pub(crate) const SECTIONS_BYTES: usize = 64 << 10;
+/// The size of unsettled messages at which the listener stops reading from a client, or sending to
+/// it.
+pub(crate) const MAX_BUFFERED_BYTES: usize = 2 << 20;
+/// The size of unsettled messages at which a client gets no new credit.
+pub(crate) const CREDIT_PAUSE_BYTES: usize = MAX_BUFFERED_BYTES / 2;
+/// The size of unwritten output at which the listener stops reading and sending.
+pub(crate) const MAX_OUTPUT_BYTES: usize = 256 << 10;
+/// The allowance for a message's sections in addition to its payload.
+pub(crate) const SECTION_OVERHEAD_BYTES: usize = 64 << 10;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,7 +43,7 @@ pub struct ListenerOptions {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct AmqpOptions {
-    /// What happens to a link that asks to outlive its connection.
+    /// The handling of a link that requests a durable terminus.
     pub durable_terminus: DurableTerminus,
     /// The silence after which a connection is closed.
     #[default(Time::new(30 * SECOND))]
@@ -53,7 +54,7 @@ pub struct AmqpOptions {
     /// Accepts links without an address, whose messages each name one in `to`. Otherwise such a
     /// link can only carry replies.
     pub anonymous_relay: bool,
-    /// Tells clients whether an address is denied or does not exist.
+    /// Reveals to clients whether an address is denied or does not exist.
     pub reveal_auth_errors: bool,
     /// Rejects a link that asks for durability that it cannot get, instead of downgrading it.
     pub strict_terminus: bool,
@@ -66,7 +67,7 @@ pub struct AmqpOptions {
     pub max_frame_size: Size<KIB, { 16 * MIB }>,
 }
 
-/// What happens to a link that asks to outlive its connection.
+/// The handling of a link that requests a durable terminus.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DurableTerminus {
@@ -152,8 +153,8 @@ pub struct Config {
     pub acl: Vec<AclRule>,
     /// How long messages in flight may take to finish on shutdown.
     pub drain_timeout: Duration,
-    /// The durable links of the process. Without them, the listener keeps no links.
-    pub termini: Option<Arc<Termini>>,
+    /// The durable links of the process. If `None`, the listener supports no durable links.
+    pub termini: Option<Arc<TerminusRegistry>>,
 }
 
 /// A checked `[[listener]]` table.
@@ -201,7 +202,8 @@ impl ListenerSettings {
 
     /// Returns the size of the largest message, including its sections.
     pub(crate) fn max_encoded_bytes(&self) -> usize {
-        self.max_message_bytes().saturating_add(SECTIONS_BYTES)
+        self.max_message_bytes()
+            .saturating_add(SECTION_OVERHEAD_BYTES)
     }
 
     /// Returns the most memory that one client can make the listener hold.
@@ -211,7 +213,7 @@ impl ListenerSettings {
         let fixed = if self.common.tls.is_some() { 96 } else { 48 } * KIB;
         // In each direction the unsettled messages and one that exceeds their limit; two partial
         // messages; the output buffer; and the messages of a resumed link.
-        let buffers = 3 * HELD_BYTES + 2 * OUT_BYTES;
+        let buffers = 3 * MAX_BUFFERED_BYTES + 2 * MAX_OUTPUT_BYTES;
         5 * self.max_encoded_bytes() as u64 + buffers as u64 + fixed
     }
 }
@@ -226,7 +228,7 @@ pub struct IngressRoute {
     /// The topic of a message without a subject.
     pub default_topic: Box<str>,
     /// The headers that the route removes, which do not count against the size limit.
-    pub drop_meta: MetaNames,
+    pub removed_headers: HeaderNames,
 }
 
 impl IngressRoute {
@@ -243,7 +245,7 @@ impl IngressRoute {
                 settle: SettleMode::First,
             },
             default_topic: Box::default(),
-            drop_meta: MetaNames::default(),
+            removed_headers: HeaderNames::default(),
         }
     }
 }
@@ -257,9 +259,9 @@ pub struct EgressRoute {
     pub address: Box<str>,
     /// Whether every receiver gets each message, instead of one of them.
     pub fans_out: bool,
-    /// Whether messages may wait for a client in the store. False if undeliverable messages go back
+    /// Whether messages may be stored for a durable link. False if undeliverable messages go back
     /// to the source, which must then still have them.
-    pub may_keep: bool,
+    pub allows_durable: bool,
 }
 
 impl EgressRoute {
@@ -270,13 +272,13 @@ impl EgressRoute {
             route,
             address: address.into(),
             fans_out: false,
-            may_keep: true,
+            allows_durable: true,
         }
     }
 }
 
-/// Returns an address without the slash that some clients put in front.
-pub(crate) fn bare(address: &str) -> &str {
+/// Returns an address without the leading slash that some clients add.
+pub(crate) fn strip_slash(address: &str) -> &str {
     address.strip_prefix('/').unwrap_or(address)
 }
 
@@ -289,6 +291,6 @@ pub(crate) fn default_topic(spec: &RouteSpec, address: &str) -> Box<str> {
 }
 
 /// Returns the names in the route's `headers.remove`.
-pub(crate) fn removed_headers(spec: &RouteSpec) -> MetaNames {
+pub(crate) fn removed_headers(spec: &RouteSpec) -> HeaderNames {
     spec.section.texts("headers.remove").into_iter().collect()
 }

@@ -4,7 +4,7 @@ use weida_bridge::metrics::{self as general, Counter, Gauge, MetricsScope};
 
 use crate::metrics;
 
-/// Declares the closed set of values of a label.
+/// Defines an enum for the values of a metric label.
 macro_rules! labels {
     ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal,)+ }) => {
         $(#[$doc])*
@@ -23,86 +23,86 @@ macro_rules! labels {
 }
 
 labels! {
-    /// What a client was refused.
-    RefusedOp {
-        /// To connect.
+    /// The operation that was rejected.
+    RejectedOp {
+        /// Connecting.
         Connect = "connect",
-        /// To send there.
+        /// Sending to an address.
         Publish = "publish",
-        /// To read there.
+        /// Receiving from an address.
         Subscribe = "subscribe",
     }
 }
 
 labels! {
-    /// Why: the part of the closed list of [gateway 6] that happens here.
-    Refusal {
-        /// Wrong or missing proof.
+    /// The cause of a rejection.
+    RejectionCause {
+        /// The credentials were wrong or missing.
         NotAuthenticated = "not_authenticated",
-        /// No grant, or no such address: the client cannot tell either.
+        /// No ACL rule allows the address, or it does not exist.
         NotAuthorized = "not_authorized",
-        /// A count is at its bound.
+        /// A limit was reached.
         Limit = "limit",
-        /// Something this version does not have.
+        /// The feature is not supported.
         Unsupported = "unsupported",
-        /// Bytes that break the protocol.
+        /// The client violated the protocol.
         Malformed = "malformed",
-        /// Its address broke the protocol again and again.
+        /// The client's IP address is banned for repeated protocol violations.
         Banned = "banned",
     }
 }
 
 labels! {
-    /// Why a connection ended.
-    Closed {
-        /// The client said goodbye.
+    /// The reason why a connection ended.
+    CloseReason {
+        /// The client sent `close`.
         Client = "client",
-        /// It went without a word.
+        /// The socket closed or failed without a `close`.
         Lost = "lost",
-        /// It did not open in time, or could not log in.
+        /// The client did not open in time, or failed to authenticate.
         Handshake = "handshake",
-        /// It broke the protocol, or fell silent.
+        /// The client violated the protocol or exceeded the idle timeout.
         Violation = "violation",
-        /// The gateway stops.
+        /// The gateway is shutting down.
         Shutdown = "shutdown",
-        /// An operator ended it.
+        /// An operator disconnected the client.
         Admin = "admin",
     }
 }
 
-/// Everything that is counted for one listener.
+/// The metrics of one listener.
 #[derive(Debug)]
 pub struct ListenerMetrics {
     /// Open connections.
     pub sessions: Gauge,
-    /// Connections that were accepted.
+    /// Accepted connections.
     pub accepted: Counter,
-    /// Messages of clients.
+    /// Messages received from clients.
     pub received: Counter,
-    /// Messages to clients.
+    /// Messages sent to clients.
     pub sent: Counter,
-    /// Messages that went back to their sender untouched.
+    /// Messages that were released back to their sender.
     pub released: Counter,
-    /// Messages that a client gave back, and that go to another one.
+    /// Messages that a receiver returned for redelivery.
     pub returned: Counter,
-    /// Copies that a client was too slow for.
+    /// Fan-out copies that were dropped because a receiver was too slow.
     pub copies_dropped: Counter,
-    /// Answers whose requester was gone or took none.
+    /// Replies that could not be delivered to their requester.
     pub reply_undeliverable: Counter,
-    /// Answers that nobody waits for.
+    /// Replies that matched no pending request.
     pub reply_orphan: Counter,
     /// Application properties with reserved names that were removed.
-    pub reserved_meta_removed: Counter,
-    /// Sections and properties that do not cross and were left out.
-    pub meta_left_out: Counter,
-    refused: [[Counter; Refusal::ALL.len()]; RefusedOp::ALL.len()],
-    closed: [Counter; Closed::ALL.len()],
+    pub reserved_headers_removed: Counter,
+    /// Sections and properties that cannot be forwarded and were dropped.
+    pub headers_dropped: Counter,
+    refused: [[Counter; RejectionCause::ALL.len()]; RejectedOp::ALL.len()],
+    closed: [Counter; CloseReason::ALL.len()],
 }
 
 impl ListenerMetrics {
     pub(super) fn new(listener: &str, scope: &MetricsScope) -> Self {
         let scope = scope.with_label("listener", listener);
-        let refused = |op: RefusedOp, cause: Refusal| {
+        let refused = |op: RejectedOp, cause: RejectionCause| {
             let scope = scope.with_labels(&[("op", op.as_str()), ("cause", cause.as_str())]);
             scope.counter(&general::LISTENER_REFUSED)
         };
@@ -116,27 +116,29 @@ impl ListenerMetrics {
             copies_dropped: scope.counter(&metrics::COPIES_DROPPED),
             reply_undeliverable: scope.counter(&metrics::REPLY_UNDELIVERABLE),
             reply_orphan: scope.counter(&metrics::REPLY_ORPHAN),
-            reserved_meta_removed: scope.counter(&metrics::RESERVED_META_REMOVED),
-            meta_left_out: scope.counter(&metrics::META_LEFT_OUT),
+            reserved_headers_removed: scope.counter(&metrics::RESERVED_META_REMOVED),
+            headers_dropped: scope.counter(&metrics::META_LEFT_OUT),
             refused: std::array::from_fn(|op| {
-                std::array::from_fn(|cause| refused(RefusedOp::ALL[op], Refusal::ALL[cause]))
+                std::array::from_fn(|cause| {
+                    refused(RejectedOp::ALL[op], RejectionCause::ALL[cause])
+                })
             }),
             closed: std::array::from_fn(|reason| {
-                let scope = scope.with_label("reason", Closed::ALL[reason].as_str());
+                let scope = scope.with_label("reason", CloseReason::ALL[reason].as_str());
                 scope.counter(&general::LISTENER_CLOSED)
             }),
         }
     }
 
-    /// Refusals of one kind for one reason.
+    /// Returns the counter of rejections for an operation and a cause.
     #[must_use]
-    pub fn refused(&self, op: RefusedOp, why: Refusal) -> &Counter {
-        &self.refused[op as usize][why as usize]
+    pub fn refused(&self, op: RejectedOp, cause: RejectionCause) -> &Counter {
+        &self.refused[op as usize][cause as usize]
     }
 
-    /// Connections that ended for one reason.
+    /// Returns the counter of connections that ended for `reason`.
     #[must_use]
-    pub fn closed(&self, why: Closed) -> &Counter {
-        &self.closed[why as usize]
+    pub fn closed(&self, reason: CloseReason) -> &Counter {
+        &self.closed[reason as usize]
     }
 }

@@ -1,6 +1,6 @@
 //! AMQP 1.0: the listener, and the [`client`] for brokers. A listener's addresses are its routes.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! | --- | --- |
 //! | [`config`] | the configuration tables of the listener |
 //! | `adapter`, `component` | validation, and the interface to the gateway |
@@ -8,16 +8,16 @@
 //! | [`codec`] | encodes and decodes frames and messages |
 //! | [`state`] | the protocol's state machines |
 //! | `io` | sockets, logins and the task of one connection |
-//! | `termini` | links that outlive their connections |
-//! | `auth`, `grants` | principals and ACL rules |
+//! | `termini` | durable links, which outlive their connections |
+//! | `auth`, `acl` | principals and ACL rules |
 
+mod acl;
 mod adapter;
 mod auth;
 pub mod client;
 pub mod codec;
 mod component;
 pub mod config;
-mod grants;
 mod io;
 mod metrics;
 mod server;
@@ -26,9 +26,9 @@ pub(crate) mod termini;
 
 pub use adapter::Amqp10Listener;
 pub use component::ListenerHandle;
-pub use metrics::{Closed, ListenerMetrics, Refusal, RefusedOp};
+pub use metrics::{CloseReason, ListenerMetrics, RejectedOp, RejectionCause};
 pub use server::Server;
-pub use termini::{KeptLink, Termini};
+pub use termini::{DurableLinkInfo, TerminusRegistry};
 
-pub(crate) use auth::Caller;
-pub(crate) use grants::Grants;
+pub(crate) use acl::Acl;
+pub(crate) use auth::ClientIdentity;

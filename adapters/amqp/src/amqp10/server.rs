@@ -12,19 +12,19 @@ use weida_bridge::ComponentContext;
 use weida_bridge::adapter::ComponentError;
 use weida_net::ServerTls;
 
-use super::config::{Config, DurableTerminus, bare};
-use super::grants::Grants;
-use super::io::{Gate, Host, accept};
+use super::acl::Acl;
+use super::config::{Config, DurableTerminus, strip_slash};
+use super::io::{ConnectionLimiter, ListenerShared, accept};
 use super::metrics::ListenerMetrics;
-use super::termini::Termini;
-use crate::bridge::{Inlet, Outflow, Questions};
+use super::termini::TerminusRegistry;
+use crate::bridge::{IncomingAddress, OutgoingAddress, PendingRequests};
 use crate::error::RunError;
 
 /// An AMQP 1.0 listener with its routes.
 pub struct Server {
-    host: Arc<Host>,
+    shared: Arc<ListenerShared>,
     tls: Option<ServerTls>,
-    termini: Option<Arc<Termini>>,
+    termini: Option<Arc<TerminusRegistry>>,
     drain: Duration,
 }
 
@@ -39,23 +39,23 @@ impl Server {
         let tls = listener.common.tls.as_ref();
         let tls = tls.map(|files| ServerTls::load(files, &[])).transpose()?;
         let (ingress, egress) = (config.ingress.into_iter(), config.egress.into_iter());
-        let inlets = ingress.map(|route| Inlet::new(route, cx).map(Arc::new));
-        let outlets = egress.map(|route| Outflow::new(route, cx).map(Arc::new));
+        let incoming = ingress.map(|route| IncomingAddress::new(route, cx).map(Arc::new));
+        let outgoing = egress.map(|route| OutgoingAddress::new(route, cx).map(Arc::new));
         let stores = listener.options.amqp.durable_terminus == DurableTerminus::Store;
-        let host = Host {
-            questions: Arc::new(Questions::new()),
+        let shared = ListenerShared {
+            requests: Arc::new(PendingRequests::new()),
             attachments: Arc::default(),
             termini: config.termini.clone().filter(|_| stores),
-            gate: Gate::new(&listener),
-            grants: Grants(config.acl),
+            limiter: ConnectionLimiter::new(&listener),
+            acl: Acl(config.acl),
             metrics: Arc::new(ListenerMetrics::new(&listener.name, &cx.metrics)),
             cx: cx.clone(),
-            inlets: inlets.collect::<Result<_, _>>()?,
-            outlets: outlets.collect::<Result<_, _>>()?,
+            incoming: incoming.collect::<Result<_, _>>()?,
+            outgoing: outgoing.collect::<Result<_, _>>()?,
             config: listener,
         };
         Ok(Self {
-            host: Arc::new(host),
+            shared: Arc::new(shared),
             tls,
             termini: config.termini,
             drain: config.drain_timeout,
@@ -65,7 +65,7 @@ impl Server {
     /// Returns the listener's metrics.
     #[must_use]
     pub fn metrics(&self) -> &Arc<ListenerMetrics> {
-        &self.host.metrics
+        &self.shared.metrics
     }
 
     /// Returns the listener's certificates, for reloading them.
@@ -89,29 +89,33 @@ impl Server {
         socket: TcpListener,
         stop: CancellationToken,
     ) -> Result<usize, RunError> {
-        let (host, stop) = (self.host, stop.child_token());
-        // An aborted predecessor has not counted its sessions down.
-        host.metrics.sessions.set(0);
+        let (shared, stop) = (self.shared, stop.child_token());
+        // An aborted predecessor did not decrement the gauge.
+        shared.metrics.sessions.set(0);
         let mut tasks = JoinSet::new();
-        for outlet in host.outlets.iter().filter(|outlet| !outlet.moves()) {
-            tasks.spawn(Arc::clone(outlet).copy(Arc::clone(&host.metrics), stop.clone()));
+        for sink in shared.outgoing.iter().filter(|sink| !sink.is_queue()) {
+            tasks.spawn(Arc::clone(sink).run_fan_out(Arc::clone(&shared.metrics), stop.clone()));
         }
         // These tasks outlive the connections, whose last settlements must still be stored.
         let closed = CancellationToken::new();
         if let Some(termini) = self.termini {
-            review_links(&host, &termini);
-            for outlet in host.outlets.iter().filter(|outlet| outlet.can_keep()) {
-                let orphans = Arc::clone(outlet)
-                    .look_after(Arc::clone(&host.config.name), Arc::clone(&termini));
+            review_links(&shared, &termini);
+            for sink in shared
+                .outgoing
+                .iter()
+                .filter(|sink| sink.supports_durable())
+            {
+                let orphans = Arc::clone(sink)
+                    .run_stored(Arc::clone(&shared.config.name), Arc::clone(&termini));
                 let closed = closed.clone();
                 tasks.spawn(async move {
                     closed.run_until_cancelled(orphans).await;
                 });
             }
             let closed = closed.clone();
-            tasks.spawn(async move { termini.keep(closed).await });
+            tasks.spawn(async move { termini.run(closed).await });
         }
-        let mut result = accept(host, self.tls, socket, &stop, self.drain).await;
+        let mut result = accept(shared, self.tls, socket, &stop, self.drain).await;
         stop.cancel();
         closed.cancel();
         while let Some(ended) = tasks.join_next().await {
@@ -127,30 +131,34 @@ impl Server {
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Server")
-            .field(&self.host.config.name)
+            .field(&self.shared.config.name)
             .finish_non_exhaustive()
     }
 }
 
-/// Ends the durable links that this configuration no longer keeps, and warns of those that their
-/// clients can no longer resume.
-fn review_links(host: &Host, termini: &Termini) {
-    let listener = &*host.config.name;
-    termini.give_up(listener, |principal| host.keeps(principal));
+/// Deletes the durable links that this configuration no longer allows, and warns about those that
+/// their clients can no longer resume.
+fn review_links(shared: &ListenerShared, termini: &TerminusRegistry) {
+    let listener = &*shared.config.name;
+    termini.delete_disallowed(listener, |principal| shared.allows_durable_links(principal));
     for link in termini
         .links()
         .iter()
         .filter(|link| *link.listener == *listener)
     {
         let (address, principal) = (&*link.address, &*link.principal);
-        let mut outlets = host.outlets.iter().filter(|outlet| outlet.can_keep());
-        let reason = if !outlets.any(|outlet| bare(&outlet.config.address) == bare(address)) {
-            "no route serves the link's address"
-        } else if !host.may_read(principal, address) {
-            "the client's credentials or its ACL rule for this address were removed"
-        } else {
-            continue;
-        };
+        let mut outgoing = shared
+            .outgoing
+            .iter()
+            .filter(|sink| sink.supports_durable());
+        let reason =
+            if !outgoing.any(|sink| strip_slash(&sink.config.address) == strip_slash(address)) {
+                "no route serves the link's address"
+            } else if !shared.may_read(principal, address) {
+                "the client's credentials or its ACL rule for this address were removed"
+            } else {
+                continue;
+            };
         warn!(
             code = "AMQ004",
             listener,
@@ -168,15 +176,15 @@ mod tests {
     use weida_bridge::auth::Logins;
     use weida_bridge::config::Diagnostics;
     use weida_bridge::config::testing::section;
-    use weida_bridge::{BoxFuture, MemoryFabric};
+    use weida_bridge::{BoxFuture, MemoryRouteTable};
 
     use super::*;
     use crate::amqp10::config::ListenerSettings;
 
     #[derive(Debug)]
-    struct Ann;
+    struct SingleUser;
 
-    impl Logins for Ann {
+    impl Logins for SingleUser {
         fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
             Box::pin(std::future::ready(false))
         }
@@ -187,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn amqp_8_who_cannot_come_back_is_known() {
+    fn may_read_reflects_logins_and_acl() {
         let rule = section("principals = ['user:*']\nsubscribe = ['out']");
         let config = Config {
             listener: ListenerSettings::new("amqp"),
@@ -197,8 +205,8 @@ mod tests {
             drain_timeout: Duration::ZERO,
             termini: None,
         };
-        let mut cx = MemoryFabric::new().context();
-        cx.logins = Arc::new(Ann);
+        let mut cx = MemoryRouteTable::new().context();
+        cx.logins = Arc::new(SingleUser);
         let server = Server::new(config, &cx).unwrap();
         for (principal, address, expected) in [
             ("user:ann", "out", true),
@@ -209,7 +217,7 @@ mod tests {
             // A rule may name its subject, which is not stored.
             ("cert:00", "out", true),
         ] {
-            let may_read = server.host.may_read(principal, address);
+            let may_read = server.shared.may_read(principal, address);
             assert_eq!(may_read, expected, "{principal} {address}");
         }
     }

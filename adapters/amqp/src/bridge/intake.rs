@@ -6,11 +6,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_bridge::metrics::Counter;
 use weida_bridge::{
-    AckTag, DeliveryClass, DropCause, Envelope, MetaNames, Principal, Route, SessionRef,
+    AckTag, DeliveryClass, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef,
     SourceHandle, Topic,
 };
 
-use super::message::{Crossing, ReplyTo};
+use super::message::{PropertyMapper, ReplyTo};
 use super::names::AMQP;
 use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::state::Delivery;
@@ -34,16 +34,16 @@ pub(super) struct Intake<'a> {
     pub(super) address: &'a str,
     pub(super) default_topic: &'a str,
     pub(super) text_body: bool,
-    pub(super) drop_meta: &'a MetaNames,
+    pub(super) removed_headers: &'a HeaderNames,
     pub(super) session: &'a Arc<SessionRef>,
     pub(super) origin: Origin,
-    pub(super) reserved_meta_removed: &'a Counter,
-    pub(super) meta_left_out: &'a Counter,
+    pub(super) reserved_headers_removed: &'a Counter,
+    pub(super) headers_dropped: &'a Counter,
 }
 
-/// What a source needs to remember of a message that it has pushed.
-pub(super) struct Pushed {
-    /// Where the reply goes, if it is a request.
+/// The data that a source must retain for a message that it has pushed.
+pub(super) struct PushedMessage {
+    /// The reply address, if the message is a request.
     pub(super) reply_to: Option<ReplyTo>,
     /// The message's offset, if it is from a RabbitMQ stream.
     pub(super) stream_offset: Option<i64>,
@@ -58,7 +58,7 @@ impl Intake<'_> {
         delivery: &Delivery,
         now: Instant,
         finish: impl FnOnce(&mut Envelope),
-    ) -> Pushed {
+    ) -> PushedMessage {
         let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
         envelope.at_most_once = delivery.settled;
         envelope.redeliverable =
@@ -78,14 +78,14 @@ impl Intake<'_> {
                 source.push(Some(tag), envelope);
                 reply_to
             }
-            Err((cause, why)) => {
+            Err((cause, detail)) => {
                 envelope.expires_at = None;
-                let reason = format!("address {:?}: {why}", self.address);
+                let reason = format!("address {:?}: {detail}", self.address);
                 source.reject(Some(tag), envelope, cause, reason);
                 None
             }
         };
-        Pushed {
+        PushedMessage {
             reply_to,
             stream_offset: message.as_ref().ok().and_then(stream_offset),
         }
@@ -103,13 +103,13 @@ impl Intake<'_> {
         if let Some(subject) = subject {
             envelope.topic = Topic::new(&AMQP, subject);
         }
-        let labels = match (self.route.labels, is_client) {
+        let labels = match (self.route.add_client_headers, is_client) {
             (false, _) => Vec::new(),
             (true, true) => {
                 let principal = self.session.principal.as_ref();
                 vec![
                     ("gateway.principal", principal.map_or("", Principal::as_str)),
-                    ("amqp.container-id", &*self.session.foreign),
+                    ("amqp.container-id", &*self.session.client_id),
                 ]
             }
             (true, false) => {
@@ -118,52 +118,52 @@ impl Intake<'_> {
                 Vec::from_iter(user.map(|user| ("amqp.user-id", user)))
             }
         };
-        let crossing = Crossing {
+        let mapper = PropertyMapper {
             text_body: self.text_body,
             labels: &labels,
-            drop_meta: self.drop_meta,
+            removed_headers: self.removed_headers,
             trusts_via: !is_client,
         };
-        let left_out = crossing
+        let dropped = mapper
             .fill(message, envelope)
-            .map_err(|error| (DropCause::MetaTooLarge, error.to_string()))?;
-        add(self.reserved_meta_removed, left_out.reserved);
-        add(self.meta_left_out, left_out.others);
+            .map_err(|error| (DropCause::HeadersTooLarge, error.to_string()))?;
+        add(self.reserved_headers_removed, dropped.reserved);
+        add(self.headers_dropped, dropped.others);
         let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
         if size > limit {
-            let why = format!("the payload has {size} bytes; max_message_bytes is {limit}");
-            return Err((DropCause::TooLarge, why));
+            let detail = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((DropCause::TooLarge, detail));
         }
         let reply_to = self
             .route
             .is_request
-            .then(|| ReplyTo::of(&message.properties))
+            .then(|| ReplyTo::from_request(&message.properties))
             .flatten();
         if let (Origin::Broker { is_management }, Some(reply_to)) = (self.origin, &reply_to)
             && is_management(&reply_to.address)
         {
-            let why = format!(
+            let detail = format!(
                 "the reply address {:?} is a management node",
                 reply_to.address
             );
-            return Err((DropCause::BadName, why));
+            return Err((DropCause::BadName, detail));
         }
         Ok(reply_to)
     }
 }
 
 fn decode(delivery: &Delivery) -> Result<Message, (DropCause, String)> {
-    if let Some(bytes) = delivery.passed_over_bytes {
-        let why = format!("the message has {bytes} bytes, and its payload was not kept");
-        return Err((DropCause::TooLarge, why));
+    if let Some(bytes) = delivery.discarded_bytes {
+        let detail = format!("the message has {bytes} bytes, and its payload was not kept");
+        return Err((DropCause::TooLarge, detail));
     }
     let decoded = match delivery.format {
         0 => Message::decode(&delivery.message).map_err(|error| error.to_string()),
         format => Err(format!("unsupported message format {format}")),
     };
     decoded.map_err(|error| {
-        let why = format!("cannot decode the message: {error}");
-        (DropCause::BadPayload, why)
+        let detail = format!("cannot decode the message: {error}");
+        (DropCause::BadPayload, detail)
     })
 }
 

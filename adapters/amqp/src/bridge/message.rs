@@ -1,19 +1,19 @@
-//! Sections of a 1.0 message to metadata and back. [amqp 6]
+//! Converts the sections of an AMQP 1.0 message to an envelope's headers and back.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
+use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
 use weida_bridge::{
-    Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderType, Meta, MetaError, MetaNames,
-    NoAnswer, Outcome, Refusal, Reply, Route, Template, Topic, Trace, Via,
+    Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderNames, HeaderType, Headers,
+    HeadersError, Outcome, Refusal, Reply, RequestFailure, Route, Template, Topic, Trace, Via,
 };
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
 use super::names::{ERROR, PEER, VIA, is_forged, outcome_of_error};
-use super::text::{TAG, base64url, from_base64url};
+use super::text::{LEGACY_TYPE_PREFIX, base64url, from_base64url};
 use crate::amqp10::codec::{
     Condition, DeliveryState, ErrorBody, Message, MessageProperties, Section, Value,
 };
@@ -23,29 +23,29 @@ const CONTENT_ENCODING: &str = "content-encoding";
 const DURABLE: &str = "amqp.durable";
 const PRIORITY: &str = "amqp.priority";
 const GROUP_ID: &str = "amqp.group-id";
-/// What a body that is no plain octets is called.
-pub(super) const ENCODED: &str = "application/vnd.amqp.value";
+/// The content type of a payload that is an AMQP-encoded value.
+pub(super) const ENCODED_CONTENT_TYPE: &str = "application/vnd.amqp.value";
 
-/// What of a client's message crosses a route beside its name.
-pub(super) struct Crossing<'a> {
-    /// A body of one string or binary is taken as it reads.
+/// Maps an incoming message's properties and body into an envelope.
+pub(super) struct PropertyMapper<'a> {
+    /// Whether a string or binary `amqp-value` body becomes its plain bytes.
     pub(super) text_body: bool,
-    /// Claims about the client cross too.
+    /// Headers that describe the client.
     pub(super) labels: &'a [(&'static str, &'a str)],
-    /// What the route leaves behind.
-    pub(super) drop_meta: &'a MetaNames,
-    /// Whether the sender's loop mark is kept. Clients of a listener could forge one.
+    /// The headers that the route removes.
+    pub(super) removed_headers: &'a HeaderNames,
+    /// Whether the sender's loop-detection header is kept. Clients of a listener could forge one.
     pub(super) trusts_via: bool,
 }
 
-/// What did not cross, to be counted.
+/// The number of properties that were dropped, for metrics.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct LeftOut {
+pub(super) struct DroppedHeaders {
     pub(super) reserved: u64,
     pub(super) others: u64,
 }
 
-impl Crossing<'_> {
+impl PropertyMapper<'_> {
     /// Fills an envelope with everything but its topic.
     ///
     /// # Errors
@@ -54,18 +54,19 @@ impl Crossing<'_> {
         self,
         message: &Message,
         envelope: &mut Envelope,
-    ) -> Result<LeftOut, MetaError> {
-        let mut left_out = LeftOut::default();
-        let (payload, encoded) = body(&message.body, self.text_body);
+    ) -> Result<DroppedHeaders, HeadersError> {
+        let mut dropped = DroppedHeaders::default();
+        let (payload, encoded) = extract_payload(&message.body, self.text_body);
         envelope.payload = payload;
         let properties = &message.properties;
         envelope.content_type = match encoded {
-            true => Some(ENCODED.into()),
+            true => Some(ENCODED_CONTENT_TYPE.into()),
             false => properties.content_type.clone(),
         };
-        envelope.expires_at = ends_at(message, envelope.received_at);
-        let stays = |name: &str| !self.drop_meta.is_empty() && self.drop_meta.contains(name);
-        let meta = &mut envelope.meta;
+        envelope.expires_at = expiry_time(message, envelope.received_at);
+        let is_removed =
+            |name: &str| !self.removed_headers.is_empty() && self.removed_headers.contains(name);
+        let headers = &mut envelope.headers;
         let header = &message.header;
         for (name, value) in [
             (
@@ -73,19 +74,22 @@ impl Crossing<'_> {
                 properties.content_encoding.as_deref().map(str::to_owned),
             ),
             (DURABLE, header.durable.then(|| "1".to_owned())),
-            (PRIORITY, header.priority.map(|it| it.to_string())),
+            (
+                PRIORITY,
+                header.priority.map(|priority| priority.to_string()),
+            ),
             (GROUP_ID, properties.group_id.as_deref().map(str::to_owned)),
         ] {
-            if let Some(value) = value.filter(|_| !stays(name)) {
-                meta.push(name, value)?;
+            if let Some(value) = value.filter(|_| !is_removed(name)) {
+                headers.push(name, value)?;
             }
         }
-        let typed = |meta: &mut Meta, name: &str, value: &Value| {
-            let (text, value_type) = spell(value);
-            meta.push_typed(name, text, value_type)
+        let typed = |headers: &mut Headers, name: &str, value: &Value| {
+            let (text, value_type) = to_text(value);
+            headers.push_typed(name, text, value_type)
         };
-        if properties.message_id != Value::Null && !stays(MESSAGE_ID) {
-            typed(meta, MESSAGE_ID, &properties.message_id)?;
+        if properties.message_id != Value::Null && !is_removed(MESSAGE_ID) {
+            typed(headers, MESSAGE_ID, &properties.message_id)?;
         }
         let (mut parent, mut state) = (None, None);
         let pairs = match &message.application_properties {
@@ -94,31 +98,32 @@ impl Crossing<'_> {
         };
         for (name, value) in pairs {
             let Some(name) = name.as_text() else {
-                left_out.others += 1;
+                dropped.others += 1;
                 continue;
             };
             match (name, value.as_text()) {
                 (VIA, Some(text)) if self.trusts_via => {
                     envelope.via = Via::parse(text).unwrap_or_default()
                 }
-                (VIA, _) => left_out.reserved += 1,
+                (VIA, _) => dropped.reserved += 1,
                 ("traceparent", Some(text)) if TraceContext::parse_traceparent(text).is_ok() => {
                     parent = Some(text.to_owned());
                 }
                 ("tracestate", Some(text)) => {
                     state = fit_tracestate(text).map(str::to_owned);
                 }
-                _ if is_forged(name) => left_out.reserved += 1,
-                _ if stays(name) => {}
-                _ => typed(meta, name, value)?,
+                _ if is_forged(name) => dropped.reserved += 1,
+                _ if is_removed(name) => {}
+                _ => typed(headers, name, value)?,
             }
         }
         envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
-        // For one hop by definition, or written after the body for one. [N8]
+        // These sections apply to one hop only.
         for section in [&message.delivery_annotations, &message.footer] {
-            left_out.others += u64::from(*section != Value::Null);
+            dropped.others += u64::from(*section != Value::Null);
         }
-        // What only tells where the message comes from gives way to what its sender wrote.
+        // Informational headers are added last, and are omitted if the sender's own use up the
+        // limit.
         let to = properties.to.as_deref();
         let reply_to = properties.reply_to.as_deref();
         let labels = self
@@ -129,16 +134,16 @@ impl Crossing<'_> {
             .into_iter()
             .chain(labels)
         {
-            if let Some(value) = value.filter(|_| !stays(name)) {
-                let _: Result<(), MetaError> = meta.push(name, value);
+            if let Some(value) = value.filter(|_| !is_removed(name)) {
+                let _: Result<(), HeadersError> = headers.push(name, value);
             }
         }
-        Ok(left_out)
+        Ok(dropped)
     }
 }
 
-/// The payload, and whether it is encoded as AMQP encodes values.
-fn body(sections: &[Section], text_body: bool) -> (Bytes, bool) {
+/// Returns the payload, and whether it is AMQP-encoded.
+fn extract_payload(sections: &[Section], text_body: bool) -> (Bytes, bool) {
     match sections {
         [] => (Bytes::new(), false),
         // The common case is not copied.
@@ -149,49 +154,50 @@ fn body(sections: &[Section], text_body: bool) -> (Bytes, bool) {
         }
         sections => {
             let encoded = !matches!(sections.first(), Some(Section::Data(_)));
-            let mut all = BytesMut::new();
+            let mut payload = BytesMut::new();
             for section in sections {
                 match section {
                     Section::Data(bytes) | Section::Value(_, bytes) | Section::Sequence(bytes) => {
-                        all.extend_from_slice(bytes);
+                        payload.extend_from_slice(bytes);
                     }
                 }
             }
-            (all.freeze(), encoded)
+            (payload.freeze(), encoded)
         }
     }
 }
 
-/// The earlier end of the two that a message can have.
-fn ends_at(message: &Message, now: Instant) -> Option<Instant> {
+/// Returns the earlier of the expiry times from `ttl` and `absolute-expiry-time`.
+fn expiry_time(message: &Message, now: Instant) -> Option<Instant> {
     let ttl = message.header.ttl_millis;
     let ttl = ttl.map(|millis| Duration::from_millis(millis.into()));
     let until = message.properties.absolute_expiry_time;
     let until = until.and_then(|millis| u64::try_from(millis).ok());
     let until = until.map(|millis| {
-        let today = SystemTime::now().duration_since(UNIX_EPOCH);
-        Duration::from_millis(millis).saturating_sub(today.unwrap_or_default())
+        let wall_clock = SystemTime::now().duration_since(UNIX_EPOCH);
+        Duration::from_millis(millis).saturating_sub(wall_clock.unwrap_or_default())
     });
-    let left = ttl.into_iter().chain(until).min()?;
-    now.checked_add(left)
+    let remaining = ttl.into_iter().chain(until).min()?;
+    now.checked_add(remaining)
 }
 
-/// The message that a client gets.
-pub(super) fn of_envelope(
+/// Builds the AMQP message for an envelope.
+pub(super) fn from_envelope(
     envelope: &Envelope,
     subject: &str,
     failed: u32,
     now: Instant,
 ) -> Message {
-    let mut message = of_meta(&envelope.meta, envelope.payload.clone());
+    let mut message = from_headers(&envelope.headers, envelope.payload.clone());
     message.properties.subject = (!subject.is_empty()).then(|| subject.into());
     message.properties.content_type = envelope.content_type.clone();
     message.header.delivery_count = failed;
     message.header.ttl_millis = envelope.expires_at.map(|at| {
-        let left = at.saturating_duration_since(now).as_millis().max(1);
-        u32::try_from(left).unwrap_or(u32::MAX)
+        let remaining = at.saturating_duration_since(now).as_millis().max(1);
+        u32::try_from(remaining).unwrap_or(u32::MAX)
     });
-    let mut push = |name: &str, value: &str| add(&mut message, name, Value::String(value.into()));
+    let mut push =
+        |name: &str, value: &str| add_property(&mut message, name, Value::String(value.into()));
     if let Some(trace) = &envelope.trace {
         push("traceparent", &trace.parent);
         if let Some(state) = &trace.state {
@@ -207,81 +213,83 @@ pub(super) fn of_envelope(
     message
 }
 
-/// What the answer of a foreign responder is to a weida requester.
-pub(super) fn to_outcome(mut answer: Message, max_bytes: usize) -> Outcome {
-    // Another gateway says so that it has no answer.
-    let word = answer.application_properties.get(ERROR);
-    if let Some(word) = word.and_then(Value::as_text) {
-        return outcome_of_error(word);
+/// Converts a responder's reply to the outcome of the request.
+pub(super) fn to_outcome(mut reply: Message, max_bytes: usize) -> Outcome {
+    // Another gateway reports a failed request with this property.
+    let error = reply.application_properties.get(ERROR);
+    if let Some(error) = error.and_then(Value::as_text) {
+        return outcome_of_error(error);
     }
-    // How it was addressed says nothing to the requester.
-    let properties = &mut answer.properties;
+    // The reply's addressing is of no use to the requester.
+    let properties = &mut reply.properties;
     (properties.to, properties.reply_to) = (None, None);
     properties.message_id = Value::Null;
-    let nothing = MetaNames::default();
-    let crossing = Crossing {
+    let no_headers = HeaderNames::default();
+    let mapper = PropertyMapper {
         text_body: false,
         labels: &[],
-        drop_meta: &nothing,
+        removed_headers: &no_headers,
         trusts_via: false,
     };
-    let mut crossed = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
-    // As many of its headers as there is room for.
-    let _: Result<LeftOut, MetaError> = crossing.fill(&answer, &mut crossed);
-    if crossed.payload.len() > max_bytes {
+    let mut envelope = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
+    // Keep as many headers as fit.
+    let _: Result<DroppedHeaders, HeadersError> = mapper.fill(&reply, &mut envelope);
+    if envelope.payload.len() > max_bytes {
         return Outcome::Refused(Refusal::TooLarge);
     }
     Outcome::Reply(Box::new(Reply {
-        payload: crossed.payload,
-        content_type: crossed.content_type,
-        meta: crossed.meta,
+        payload: envelope.payload,
+        content_type: envelope.content_type,
+        headers: envelope.headers,
         ..Reply::default()
     }))
 }
 
-/// The answer that a requester gets.
-fn of_reply(reply: &Reply, correlation: &Value) -> Message {
-    let mut message = of_meta(&reply.meta, reply.payload.clone());
+/// Builds the AMQP message for a reply.
+fn from_reply(reply: &Reply, correlation: &Value) -> Message {
+    let mut message = from_headers(&reply.headers, reply.payload.clone());
     message.properties.content_type = reply.content_type.clone();
     message.properties.correlation_id = correlation.clone();
     if let Some(peer) = &reply.peer {
-        add(&mut message, PEER, Value::String(peer.to_string().into()));
+        add_property(&mut message, PEER, Value::String(peer.to_string().into()));
     }
     message
 }
 
-/// The empty answer that says why there is none.
-fn of_error(word: &str, correlation: &Value) -> Message {
-    let mut message = of_meta(&Meta::new(), Bytes::new());
+/// Builds the empty reply that reports a failed request.
+fn error_reply(error: &str, correlation: &Value) -> Message {
+    let mut message = from_headers(&Headers::new(), Bytes::new());
     message.properties.correlation_id = correlation.clone();
-    add(&mut message, ERROR, Value::String(word.into()));
+    add_property(&mut message, ERROR, Value::String(error.into()));
     message
 }
 
-fn add(message: &mut Message, name: &str, value: Value) {
+fn add_property(message: &mut Message, name: &str, value: Value) {
     let pair = (Value::String(name.into()), value);
     match &mut message.application_properties {
         Value::Map(pairs) => pairs.push(pair),
-        nothing => *nothing = Value::Map(vec![pair]),
+        absent => *absent = Value::Map(vec![pair]),
     }
 }
 
-fn of_meta(meta: &Meta, payload: Bytes) -> Message {
+fn from_headers(headers: &Headers, payload: Bytes) -> Message {
     let mut message = Message {
         body: vec![Section::Data(payload)],
         ..Message::default()
     };
     // Version 0.2 stored and sent each type as a header of its own.
-    let has_tags = meta.iter().any(|(name, _)| name.starts_with(TAG));
-    for (name, value, value_type) in meta.iter_typed() {
+    let has_tags = headers
+        .iter()
+        .any(|(name, _)| name.starts_with(LEGACY_TYPE_PREFIX));
+    for (name, value, value_type) in headers.iter_typed() {
         let typed = || {
             let tag = has_tags
-                .then(|| meta.get(&format!("{TAG}{name}")))
+                .then(|| headers.get(&format!("{LEGACY_TYPE_PREFIX}{name}")))
                 .flatten();
             let code = tag
                 .and_then(|tag| tag.bytes().next())
                 .unwrap_or_else(|| value_type.code());
-            read(value, code).unwrap_or_else(|| Value::String(value.into()))
+            from_text(value, code).unwrap_or_else(|| Value::String(value.into()))
         };
         match name {
             CONTENT_ENCODING => message.properties.content_encoding = Some(value.into()),
@@ -289,14 +297,14 @@ fn of_meta(meta: &Meta, payload: Bytes) -> Message {
             GROUP_ID => message.properties.group_id = Some(value.into()),
             DURABLE => message.header.durable = value == "1",
             PRIORITY => message.header.priority = value.parse().ok(),
-            _ if is_reserved(name, Toward::Foreign) || is_of_one_protocol(name) => {}
-            _ => add(&mut message, name, typed()),
+            _ if is_reserved(name, Toward::External) || is_protocol_field(name) => {}
+            _ => add_property(&mut message, name, typed()),
         }
     }
     message
 }
 
-/// Where the reply to a request goes.
+/// The address and correlation ID for the reply to a request.
 #[derive(Debug)]
 pub(super) struct ReplyTo {
     pub(super) address: Box<str>,
@@ -305,7 +313,7 @@ pub(super) struct ReplyTo {
 
 impl ReplyTo {
     /// Returns `None` if the request has no reply address.
-    pub(super) fn of(request: &MessageProperties) -> Option<Self> {
+    pub(super) fn from_request(request: &MessageProperties) -> Option<Self> {
         Some(Self {
             address: request.reply_to.clone()?,
             correlation: match &request.correlation_id {
@@ -315,11 +323,11 @@ impl ReplyTo {
         })
     }
 
-    /// Encodes the reply, or an empty message that says why there is none.
+    /// Encodes the reply, or an empty message with the reason for the failure.
     pub(super) fn encode(&self, outcome: &Outcome) -> Bytes {
         encoded(&match outcome {
-            Outcome::Reply(reply) => of_reply(reply, &self.correlation),
-            failed => of_error(NoAnswer::of(failed).as_str(), &self.correlation),
+            Outcome::Reply(reply) => from_reply(reply, &self.correlation),
+            failed => error_reply(RequestFailure::of(failed).as_str(), &self.correlation),
         })
     }
 }
@@ -337,7 +345,7 @@ pub(super) fn is_sent_once(route: &Route, envelope: &Envelope) -> bool {
 
 /// Lifts the limit of 255 bytes that routing keys have and subjects do not.
 pub(super) fn allow_long_subjects(route: &mut Route) {
-    if let Ok(template) = Template::parse(route.topic.as_str(), &route.topic.space().unbounded()) {
+    if let Ok(template) = Template::parse(route.topic.as_str(), &route.topic.syntax().unbounded()) {
         route.topic = template;
     }
 }
@@ -351,7 +359,7 @@ pub(super) fn disposition(ack: &Ack) -> DeliveryState {
             Outcome::Refused(refusal) => refusal.cause(),
             Outcome::Dropped(cause) | Outcome::DeadLettered(cause) => *cause,
             Outcome::Expired => DropCause::Expired,
-            outcome if outcome.reached_nobody() => DropCause::NoSubscriber,
+            outcome if outcome.had_no_subscribers() => DropCause::NoSubscriber,
             _ => DropCause::RefusedByDestination,
         }),
     }
@@ -362,8 +370,8 @@ pub(super) fn rejected(cause: DropCause) -> DeliveryState {
     let condition = match cause {
         DropCause::Unroutable | DropCause::NoSubscriber => Condition::NotFound,
         DropCause::NotAuthorized => Condition::UnauthorizedAccess,
-        // Not `resource-limit-exceeded`, which tells a sender to try again.
-        DropCause::TooLarge | DropCause::MetaTooLarge => Condition::MessageSizeExceeded,
+        // Not `resource-limit-exceeded`, which asks a sender to retry.
+        DropCause::TooLarge | DropCause::HeadersTooLarge => Condition::MessageSizeExceeded,
         DropCause::StoreFull | DropCause::QueueFull | DropCause::RateLimited => {
             Condition::ResourceLimitExceeded
         }
@@ -374,7 +382,7 @@ pub(super) fn rejected(cause: DropCause) -> DeliveryState {
     DeliveryState::Rejected(Some(ErrorBody::new(condition, cause.as_str())))
 }
 
-/// Describes what a peer did with a message that it did not accept, in the peer's own words.
+/// Describes a peer's disposition of a message that it did not accept, including its error.
 pub(super) fn describe(state: Option<&DeliveryState>) -> String {
     match state {
         Some(DeliveryState::Rejected(Some(error))) => match &error.description {
@@ -394,28 +402,29 @@ pub(super) fn describe(state: Option<&DeliveryState>) -> String {
     }
 }
 
-/// Returns the text and type of a value. Letters that 0-9-1 has too mean the same there.
-fn spell(value: &Value) -> (String, HeaderType) {
+/// Returns the text and type of a value. Type letters shared with 0-9-1 have the same meaning.
+fn to_text(value: &Value) -> (String, HeaderType) {
     let (text, letter) = match value {
         Value::String(text) => return (text.to_string(), HeaderType::TEXT),
         Value::Null => (String::new(), b'V'),
-        Value::Boolean(it) => (it.to_string(), b't'),
-        Value::Byte(it) => (it.to_string(), b'b'),
-        Value::Ubyte(it) => (it.to_string(), b'B'),
-        Value::Short(it) => (it.to_string(), b's'),
-        Value::Ushort(it) => (it.to_string(), b'u'),
-        Value::Int(it) => (it.to_string(), b'I'),
-        Value::Uint(it) => (it.to_string(), b'i'),
-        Value::Long(it) => (it.to_string(), b'l'),
-        Value::Ulong(it) => (it.to_string(), b'L'),
-        Value::Float(it) => (it.to_string(), b'f'),
-        Value::Double(it) => (it.to_string(), b'd'),
-        Value::Char(it) => (it.to_string(), b'c'),
-        Value::Timestamp(it) => (it.to_string(), b'M'),
-        Value::Uuid(it) => (base64url(it), b'U'),
-        Value::Binary(it) => (base64url(it), b'x'),
-        Value::Symbol(it) => (it.to_string(), b'y'),
-        // Kept as they came, and written back by nobody: a client's application properties are simple values.
+        Value::Boolean(value) => (value.to_string(), b't'),
+        Value::Byte(value) => (value.to_string(), b'b'),
+        Value::Ubyte(value) => (value.to_string(), b'B'),
+        Value::Short(value) => (value.to_string(), b's'),
+        Value::Ushort(value) => (value.to_string(), b'u'),
+        Value::Int(value) => (value.to_string(), b'I'),
+        Value::Uint(value) => (value.to_string(), b'i'),
+        Value::Long(value) => (value.to_string(), b'l'),
+        Value::Ulong(value) => (value.to_string(), b'L'),
+        Value::Float(value) => (value.to_string(), b'f'),
+        Value::Double(value) => (value.to_string(), b'd'),
+        Value::Char(value) => (value.to_string(), b'c'),
+        Value::Timestamp(value) => (value.to_string(), b'M'),
+        Value::Uuid(value) => (base64url(value), b'U'),
+        Value::Binary(value) => (base64url(value), b'x'),
+        Value::Symbol(value) => (value.to_string(), b'y'),
+        // Kept in encoded form and never restored, because application properties must be simple
+        // values.
         Value::Decimal(_)
         | Value::List(_)
         | Value::Map(_)
@@ -425,7 +434,7 @@ fn spell(value: &Value) -> (String, HeaderType) {
     (text, HeaderType::from_code(letter))
 }
 
-fn read(text: &str, letter: u8) -> Option<Value> {
+fn from_text(text: &str, letter: u8) -> Option<Value> {
     Some(match letter {
         b'V' => Value::Null,
         b't' => Value::Boolean(text.parse().ok()?),
@@ -453,23 +462,24 @@ fn read(text: &str, letter: u8) -> Option<Value> {
 mod tests {
     use super::*;
 
-    static NOTHING: std::sync::LazyLock<MetaNames> = std::sync::LazyLock::new(MetaNames::default);
+    static NO_HEADERS: std::sync::LazyLock<HeaderNames> =
+        std::sync::LazyLock::new(HeaderNames::default);
 
-    fn cross(message: &Message, text_body: bool) -> (Envelope, LeftOut) {
+    fn convert(message: &Message, text_body: bool) -> (Envelope, DroppedHeaders) {
         let mut envelope = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
-        let crossing = Crossing {
+        let mapper = PropertyMapper {
             text_body,
             labels: &[],
-            drop_meta: &NOTHING,
+            removed_headers: &NO_HEADERS,
             trusts_via: true,
         };
-        let left_out = crossing.fill(message, &mut envelope).unwrap();
-        (envelope, left_out)
+        let dropped = mapper.fill(message, &mut envelope).unwrap();
+        (envelope, dropped)
     }
 
-    /// From one client to another across weida: what the first wrote arrives as it was, its types too.
+    /// Properties and their types survive a route between two AMQP clients.
     #[test]
-    fn amqp_6_sections_cross_and_come_back() {
+    fn properties_and_types_round_trip() {
         let pair = |name: &str, value| (Value::String(name.into()), value);
         let mut sent = Message {
             application_properties: Value::Map(vec![
@@ -485,67 +495,66 @@ mod tests {
         sent.properties.content_type = Some("text/plain".into());
         sent.properties.subject = Some("eu.new".into());
         sent.header.durable = true;
-        let (crossed, left_out) = cross(&sent, false);
+        let (envelope, dropped) = convert(&sent, false);
         assert_eq!(
-            (&*crossed.payload, left_out),
-            (&b"payload"[..], LeftOut::default())
+            (&*envelope.payload, dropped),
+            (&b"payload"[..], DroppedHeaders::default())
         );
-        assert_eq!(crossed.meta.get("count"), Some("-5"));
-        let back = of_envelope(&crossed, "eu.new", 0, crossed.received_at);
-        assert_eq!(back, sent);
+        assert_eq!(envelope.headers.get("count"), Some("-5"));
+        let restored = from_envelope(&envelope, "eu.new", 0, envelope.received_at);
+        assert_eq!(restored, sent);
     }
 
     #[test]
     fn types_stored_as_separate_headers_are_restored() {
-        let mut meta = Meta::new();
-        meta.push("count", "-5").unwrap();
-        meta.push("amqp.t.count", "I").unwrap();
+        let mut headers = Headers::new();
+        headers.push("count", "-5").unwrap();
+        headers.push("amqp.t.count", "I").unwrap();
         let expected = Value::Map(vec![(Value::String("count".into()), Value::Int(-5))]);
         assert_eq!(
-            of_meta(&meta, Bytes::new()).application_properties,
+            from_headers(&headers, Bytes::new()).application_properties,
             expected
         );
     }
 
-    /// proton and RabbitMQ send text as a value.
+    /// Qpid Proton and RabbitMQ send text as an `amqp-value`.
     #[test]
-    fn amqp_6_a_value_is_text_where_the_route_says_so() {
+    fn value_body_is_text_only_if_configured() {
         let value = Value::String("hi".into());
         let encoded = Bytes::from(value.to_bytes());
         let message = Message {
             body: vec![Section::Value(value, encoded.clone())],
             ..Message::default()
         };
-        let (text, _) = cross(&message, true);
+        let (text, _) = convert(&message, true);
         assert_eq!((&*text.payload, text.content_type), (&b"hi"[..], None));
-        let (kept, _) = cross(&message, false);
-        assert_eq!(kept.payload, encoded);
-        assert_eq!(kept.content_type.as_deref(), Some(ENCODED));
+        let (raw, _) = convert(&message, false);
+        assert_eq!(raw.payload, encoded);
+        assert_eq!(raw.content_type.as_deref(), Some(ENCODED_CONTENT_TYPE));
     }
 
     #[test]
-    fn gateway_8_3_reserved_properties_are_removed_and_counted() {
+    fn reserved_properties_are_removed_and_counted() {
         let pair = |name: &str| (Value::String(name.into()), Value::String("x".into()));
         let message = Message {
             application_properties: Value::Map(vec![pair("x-weida-peer"), pair("ok")]),
             delivery_annotations: Value::Map(Vec::new()),
             ..Message::default()
         };
-        let (crossed, left_out) = cross(&message, false);
-        let expected = LeftOut {
+        let (envelope, dropped) = convert(&message, false);
+        let expected = DroppedHeaders {
             reserved: 1,
             others: 1,
         };
-        assert_eq!(left_out, expected);
-        assert_eq!(crossed.meta.iter().collect::<Vec<_>>(), [("ok", "x")]);
+        assert_eq!(dropped, expected);
+        assert_eq!(envelope.headers.iter().collect::<Vec<_>>(), [("ok", "x")]);
     }
 
-    /// The words of another gateway are no answers. [reconciled R6]
     #[test]
-    fn reconciled_r6_an_error_word_is_no_reply() {
-        let answer = |word: Option<&str>, payload: &'static [u8]| {
+    fn error_property_is_not_a_reply() {
+        let outcome_for = |error: Option<&str>, payload: &'static [u8]| {
             let text = |text: &str| Value::String(text.into());
-            let pairs = word.map(|word| vec![(text(ERROR), text(word))]);
+            let pairs = error.map(|error| vec![(text(ERROR), text(error))]);
             let mut message = Message {
                 application_properties: pairs.map_or(Value::Null, Value::Map),
                 body: vec![Section::Data(Bytes::from_static(payload))],
@@ -555,15 +564,15 @@ mod tests {
             to_outcome(message, 10)
         };
         let absent = Outcome::Dropped(DropCause::NoSubscriber);
-        assert_eq!(answer(Some("unknown-endpoint"), b""), absent);
-        assert_eq!(answer(Some("no-reply"), b""), Outcome::Indeterminate);
-        let long = answer(None, b"12345678901");
+        assert_eq!(outcome_for(Some("unknown-endpoint"), b""), absent);
+        assert_eq!(outcome_for(Some("no-reply"), b""), Outcome::Indeterminate);
+        let long = outcome_for(None, b"12345678901");
         assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
-        let Outcome::Reply(reply) = answer(None, b"4.2") else {
+        let Outcome::Reply(reply) = outcome_for(None, b"4.2") else {
             panic!("expected a reply");
         };
         assert_eq!(
-            (&*reply.payload, reply.meta.iter().count()),
+            (&*reply.payload, reply.headers.iter().count()),
             (&b"4.2"[..], 0)
         );
     }

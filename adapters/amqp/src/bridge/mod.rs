@@ -1,18 +1,18 @@
-//! Routes: between queues, exchanges and links on one side and weida on the other. Floor 5.
+//! The sources and sinks that connect AMQP queues, exchanges and links to routes.
 //!
-//! | Folder | The other side |
+//! | Module | Peer |
 //! | --- | --- |
-//! | `queue` | a broker over 0-9-1 |
-//! | `node` | a broker over 1.0 |
-//! | `clients` | whoever dials our 1.0 listener |
+//! | `queue` | an AMQP 0-9-1 broker |
+//! | `node` | an AMQP 1.0 broker |
+//! | `clients` | the clients of the AMQP 1.0 listener |
 //!
-//! | File | What they share |
+//! | Shared module | Purpose |
 //! | --- | --- |
-//! | `names` | the AMQP name space, header names of ours |
-//! | `text` | typed values as text and back |
+//! | `names` | the AMQP topic syntax and the gateway's header names |
+//! | `text` | converts typed values to and from text |
 //! | `stream` | the position of a source in a RabbitMQ stream |
-//! | `intake` | 1.0 deliveries into their route |
-//! | `message` | sections of a 1.0 message to metadata and back |
+//! | `intake` | pushes AMQP 1.0 deliveries into a route |
+//! | `message` | converts AMQP 1.0 sections to and from headers |
 
 mod names;
 mod text;
@@ -25,8 +25,9 @@ mod queue;
 mod stream;
 
 pub(crate) use clients::{
-    Budget, Copies, Inlet, Inlets, Outflow, Owed, Questions, Said, Sender, Settled,
+    ByteBudget, CopyReceiver, DeliveryResult, IncomingAddress, IncomingLinks, OutgoingAddress,
+    PendingRequests, SenderInfo, Settlement, UnsettledDelivery,
 };
 pub use names::{AMQP, reserved_routing_keys};
-pub(crate) use node::{NodeReader, NodeWriter, Served, rabbitmq_queue_address};
-pub(crate) use queue::{SidePublisher, Sink, Source};
+pub(crate) use node::{NodeReader, NodeWriter, ServeEnd, rabbitmq_queue_address};
+pub(crate) use queue::{ExchangePublisher, QueueConsumer, ReplyPublisher};

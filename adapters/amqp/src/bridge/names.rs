@@ -1,9 +1,10 @@
-//! How AMQP spells names, and the headers that only gateways write. [amqp 3.1] [gateway 2.4] [gateway 8.3]
+//! The AMQP topic syntax, and the names of the headers that gateways write.
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, Space};
+use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
 
-/// Routing keys: words at `.`, wildcards `*` and `#`, at most 255 bytes. `*` and `#` may stand in a key as they are.
+/// The syntax of routing keys: words separated by `.`, the wildcards `*` and `#`, and at most 255
+/// bytes. A key may contain `*` and `#` literally.
 ///
 /// ```
 /// use weida_amqp::AMQP;
@@ -14,7 +15,7 @@ use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, Space};
 /// assert_eq!(WEIDA.name_to(&AMQP, "a.%2A")?, "a.*");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const AMQP: Space = weida_bridge::names::syntax::AMQP;
+pub const AMQP: TopicSyntax = weida_bridge::names::syntax::AMQP;
 
 /// Returns the routing keys that a route to `exchange` uses only if it names them.
 ///
@@ -28,18 +29,19 @@ pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
     }
 }
 
-/// The gateways that a message passed; read on every input, since it can only suppress.
+/// The gateways that a message has passed, for loop detection. It is accepted from any sender,
+/// because it can only suppress a message.
 pub(crate) const VIA: &str = "x-weida-via";
-/// The proved peer, as consumers see it.
+/// The authenticated weida peer that sent the message.
 pub(crate) const PEER: &str = "x-weida-peer";
 /// The topic of a message whose routing key is the name of a queue.
 pub(crate) const TOPIC: &str = "x-weida-topic";
-/// Why a request got no answer.
+/// The reason why a request failed.
 pub(crate) const ERROR: &str = "x-weida-error";
 
 /// Converts the value of another gateway's [`ERROR`] header to the outcome of the request.
-pub(crate) fn outcome_of_error(word: &str) -> Outcome {
-    match word {
+pub(crate) fn outcome_of_error(error: &str) -> Outcome {
+    match error {
         "unknown-endpoint" => Outcome::Dropped(DropCause::NoSubscriber),
         "too-large" => Outcome::Refused(Refusal::TooLarge),
         "rejected" => Outcome::Refused(Refusal::Rejected),
@@ -47,7 +49,7 @@ pub(crate) fn outcome_of_error(word: &str) -> Outcome {
     }
 }
 
-/// Whether a foreign side may not send this name: consumers trust whoever writes it.
+/// Returns whether an external sender may not set this header, because consumers trust it.
 pub(crate) fn is_forged(name: &str) -> bool {
     name != VIA && is_reserved(name, Toward::Weida)
 }
@@ -58,9 +60,8 @@ mod tests {
 
     use super::*;
 
-    /// The AMQP column of the table, both ways. [reconciled 2]
     #[test]
-    fn reconciled_2_golden_names() {
+    fn routing_keys_convert_to_topics_and_back() {
         for (key, topic) in [
             ("orders.eu.new", "orders.eu.new"),
             ("", ""),
@@ -82,16 +83,15 @@ mod tests {
         }
     }
 
-    /// One byte more than a short string holds is refused, never cut. [amqp 3.1]
     #[test]
-    fn amqp_3_1_a_key_has_255_bytes() {
+    fn key_over_255_bytes_is_rejected() {
         assert!(WEIDA.name_to(&AMQP, &"x".repeat(255)).is_ok());
-        let refused = WEIDA.name_to(&AMQP, &"x".repeat(256));
-        assert!(matches!(refused, Err(NameError::TooLong { .. })));
+        let result = WEIDA.name_to(&AMQP, &"x".repeat(256));
+        assert!(matches!(result, Err(NameError::TooLong { .. })));
     }
 
     #[test]
-    fn gateway_8_3_the_mark_alone_may_be_sent() {
+    fn only_via_is_accepted_among_reserved_headers() {
         for name in [
             "x-weida-peer",
             "X-Weida-Error",

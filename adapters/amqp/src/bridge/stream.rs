@@ -1,6 +1,6 @@
 //! The position of a source in a RabbitMQ stream.
 //!
-//! A stream takes no message back, and starts each new consumer at its end. The source therefore
+//! A stream cannot requeue a message, and starts each new consumer at its end. The source therefore
 //! asks for the first message that it has not finished. It recognizes a stream by the offsets of
 //! its messages.
 

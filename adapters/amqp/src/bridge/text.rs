@@ -6,29 +6,31 @@
 use rand::Rng;
 
 /// The prefix of the extra entry in which version 0.2 kept a header's type letter.
-pub(crate) const TAG: &str = "amqp.t.";
+pub(crate) const LEGACY_TYPE_PREFIX: &str = "amqp.t.";
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// 128 bits of chance.
-pub(super) fn unguessable() -> Box<str> {
+/// Returns a random 128-bit ID in hexadecimal.
+pub(super) fn random_id() -> Box<str> {
     format!("{:032x}", rand::rng().random::<u128>()).into()
 }
 
-/// Base64url without padding.
+/// Encodes bytes as base64url without padding.
 pub(crate) fn base64url(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
     for chunk in bytes.chunks(3) {
-        let shifted = |(at, byte): (usize, &u8)| u32::from(*byte) << (16 - 8 * at);
+        let shifted = |(index, byte): (usize, &u8)| u32::from(*byte) << (16 - 8 * index);
         let word = chunk.iter().enumerate().map(shifted).sum::<u32>();
-        for at in 0..=chunk.len() {
-            out.push(char::from(ALPHABET[(word >> (18 - 6 * at)) as usize & 63]));
+        for index in 0..=chunk.len() {
+            out.push(char::from(
+                ALPHABET[(word >> (18 - 6 * index)) as usize & 63],
+            ));
         }
     }
     out
 }
 
-/// The bytes that [`base64url`] spelled; `None` for anything else.
+/// Decodes the output of [`base64url`]. Returns `None` for invalid input.
 pub(crate) fn from_base64url(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len() * 3 / 4);
     for chunk in text.as_bytes().chunks(4) {
@@ -36,9 +38,9 @@ pub(crate) fn from_base64url(text: &str) -> Option<Vec<u8>> {
             return None;
         }
         let mut word = 0u32;
-        for (at, digit) in chunk.iter().enumerate() {
+        for (index, digit) in chunk.iter().enumerate() {
             let value = ALPHABET.iter().position(|letter| letter == digit)?;
-            word |= u32::try_from(value).ok()? << (18 - 6 * at);
+            word |= u32::try_from(value).ok()? << (18 - 6 * index);
         }
         out.extend_from_slice(&word.to_be_bytes()[1..chunk.len()]);
     }
@@ -53,11 +55,11 @@ mod values {
     use super::{base64url, from_base64url};
     use crate::amqp091::Value;
 
-    /// Values inside each other that are read back.
+    /// The maximum nesting depth when decoding a table or an array.
     const MAX_NESTING: usize = 64;
 
     /// Returns the text form of a value, and its type.
-    pub(crate) fn spell(value: &Value) -> (Cow<'_, str>, HeaderType) {
+    pub(crate) fn to_text(value: &Value) -> (Cow<'_, str>, HeaderType) {
         let nested = || {
             let mut bytes = Vec::new();
             ciborium::into_writer(value, &mut bytes).expect("serializing into memory cannot fail");
@@ -66,28 +68,29 @@ mod values {
         let (text, letter) = match value {
             Value::Text(text) => return (Cow::Borrowed(text), HeaderType::TEXT),
             Value::Void => (String::new(), b'V'),
-            Value::Bool(it) => (it.to_string(), b't'),
-            Value::I8(it) => (it.to_string(), b'b'),
-            Value::U8(it) => (it.to_string(), b'B'),
-            Value::I16(it) => (it.to_string(), b's'),
-            Value::U16(it) => (it.to_string(), b'u'),
-            Value::I32(it) => (it.to_string(), b'I'),
-            Value::U32(it) => (it.to_string(), b'i'),
-            Value::I64(it) => (it.to_string(), b'l'),
-            Value::F32(it) => (it.to_string(), b'f'),
-            Value::F64(it) => (it.to_string(), b'd'),
+            Value::Bool(value) => (value.to_string(), b't'),
+            Value::I8(value) => (value.to_string(), b'b'),
+            Value::U8(value) => (value.to_string(), b'B'),
+            Value::I16(value) => (value.to_string(), b's'),
+            Value::U16(value) => (value.to_string(), b'u'),
+            Value::I32(value) => (value.to_string(), b'I'),
+            Value::U32(value) => (value.to_string(), b'i'),
+            Value::I64(value) => (value.to_string(), b'l'),
+            Value::F32(value) => (value.to_string(), b'f'),
+            Value::F64(value) => (value.to_string(), b'd'),
             Value::Decimal { scale, mantissa } => (decimal(*scale, *mantissa), b'D'),
-            Value::Octets(it) => (base64url(it), b'S'),
-            Value::Timestamp(it) => (it.to_string(), b'T'),
-            Value::Bytes(it) => (base64url(it), b'x'),
+            Value::Octets(value) => (base64url(value), b'S'),
+            Value::Timestamp(value) => (value.to_string(), b'T'),
+            Value::Bytes(value) => (base64url(value), b'x'),
             Value::Array(_) => (nested(), b'A'),
             Value::Table(_) => (nested(), b'F'),
         };
         (text.into(), HeaderType::from_code(letter))
     }
 
-    /// Reverses [`spell`]. Returns `None` for plain text, and for text that is not of `value_type`.
-    pub(crate) fn read(text: &str, value_type: HeaderType) -> Option<Value> {
+    /// Reverses [`to_text`]. Returns `None` for plain text, and for text that is not of
+    /// `value_type`.
+    pub(crate) fn from_text(text: &str, value_type: HeaderType) -> Option<Value> {
         let letter = value_type.code();
         Some(match letter {
             b'V' => Value::Void,
@@ -120,23 +123,23 @@ mod values {
         })
     }
 
-    /// `-12.34`: all digits, with the point where the scale puts it.
+    /// Formats a decimal, as in `-12.34`.
     fn decimal(scale: u8, mantissa: i32) -> String {
         let scale = usize::from(scale);
         let digits = format!("{:0>width$}", mantissa.unsigned_abs(), width = scale + 1);
-        let (whole, part) = digits.split_at(digits.len() - scale);
+        let (integer, fraction) = digits.split_at(digits.len() - scale);
         let sign = if mantissa < 0 { "-" } else { "" };
-        match part {
-            "" => format!("{sign}{whole}"),
-            part => format!("{sign}{whole}.{part}"),
+        match fraction {
+            "" => format!("{sign}{integer}"),
+            fraction => format!("{sign}{integer}.{fraction}"),
         }
     }
 
     fn from_decimal(text: &str) -> Option<Value> {
-        let (whole, part) = text.split_once('.').unwrap_or((text, ""));
+        let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
         Some(Value::Decimal {
-            scale: u8::try_from(part.len()).ok()?,
-            mantissa: format!("{whole}{part}").parse().ok()?,
+            scale: u8::try_from(fraction.len()).ok()?,
+            mantissa: format!("{integer}{fraction}").parse().ok()?,
         })
     }
 
@@ -175,23 +178,22 @@ mod values {
         }
 
         proptest! {
-            /// Whatever a header holds, its text and its letter give it back. [amqp 21 A-15]
             #[test]
-            fn amqp_a15_every_value_survives_as_text(value in any_value()) {
-                let (text, value_type) = spell(&value);
-                let back = read(&text, value_type).unwrap_or_else(|| Value::Text(text.into()));
-                prop_assert_eq!(back, value);
+            fn every_value_round_trips_as_text(value in any_value()) {
+                let (text, value_type) = to_text(&value);
+                let restored = from_text(&text, value_type).unwrap_or_else(|| Value::Text(text.into()));
+                prop_assert_eq!(restored, value);
             }
 
-            /// A weida peer may write any tag beside any text.
+            /// A weida peer may send any type code with any text.
             #[test]
-            fn amqp_17_a_false_tag_is_refused_and_no_fault(text in ".{0,60}", code: u8) {
-                let _: Option<Value> = read(&text, HeaderType::from_code(code));
+            fn mismatched_type_code_does_not_panic(text in ".{0,60}", code: u8) {
+                let _: Option<Value> = from_text(&text, HeaderType::from_code(code));
             }
         }
 
         #[test]
-        fn decimals_are_written_as_people_do() {
+        fn decimals_use_plain_notation() {
             for (scale, mantissa, text) in [
                 (2, 1234, "12.34"),
                 (3, 5, "0.005"),
@@ -204,7 +206,7 @@ mod values {
     }
 }
 
-pub(crate) use values::{read, spell};
+pub(crate) use values::{from_text, to_text};
 
 #[cfg(test)]
 mod tests {

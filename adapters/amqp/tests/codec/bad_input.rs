@@ -1,16 +1,15 @@
-//! Bytes that a stranger can send. Each is an error, none a panic, and none makes us build what is not there. [amqp 17]
+//! Malformed input must cause an error, not a panic or a large allocation.
 
 use bytes::Bytes;
 use weida_amqp::amqp10::codec::{DecodeError, Message, Performative, SaslFrame, Section, Value};
 
-fn flow_with_properties(value: &[u8]) -> Bytes {
-    // A message whose application properties are this value.
+fn message_with_properties(value: &[u8]) -> Bytes {
     [&[0x00, 0x53, 0x74], value].concat().into()
 }
 
-/// Lists in lists: a reader that calls itself for each would use up its stack.
+/// Unbounded recursion would overflow the stack.
 #[test]
-fn amqp_17_values_nest_eight_deep_and_no_deeper() {
+fn values_nest_at_most_eight_deep() {
     let nested = |depth: usize| {
         let mut value = vec![0x45];
         for _ in 0..depth {
@@ -20,23 +19,23 @@ fn amqp_17_values_nest_eight_deep_and_no_deeper() {
             outer.extend(value);
             value = outer;
         }
-        Message::decode(&flow_with_properties(&value))
+        Message::decode(&message_with_properties(&value))
     };
     assert!(nested(8).is_ok());
     for depth in [9, 5000] {
         assert_eq!(nested(depth), Err(DecodeError::TooDeep { max: 8 }));
     }
-    // Descriptors of descriptors nest without a length of their own.
-    let descriptors = flow_with_properties(&vec![0x00; 60_000]);
+    // Descriptors nest without a length prefix.
+    let descriptors = message_with_properties(&vec![0x00; 60_000]);
     assert_eq!(
         Message::decode(&descriptors),
         Err(DecodeError::TooDeep { max: 8 })
     );
 }
 
-/// A count says nothing about what is there, least of all where values have no bytes of their own.
+/// The declared count is untrusted, especially for zero-width values.
 #[test]
-fn amqp_17_a_count_is_compared_with_the_bytes() {
+fn count_larger_than_the_data_is_an_error() {
     for value in [
         // A list, a map and an array of 2^31 values in four bytes.
         &b"\xd0\0\0\0\x08\x80\0\0\0\x40\x40\x40\x40"[..],
@@ -44,7 +43,7 @@ fn amqp_17_a_count_is_compared_with_the_bytes() {
         b"\xf0\0\0\0\x08\x80\0\0\0\x40\0\0\0",
         b"\xf0\0\0\0\x05\xff\xff\xff\xff\x43",
     ] {
-        let decoded = Message::decode(&flow_with_properties(value));
+        let decoded = Message::decode(&message_with_properties(value));
         assert!(
             matches!(decoded, Err(DecodeError::Count { .. })),
             "{decoded:?}"
@@ -53,7 +52,7 @@ fn amqp_17_a_count_is_compared_with_the_bytes() {
 }
 
 #[test]
-fn amqp_17_a_length_beyond_the_end_is_an_error() {
+fn a_length_beyond_the_end_is_an_error() {
     for value in [
         &b"\xb0\xff\xff\xff\xff"[..],
         b"\xb1\x7f\xff\xff\xffabc",
@@ -61,17 +60,17 @@ fn amqp_17_a_length_beyond_the_end_is_an_error() {
         b"\xd0\xff\xff\xff\xff\0\0\0\0",
         b"\xc1\x01",
     ] {
-        let decoded = Message::decode(&flow_with_properties(value));
+        let decoded = Message::decode(&message_with_properties(value));
         assert!(
-            matches!(decoded, Err(DecodeError::Short { .. })),
+            matches!(decoded, Err(DecodeError::Truncated { .. })),
             "{decoded:?}"
         );
     }
 }
 
-/// A body is handed on as it came: of small values, or of many inside each other, nothing is made. [amqp 10]
+/// A large or deeply nested body is forwarded in encoded form.
 #[test]
-fn amqp_17_a_body_is_not_taken_apart() {
+fn large_body_is_not_decoded() {
     let list = |size: usize| {
         let mut value = vec![0xd0];
         value.extend(u32::try_from(size + 4).unwrap().to_be_bytes());
@@ -92,59 +91,59 @@ fn amqp_17_a_body_is_not_taken_apart() {
         };
         assert_eq!(bytes, &value);
     }
-    // Nor is a body of nothing but beginnings.
+    // The number of body sections is limited too.
     let empty = [0x00, 0x53, 0x75, 0xa0, 0x00].repeat(2000);
     let decoded = Message::decode(&empty.into());
-    assert!(matches!(decoded, Err(DecodeError::TooMany { .. })));
-    // Beside the body so much is not even read.
-    let decoded = Message::decode(&flow_with_properties(&list(1 << 20)));
-    assert!(matches!(decoded, Err(DecodeError::TooLong { .. })));
+    assert!(matches!(decoded, Err(DecodeError::TooManySections { .. })));
+    // A section of that size outside the body is rejected.
+    let decoded = Message::decode(&message_with_properties(&list(1 << 20)));
+    assert!(matches!(decoded, Err(DecodeError::SectionTooLarge { .. })));
 }
 
-/// A small value takes many times its bytes, so a section has so many, wherever they are. [amqp 10]
+/// A decoded value uses far more memory than its encoding, so entries are limited at any depth.
 #[test]
-fn amqp_10_a_section_has_256_entries_and_no_more() {
-    let several = |code: u8, count: usize, values: &[u8]| {
+fn section_has_at_most_256_entries() {
+    let compound = |code: u8, count: usize, values: &[u8]| {
         let mut value = vec![code];
         value.extend(u32::try_from(values.len() + 4).unwrap().to_be_bytes());
         value.extend(u32::try_from(count).unwrap().to_be_bytes());
         value.extend(values);
         value
     };
-    let list = |size: usize| several(0xd0, size, &vec![0x40; size]);
-    let map = |size: usize| several(0xd1, 2 * size, &vec![0x40; 2 * size]);
-    // One type for all, and then a byte for each.
-    let array = |size: usize| several(0xf0, size, &vec![0x50; size + 1]);
-    let nested = |size: usize| several(0xd0, 2, &[list(100), list(size - 102)].concat());
+    let list = |size: usize| compound(0xd0, size, &vec![0x40; size]);
+    let map = |size: usize| compound(0xd1, 2 * size, &vec![0x40; 2 * size]);
+    // One constructor, followed by one byte per element.
+    let array = |size: usize| compound(0xf0, size, &vec![0x50; size + 1]);
+    let nested = |size: usize| compound(0xd0, 2, &[list(100), list(size - 102)].concat());
     let section = |code: u8, value: Vec<u8>| {
         Message::decode(&[vec![0x00, 0x53, code], value].concat().into())
     };
-    let of = |value| section(0x72, value);
+    let decode = |value| section(0x72, value);
     // Application properties are limited by their size instead.
     assert!(section(0x74, map(16_384)).is_ok());
-    assert_eq!(section(0x74, map(16_385)), Err(DecodeError::Crowded));
-    for made in [&list as &dyn Fn(usize) -> Vec<u8>, &map, &array, &nested] {
-        assert!(of(made(256)).is_ok());
-        assert_eq!(of(made(257)), Err(DecodeError::Crowded));
+    assert_eq!(section(0x74, map(16_385)), Err(DecodeError::TooManyEntries));
+    for build in [&list as &dyn Fn(usize) -> Vec<u8>, &map, &array, &nested] {
+        assert!(decode(build(256)).is_ok());
+        assert_eq!(decode(build(257)), Err(DecodeError::TooManyEntries));
     }
-    // An id may be a list as well.
-    let properties = [&[0x00, 0x53, 0x73][..], &several(0xd0, 1, &list(257))].concat();
+    // A message ID can be a list too.
+    let properties = [&[0x00, 0x53, 0x73][..], &compound(0xd0, 1, &list(257))].concat();
     let decoded = Message::decode(&properties.into());
-    assert_eq!(decoded, Err(DecodeError::Crowded));
+    assert_eq!(decoded, Err(DecodeError::TooManyEntries));
 }
 
 #[test]
-fn amqp_10_section_bytes_end_at_64_kibibytes() {
-    let of = |bytes: u32| {
+fn section_is_limited_to_64_kib() {
+    let decode = |bytes: u32| {
         let binary = [&[0xb0][..], &bytes.to_be_bytes(), &vec![0; bytes as usize]];
-        Message::decode(&flow_with_properties(&binary.concat()))
+        Message::decode(&message_with_properties(&binary.concat()))
     };
-    assert!(of(63 << 10).is_ok() && of(64 << 10).is_err());
+    assert!(decode(63 << 10).is_ok() && decode(64 << 10).is_err());
 }
 
-/// A map with a key and no value, text that is none, and types that nobody knows.
+/// A map key without a value, invalid text, and unknown types.
 #[test]
-fn amqp_17_odd_values_are_errors() {
+fn invalid_values_are_errors() {
     for value in [
         &b"\xc1\x02\x01\x40"[..],
         b"\xa1\x01\xff",
@@ -153,7 +152,7 @@ fn amqp_17_odd_values_are_errors() {
         b"\xff",
     ] {
         assert!(
-            Message::decode(&flow_with_properties(value)).is_err(),
+            Message::decode(&message_with_properties(value)).is_err(),
             "{value:x?}"
         );
     }

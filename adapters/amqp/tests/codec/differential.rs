@@ -1,4 +1,4 @@
-//! Beside ours: the types of the `fe2o3-amqp` project. What we write it reads, what it writes we read.
+//! Compares the codec with that of `fe2o3-amqp`. Each must decode what the other encodes.
 
 use bytes::{Bytes, BytesMut};
 use fe2o3_amqp_types::definitions::{Handle, Role as TheirRole};
@@ -15,7 +15,7 @@ fn body(performative: &Performative) -> Bytes {
 }
 
 #[test]
-fn both_read_each_others_open() {
+fn open_interoperates() {
     let ours = Open {
         hostname: Some("broker".into()),
         max_frame_size: 4096,
@@ -28,12 +28,12 @@ fn both_read_each_others_open() {
     assert_eq!(read.hostname.as_deref(), Some("broker"));
     assert_eq!((read.max_frame_size.0, read.channel_max.0), (4096, 7));
     let written = serde_amqp::to_vec(&read).unwrap();
-    let (back, _) = Performative::decode(&written.into()).unwrap();
-    assert_eq!(back, Performative::Open(ours));
+    let (decoded, _) = Performative::decode(&written.into()).unwrap();
+    assert_eq!(decoded, Performative::Open(ours));
 }
 
 #[test]
-fn both_read_each_others_attach() {
+fn attach_interoperates() {
     let ours = Attach {
         source: Some(Source {
             address: Some("from".into()),
@@ -51,12 +51,12 @@ fn both_read_each_others_attach() {
     let source: &theirs::Source = read.source.as_deref().unwrap();
     assert_eq!(source.address.as_deref(), Some("from"));
     let written = serde_amqp::to_vec(&read).unwrap();
-    let (back, _) = Performative::decode(&written.into()).unwrap();
-    assert_eq!(back, Performative::Attach(Box::new(ours)));
+    let (decoded, _) = Performative::decode(&written.into()).unwrap();
+    assert_eq!(decoded, Performative::Attach(Box::new(ours)));
 }
 
 #[test]
-fn both_read_each_others_flow() {
+fn flow_interoperates() {
     let ours = Flow {
         next_incoming_id: Some(1),
         incoming_window: 1024,
@@ -73,13 +73,12 @@ fn both_read_each_others_flow() {
         (Some(128), Some(9))
     );
     let written = serde_amqp::to_vec(&read).unwrap();
-    let (back, _) = Performative::decode(&written.into()).unwrap();
-    assert_eq!(back, Performative::Flow(ours));
+    let (decoded, _) = Performative::decode(&written.into()).unwrap();
+    assert_eq!(decoded, Performative::Flow(ours));
 }
 
-/// Any value at all: theirs after ours is the same value.
 #[test]
-fn both_read_each_others_values() {
+fn values_interoperate() {
     for value in [
         Value::Null,
         Value::Boolean(true),
@@ -98,12 +97,12 @@ fn both_read_each_others_values() {
     ] {
         let theirs: serde_amqp::Value = serde_amqp::from_slice(&value.to_bytes()).unwrap();
         let written = serde_amqp::to_vec(&theirs).unwrap();
-        // Read back as a message of which it is the body: there any value may stand.
+        // Decode it as a message body, which can hold any value.
         let wire = [&[0x00, 0x53, 0x77][..], &written].concat();
         let message = weida_amqp::amqp10::codec::Message::decode(&wire.into()).unwrap();
-        let weida_amqp::amqp10::codec::Section::Value(back, _) = &message.body[0] else {
+        let weida_amqp::amqp10::codec::Section::Value(decoded, _) = &message.body[0] else {
             panic!("a value");
         };
-        assert_eq!(*back, value);
+        assert_eq!(*decoded, value);
     }
 }

@@ -1,11 +1,11 @@
-//! Anything that can be said.
+//! Proptest strategies for AMQP values, performatives and messages.
 
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Close, DeliveryState, Detach, Disposition, End, ErrorBody, Expiry, Flow,
+    Attach, Begin, Close, DeliveryState, Detach, Disposition, End, ErrorBody, ExpiryPolicy, Flow,
     Message, MessageHeader, MessageProperties, Open, Performative, ReceiverSettleMode, Role,
     Section, SenderSettleMode, Source, Target, Transfer, Value,
 };
@@ -43,7 +43,7 @@ pub(crate) fn any_value() -> impl Strategy<Value = Value> {
         prop_oneof![
             vec(inner.clone(), 0..4).prop_map(Value::List),
             vec((inner.clone(), inner.clone()), 0..4).prop_map(Value::Map),
-            (inner.clone(), inner).prop_map(|both| Value::Described(Box::new(both))),
+            (inner.clone(), inner).prop_map(|pair| Value::Described(Box::new(pair))),
         ]
     })
 }
@@ -60,12 +60,12 @@ fn any_error() -> impl Strategy<Value = Option<ErrorBody>> {
     option::of(error)
 }
 
-fn any_expiry() -> impl Strategy<Value = Expiry> {
+fn any_expiry() -> impl Strategy<Value = ExpiryPolicy> {
     prop_oneof![
-        Just(Expiry::LinkDetach),
-        Just(Expiry::SessionEnd),
-        Just(Expiry::ConnectionClose),
-        Just(Expiry::Never),
+        Just(ExpiryPolicy::LinkDetach),
+        Just(ExpiryPolicy::SessionEnd),
+        Just(ExpiryPolicy::ConnectionClose),
+        Just(ExpiryPolicy::Never),
     ]
 }
 
@@ -90,14 +90,14 @@ fn any_state() -> impl Strategy<Value = DeliveryState> {
 }
 
 fn any_source() -> impl Strategy<Value = Source> {
-    let keeps = (0u32..3, any_expiry(), any::<u32>(), any::<bool>());
+    let durability = (0u32..3, any_expiry(), any::<u32>(), any::<bool>());
     let more = (option::of(text()), any_value(), symbols(), symbols());
-    (option::of(text()), keeps, more).prop_map(|(address, keeps, more)| Source {
+    (option::of(text()), durability, more).prop_map(|(address, durability, more)| Source {
         address,
-        durable: keeps.0,
-        expiry: keeps.1,
-        timeout_secs: keeps.2,
-        dynamic: keeps.3,
+        durable: durability.0,
+        expiry: durability.1,
+        timeout_secs: durability.2,
+        dynamic: durability.3,
         distribution_mode: more.0,
         filter: more.1,
         outcomes: more.2,
@@ -106,17 +106,17 @@ fn any_source() -> impl Strategy<Value = Source> {
 }
 
 fn any_target() -> impl Strategy<Value = Target> {
-    let keeps = (0u32..3, any_expiry(), any::<u32>(), any::<bool>());
-    let node = (option::of(text()), keeps, symbols()).prop_map(|(address, keeps, capabilities)| {
-        Target::Node {
+    let durability = (0u32..3, any_expiry(), any::<u32>(), any::<bool>());
+    let node = (option::of(text()), durability, symbols()).prop_map(
+        |(address, durability, capabilities)| Target::Node {
             address,
-            durable: keeps.0,
-            expiry: keeps.1,
-            timeout_secs: keeps.2,
-            dynamic: keeps.3,
+            durable: durability.0,
+            expiry: durability.1,
+            timeout_secs: durability.2,
+            dynamic: durability.3,
             capabilities,
-        }
-    });
+        },
+    );
     prop_oneof![4 => node, 1 => Just(Target::Coordinator)]
 }
 
@@ -132,18 +132,18 @@ fn any_attach() -> impl Strategy<Value = Attach> {
             Just(ReceiverSettleMode::Second)
         ],
     );
-    let ends = (option::of(any_source()), option::of(any_target()));
+    let termini = (option::of(any_source()), option::of(any_target()));
     let more = (
         any::<bool>(),
         option::of(any::<u32>()),
         option::of(any::<u64>()),
     );
     let name = (text(), any::<u32>(), any_role());
-    (name, modes, ends, more).prop_map(|(name, modes, ends, more)| Attach {
+    (name, modes, termini, more).prop_map(|(name, modes, termini, more)| Attach {
         snd_settle_mode: modes.0,
         rcv_settle_mode: modes.1,
-        source: ends.0,
-        target: ends.1,
+        source: termini.0,
+        target: termini.1,
         unsettled: more.0.then(|| Value::Map(Vec::new())),
         incomplete_unsettled: more.0,
         initial_delivery_count: more.1,
@@ -166,13 +166,13 @@ pub(crate) fn any_performative() -> impl Strategy<Value = Performative> {
                 })
             }
         ),
-        any::<(Option<u16>, u32, u32, u32, u32)>().prop_map(|it| {
+        any::<(Option<u16>, u32, u32, u32, u32)>().prop_map(|fields| {
             Performative::Begin(Begin {
-                remote_channel: it.0,
-                next_outgoing_id: it.1,
-                incoming_window: it.2,
-                outgoing_window: it.3,
-                handle_max: it.4,
+                remote_channel: fields.0,
+                next_outgoing_id: fields.1,
+                incoming_window: fields.2,
+                outgoing_window: fields.3,
+                handle_max: fields.4,
             })
         }),
         any_attach().prop_map(|attach| Performative::Attach(Box::new(attach))),
@@ -243,13 +243,14 @@ pub(crate) fn any_message() -> impl Strategy<Value = Message> {
         let pairs = vec((text().prop_map(Value::String), any_value()), 0..4);
         prop_oneof![Just(Value::Null), pairs.prop_map(Value::Map)]
     };
-    let header = any::<(bool, Option<u8>, Option<u32>, bool, u32)>().prop_map(|it| MessageHeader {
-        durable: it.0,
-        priority: it.1,
-        ttl_millis: it.2,
-        first_acquirer: it.3,
-        delivery_count: it.4,
-    });
+    let header =
+        any::<(bool, Option<u8>, Option<u32>, bool, u32)>().prop_map(|fields| MessageHeader {
+            durable: fields.0,
+            priority: fields.1,
+            ttl_millis: fields.2,
+            first_acquirer: fields.3,
+            delivery_count: fields.4,
+        });
     let ids = (any_value(), any_value(), option::of(octets()));
     let names = [(); 6].map(|()| option::of(text()));
     let numbers = any::<(Option<i64>, Option<i64>, Option<u32>)>();

@@ -1,10 +1,11 @@
-//! AMQP 1.0 bytes both ways: vectors, laws, hostile input, and a second implementation beside ours.
+//! Tests of the AMQP 1.0 codec: test vectors, properties, malformed input, and a comparison with a
+//! second implementation.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
+mod body_decoder;
 mod differential;
 mod generators;
 mod props;
-mod unpack;
 mod vectors;

@@ -1,4 +1,4 @@
-//! Golden bytes: the standard's own forms, in the shortest way to write them.
+//! Test vectors in the shortest encoding that the specification allows.
 
 use bytes::{Bytes, BytesMut};
 use weida_amqp::amqp10::codec::{
@@ -9,8 +9,8 @@ use weida_amqp::amqp10::codec::{
 fn bytes(hex: &str) -> Bytes {
     let digits: Vec<u8> = hex
         .chars()
-        .filter_map(|it| it.to_digit(16))
-        .map(|it| u8::try_from(it).unwrap())
+        .filter_map(|digit| digit.to_digit(16))
+        .map(|digit| u8::try_from(digit).unwrap())
         .collect();
     digits
         .chunks(2)
@@ -18,11 +18,11 @@ fn bytes(hex: &str) -> Bytes {
         .collect()
 }
 
-/// Decodes to this, comes back as these bytes, and every shorter piece is an error and no panic.
+/// Checks that `hex` decodes to `expected` and encodes back, and that every prefix is an error.
 fn check(hex: &str, expected: &Performative) {
     let body = bytes(hex);
-    let (found, rest) = Performative::decode(&body).unwrap();
-    assert_eq!((&found, rest.len()), (expected, 0));
+    let (decoded, rest) = Performative::decode(&body).unwrap();
+    assert_eq!((&decoded, rest.len()), (expected, 0));
     let mut frame = BytesMut::new();
     expected.encode(3, &[], &mut frame);
     assert_eq!(frame.split_off(8).freeze(), body, "encoding");
@@ -49,7 +49,7 @@ fn open_with_limits() {
     );
 }
 
-/// A sender's link to an address, as a client asks for it. [AMQP10 2.7.3]
+/// A client's `attach` for a sending link. [AMQP10 2.7.3]
 #[test]
 fn attach_of_a_sender() {
     let attach = Attach {
@@ -65,7 +65,7 @@ fn attach_of_a_sender() {
 
 /// [AMQP10 2.7.6]
 #[test]
-fn a_run_of_accepted_deliveries() {
+fn disposition_of_a_range() {
     let disposition = Disposition {
         role: Role::Receiver,
         first: 1,
@@ -79,17 +79,17 @@ fn a_run_of_accepted_deliveries() {
     );
 }
 
-/// What is left out at the end of a list is its default, and a described type may be named instead of numbered. [AMQP10 1.4]
+/// Omitted trailing fields have their default, and a descriptor may be symbolic. [AMQP10 1.4]
 #[test]
-fn short_and_spelled_out_forms_are_the_same() {
+fn symbolic_descriptor_equals_numeric() {
     let named = bytes("00 a3 0e 616d71703a6f70656e3a6c697374 d0 00000009 00000001 a1 03 616263");
-    let (found, _) = Performative::decode(&named).unwrap();
-    assert_eq!(found, Performative::Open(Open::new("abc")));
+    let (decoded, _) = Performative::decode(&named).unwrap();
+    assert_eq!(decoded, Performative::Open(Open::new("abc")));
 }
 
 /// [AMQP10 5.3.3]
 #[test]
-fn a_login() {
+fn sasl_frames() {
     let check = |hex: &str, expected: SaslFrame| {
         let body = bytes(hex);
         assert_eq!(SaslFrame::decode(&body).unwrap(), expected);
@@ -114,11 +114,11 @@ fn a_login() {
     assert_eq!(SaslFrame::decode(&init).unwrap(), expected);
 }
 
-/// Sections in their order, of which one is the body. [AMQP10 3.2]
+/// [AMQP10 3.2]
 #[test]
 fn a_message_with_a_string_for_a_body() {
     let encoded = bytes("00 53 70 c0 02 01 41 00 53 73 c0 04 01 53 07 40 00 53 77 a1 02 68 69");
-    // The list above says one field and holds two: what is too much is no field.
+    // The list declares one field and contains two. The extra one is ignored.
     assert!(Message::decode(&encoded).is_ok());
     let encoded = bytes("00 53 70 c0 02 01 41 00 53 73 c0 03 01 53 07 00 53 77 a1 02 68 69");
     let message = Message::decode(&encoded).unwrap();
@@ -126,7 +126,7 @@ fn a_message_with_a_string_for_a_body() {
     assert_eq!(message.properties.message_id, Value::Ulong(7));
     let body = Section::Value(Value::String("hi".into()), bytes("a1 02 68 69"));
     assert_eq!(message.body, [body]);
-    let mut back = BytesMut::new();
-    message.encode(&mut back);
-    assert_eq!(back.freeze(), encoded);
+    let mut reencoded = BytesMut::new();
+    message.encode(&mut reencoded);
+    assert_eq!(reencoded.freeze(), encoded);
 }

@@ -1,4 +1,4 @@
-//! A client that speaks frames and waits for answers.
+//! A frame-level AMQP 1.0 client.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -8,57 +8,57 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Close, Decoded, DeliveryState, Detach, Disposition, Flow, FrameKind, Header,
-    Message, Open, Performative, Role, SaslCode, SaslFrame, Section, Source, Target, Transfer,
-    decode_frame,
+    Attach, Begin, Close, Decoded, DeliveryState, Detach, Disposition, Flow, FrameKind, Message,
+    Open, Performative, ProtocolHeader, Role, SaslCode, SaslFrame, Section, Source, Target,
+    Transfer, decode_frame,
 };
 
-use crate::world::PATIENCE;
+use crate::harness::TIMEOUT;
 
 pub(crate) struct Client {
     stream: TcpStream,
     input: BytesMut,
-    /// What came while something else was waited for.
-    heard: VecDeque<(Performative, Bytes)>,
+    /// Frames that arrived while the test waited for another one.
+    buffered: VecDeque<(Performative, Bytes)>,
     next: u32,
 }
 
 impl Client {
-    /// Open without a login, with one session.
+    /// Connects without SASL, and begins one session.
     pub(crate) async fn connect(addr: SocketAddr) -> Self {
         let mut client = Self::dial(addr).await;
-        client.write(Header::Amqp.as_bytes()).await;
+        client.write(ProtocolHeader::Amqp.as_bytes()).await;
         client.open().await.unwrap();
         client
     }
 
-    /// As [`connect`](Self::connect), with next to no room for what it does not read.
-    pub(crate) async fn connect_narrow(addr: SocketAddr) -> Self {
+    /// Like [`connect`](Self::connect), but with a small receive buffer.
+    pub(crate) async fn connect_with_small_buffer(addr: SocketAddr) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(16 << 10).unwrap();
-        let mut client = Self::over(socket.connect(addr).await.unwrap());
-        client.write(Header::Amqp.as_bytes()).await;
+        let mut client = Self::from_stream(socket.connect(addr).await.unwrap());
+        client.write(ProtocolHeader::Amqp.as_bytes()).await;
         client.open().await.unwrap();
         client
     }
 
     pub(crate) async fn dial(addr: SocketAddr) -> Self {
-        Self::over(TcpStream::connect(addr).await.unwrap())
+        Self::from_stream(TcpStream::connect(addr).await.unwrap())
     }
 
-    fn over(stream: TcpStream) -> Self {
+    fn from_stream(stream: TcpStream) -> Self {
         Self {
             stream,
             input: BytesMut::new(),
-            heard: VecDeque::new(),
+            buffered: VecDeque::new(),
             next: 0,
         }
     }
 
-    /// Logs in, and says how that went.
+    /// Logs in with `PLAIN`, and returns the SASL outcome.
     pub(crate) async fn login(addr: SocketAddr, response: &[u8]) -> (Self, Option<SaslCode>) {
         let mut client = Self::dial(addr).await;
-        client.write(Header::Sasl.as_bytes()).await;
+        client.write(ProtocolHeader::Sasl.as_bytes()).await;
         let mut init = BytesMut::new();
         SaslFrame::Init {
             mechanism: "PLAIN".into(),
@@ -79,18 +79,18 @@ impl Client {
         }
     }
 
-    /// Logs in and opens; the condition when there is no room for it.
+    /// Logs in and opens the connection. Returns the error condition if the listener closes it.
     pub(crate) async fn connect_as(addr: SocketAddr, response: &[u8]) -> Result<Self, Box<str>> {
         let (mut client, code) = Self::login(addr, response).await;
         assert_eq!(code, Some(SaslCode::Ok));
-        client.write(Header::Amqp.as_bytes()).await;
+        client.write(ProtocolHeader::Amqp.as_bytes()).await;
         client.open().await.map(|()| client)
     }
 
     async fn open(&mut self) -> Result<(), Box<str>> {
         self.header().await;
-        self.say(Performative::Open(Open::new("test"))).await;
-        self.say(Performative::Begin(Begin {
+        self.send_frame(Performative::Open(Open::new("test"))).await;
+        self.send_frame(Performative::Begin(Begin {
             remote_channel: None,
             next_outgoing_id: 0,
             incoming_window: 10_000,
@@ -98,8 +98,9 @@ impl Client {
             handle_max: 100,
         }))
         .await;
-        let answer = self.wait(|it| matches!(it, Performative::Begin(_) | Performative::Close(_)));
-        match answer.await.unwrap() {
+        let response =
+            self.wait(|frame| matches!(frame, Performative::Begin(_) | Performative::Close(_)));
+        match response.await.unwrap() {
             (Performative::Close(close), _) => Err(close.error.unwrap().condition),
             _ => Ok(()),
         }
@@ -113,22 +114,22 @@ impl Client {
     }
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
-        // Whoever threw us out does not read this, and that is what some tests are about.
+        // Some tests write to a connection that the listener has closed.
         let _: std::io::Result<()> = self.stream.write_all(bytes).await;
     }
 
-    pub(crate) async fn say(&mut self, performative: Performative) {
-        self.say_with(performative, &[]).await;
+    pub(crate) async fn send_frame(&mut self, performative: Performative) {
+        self.send_frame_with(performative, &[]).await;
     }
 
-    async fn say_with(&mut self, performative: Performative, payload: &[u8]) {
+    async fn send_frame_with(&mut self, performative: Performative, payload: &[u8]) {
         let mut frame = BytesMut::new();
         performative.encode(0, payload, &mut frame);
         self.write(&frame).await;
     }
 
     async fn read(&mut self) -> bool {
-        let read = timeout(PATIENCE, self.stream.read_buf(&mut self.input)).await;
+        let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input)).await;
         matches!(read.expect("timed out waiting for a frame"), Ok(1..))
     }
 
@@ -136,7 +137,7 @@ impl Client {
         loop {
             match decode_frame(&mut self.input, usize::MAX).unwrap() {
                 Decoded::Frame(frame) => return Some((frame.kind, frame.body)),
-                Decoded::More(_) => {
+                Decoded::Incomplete(_) => {
                     if !self.read().await {
                         return None;
                     }
@@ -145,13 +146,14 @@ impl Client {
         }
     }
 
-    /// The next performative that is meant; others wait for their turn. `None` when the connection ended.
+    /// Returns the next performative that matches, and buffers the others. Returns `None` if the
+    /// connection ends.
     pub(crate) async fn wait(
         &mut self,
-        wanted: impl Fn(&Performative) -> bool,
+        predicate: impl Fn(&Performative) -> bool,
     ) -> Option<(Performative, Bytes)> {
-        if let Some(at) = self.heard.iter().position(|(it, _)| wanted(it)) {
-            return self.heard.remove(at);
+        if let Some(index) = self.buffered.iter().position(|(frame, _)| predicate(frame)) {
+            return self.buffered.remove(index);
         }
         loop {
             let (_, body) = self.frame().await?;
@@ -159,41 +161,45 @@ impl Client {
                 continue;
             }
             let (performative, payload) = Performative::decode(&body).unwrap();
-            if wanted(&performative) {
+            if predicate(&performative) {
                 return Some((performative, payload));
             }
-            self.heard.push_back((performative, payload));
+            self.buffered.push_back((performative, payload));
         }
     }
 
-    /// True when the other side ends the connection, whatever it says before.
-    pub(crate) async fn is_gone(&mut self) -> bool {
+    /// Waits until the listener closes the socket, without parsing its output.
+    pub(crate) async fn wait_for_eof(&mut self) -> bool {
         while self.read().await {}
         true
     }
 
-    /// True when the other side ends the connection.
-    pub(crate) async fn is_thrown_out(&mut self) -> bool {
+    /// Waits until the listener closes the connection.
+    pub(crate) async fn is_disconnected(&mut self) -> bool {
         self.wait(|_| false).await.is_none()
     }
 
-    /// Attaches; the condition when it is refused.
+    /// Attaches a link. Returns the error condition if it is refused.
     pub(crate) async fn attach(&mut self, attach: Attach) -> Result<Attach, Box<str>> {
         let handle = attach.handle;
-        self.say(Performative::Attach(Box::new(attach))).await;
-        let answer = self.wait(|it| matches!(it, Performative::Attach(_))).await;
-        let Some((Performative::Attach(answer), _)) = answer else {
+        self.send_frame(Performative::Attach(Box::new(attach)))
+            .await;
+        let response = self
+            .wait(|frame| matches!(frame, Performative::Attach(_)))
+            .await;
+        let Some((Performative::Attach(response), _)) = response else {
             panic!("expected attach");
         };
-        let refused = match answer.role {
-            Role::Receiver => answer.target.is_none(),
-            Role::Sender => answer.source.is_none(),
+        let refused = match response.role {
+            Role::Receiver => response.target.is_none(),
+            Role::Sender => response.source.is_none(),
         };
         if !refused {
-            return Ok(*answer);
+            return Ok(*response);
         }
-        let gone = self.wait(|it| matches!(it, Performative::Detach(it) if it.handle == handle));
-        let Some((Performative::Detach(detach), _)) = gone.await else {
+        let detached = self
+            .wait(|frame| matches!(frame, Performative::Detach(frame) if frame.handle == handle));
+        let Some((Performative::Detach(detach), _)) = detached.await else {
             panic!("no detach");
         };
         assert!(detach.closed);
@@ -209,7 +215,7 @@ impl Client {
         .await
     }
 
-    /// A link that takes so many messages from this address.
+    /// Attaches a receiving link and grants `credit`.
     pub(crate) async fn receiver(
         &mut self,
         handle: u32,
@@ -239,7 +245,7 @@ impl Client {
     }
 
     pub(crate) async fn grant(&mut self, handle: u32, credit: u32) {
-        self.say(Performative::Flow(Flow {
+        self.send_frame(Performative::Flow(Flow {
             next_incoming_id: Some(0),
             incoming_window: 10_000,
             outgoing_window: 10_000,
@@ -251,7 +257,7 @@ impl Client {
         .await;
     }
 
-    /// Sends a message and gives its number.
+    /// Sends a message and returns its delivery ID.
     pub(crate) async fn send(&mut self, handle: u32, message: &Message) -> u32 {
         let mut encoded = BytesMut::new();
         message.encode(&mut encoded);
@@ -263,14 +269,14 @@ impl Client {
             delivery_tag: Some(Bytes::copy_from_slice(&id.to_be_bytes())),
             ..Transfer::default()
         };
-        self.say_with(Performative::Transfer(transfer), &encoded)
+        self.send_frame_with(Performative::Transfer(transfer), &encoded)
             .await;
         id
     }
 
-    /// Sends messages that it settles itself, and ends link and connection, all in one go.
-    pub(crate) async fn send_and_leave(&mut self, handle: u32, messages: &[Message]) {
-        let mut all = BytesMut::new();
+    /// Sends pre-settled messages, `detach` and `close` in one write.
+    pub(crate) async fn send_and_close(&mut self, handle: u32, messages: &[Message]) {
+        let mut frames = BytesMut::new();
         for (id, message) in (0..).zip(messages) {
             let mut encoded = BytesMut::new();
             message.encode(&mut encoded);
@@ -281,69 +287,70 @@ impl Client {
                 settled: Some(true),
                 ..Transfer::default()
             };
-            Performative::Transfer(transfer).encode(0, &encoded, &mut all);
+            Performative::Transfer(transfer).encode(0, &encoded, &mut frames);
         }
         let detach = Detach {
             handle,
             closed: true,
             error: None,
         };
-        Performative::Detach(detach).encode(0, &[], &mut all);
-        Performative::Close(Close { error: None }).encode(0, &[], &mut all);
-        self.write(&all).await;
+        Performative::Detach(detach).encode(0, &[], &mut frames);
+        Performative::Close(Close { error: None }).encode(0, &[], &mut frames);
+        self.write(&frames).await;
     }
 
-    /// What becomes of a message.
+    /// Waits for the outcome of a delivery.
     pub(crate) async fn outcome(&mut self, id: u32) -> DeliveryState {
-        let about = |it: &Performative| match it {
-            Performative::Disposition(it) => {
-                it.role == Role::Receiver && (it.first..=it.last.unwrap_or(it.first)).contains(&id)
+        let is_disposition = |frame: &Performative| match frame {
+            Performative::Disposition(frame) => {
+                frame.role == Role::Receiver
+                    && (frame.first..=frame.last.unwrap_or(frame.first)).contains(&id)
             }
             _ => false,
         };
-        match self.wait(about).await {
-            Some((Performative::Disposition(it), _)) => it.state.unwrap(),
+        match self.wait(is_disposition).await {
+            Some((Performative::Disposition(frame), _)) => frame.state.unwrap(),
             other => panic!("{other:?}"),
         }
     }
 
-    /// The next message on a link, with its number.
+    /// Returns the next message and its delivery ID.
     pub(crate) async fn receive(&mut self) -> (u32, Message) {
         let transfer = self
-            .wait(|it| matches!(it, Performative::Transfer(_)))
+            .wait(|frame| matches!(frame, Performative::Transfer(_)))
             .await;
         let Some((Performative::Transfer(first), payload)) = transfer else {
             panic!("no message");
         };
-        let (mut whole, mut more) = (BytesMut::from(&payload[..]), first.more);
+        let (mut encoded, mut more) = (BytesMut::from(&payload[..]), first.more);
         while more {
-            let next = self.wait(|it| matches!(it, Performative::Transfer(_)));
+            let next = self.wait(|frame| matches!(frame, Performative::Transfer(_)));
             let Some((Performative::Transfer(next), payload)) = next.await else {
                 panic!("the message is incomplete");
             };
             assert_eq!(next.handle, first.handle);
-            whole.extend_from_slice(&payload);
+            encoded.extend_from_slice(&payload);
             more = next.more;
         }
-        let message = Message::decode(&whole.freeze()).unwrap();
+        let message = Message::decode(&encoded.freeze()).unwrap();
         (first.delivery_id.unwrap(), message)
     }
 
-    /// Asks for a link and ends it, all in one go.
+    /// Sends `attach` and a closing `detach` in one write.
     pub(crate) async fn attach_and_close(&mut self, attach: Attach) {
         self.write(&attach_and_close(attach)).await;
-        let answer = |it: &Performative| matches!(it, Performative::Detach(_));
-        assert!(self.wait(answer).await.is_some());
+        let is_detach = |frame: &Performative| matches!(frame, Performative::Detach(_));
+        assert!(self.wait(is_detach).await.is_some());
     }
 
-    /// The same, and says goodbye with it.
-    pub(crate) async fn attach_close_and_leave(&mut self, attach: Attach) {
-        let mut all = attach_and_close(attach);
-        Performative::Close(Close { error: None }).encode(0, &[], &mut all);
-        self.write(&all).await;
+    /// Sends `attach`, a closing `detach` and `close` in one write.
+    pub(crate) async fn attach_close_and_disconnect(&mut self, attach: Attach) {
+        let mut frames = attach_and_close(attach);
+        Performative::Close(Close { error: None }).encode(0, &[], &mut frames);
+        self.write(&frames).await;
     }
 
-    /// Detaches a link; `closed`: for good.
+    /// Detaches a link, permanently if `closed` is set.
     pub(crate) async fn detach(&mut self, handle: u32, closed: bool) {
         let error = None;
         let detach = Detach {
@@ -351,15 +358,15 @@ impl Client {
             closed,
             error,
         };
-        self.say(Performative::Detach(detach)).await;
-        let answer =
-            |it: &Performative| matches!(it, Performative::Detach(it) if it.handle == handle);
-        assert!(self.wait(answer).await.is_some());
+        self.send_frame(Performative::Detach(detach)).await;
+        let is_detach = |frame: &Performative| matches!(frame, Performative::Detach(frame) if frame.handle == handle);
+        assert!(self.wait(is_detach).await.is_some());
     }
 
-    /// Everything that comes for this credit, until the other side has nothing more: tags, whether they are resumed, and payloads.
+    /// Drains a link with `credit`. Returns the tag, the `resume` flag and the payload of each
+    /// transfer.
     pub(crate) async fn drain(&mut self, handle: u32, credit: u32) -> Vec<(Bytes, bool, Bytes)> {
-        self.say(Performative::Flow(Flow {
+        self.send_frame(Performative::Flow(Flow {
             next_incoming_id: Some(0),
             incoming_window: 10_000,
             outgoing_window: 10_000,
@@ -370,29 +377,29 @@ impl Client {
             ..Flow::default()
         }))
         .await;
-        let mut came = Vec::new();
+        let mut transfers = Vec::new();
         loop {
-            let next = self.wait(|it| match it {
+            let next = self.wait(|frame| match frame {
                 Performative::Transfer(_) => true,
                 Performative::Flow(flow) => flow.link_credit == Some(0),
                 _ => false,
             });
             match next.await {
-                Some((Performative::Transfer(it), part)) => {
+                Some((Performative::Transfer(frame), part)) => {
                     let payload = match part.is_empty() {
                         true => Bytes::new(),
                         false => Bytes::copy_from_slice(payload(&Message::decode(&part).unwrap())),
                     };
-                    came.push((it.delivery_tag.unwrap(), it.resume, payload));
+                    transfers.push((frame.delivery_tag.unwrap(), frame.resume, payload));
                 }
-                Some(_) => return came,
+                Some(_) => return transfers,
                 None => panic!("the connection was closed"),
             }
         }
     }
 
     pub(crate) async fn dispose(&mut self, id: u32, state: DeliveryState) {
-        self.say(Performative::Disposition(Disposition {
+        self.send_frame(Performative::Disposition(Disposition {
             role: Role::Receiver,
             first: id,
             last: None,
@@ -403,17 +410,17 @@ impl Client {
     }
 }
 
-/// The frames that ask for a link and end it.
+/// Encodes `attach` and a closing `detach`.
 fn attach_and_close(attach: Attach) -> BytesMut {
     let detach = Detach {
         handle: attach.handle,
         closed: true,
         error: None,
     };
-    let mut both = BytesMut::new();
-    Performative::Attach(Box::new(attach)).encode(0, &[], &mut both);
-    Performative::Detach(detach).encode(0, &[], &mut both);
-    both
+    let mut frames = BytesMut::new();
+    Performative::Attach(Box::new(attach)).encode(0, &[], &mut frames);
+    Performative::Detach(detach).encode(0, &[], &mut frames);
+    frames
 }
 
 pub(crate) fn message(subject: &str, payload: &str) -> Message {

@@ -1,4 +1,4 @@
-//! Cells of the failure matrix for a listener. [amqp 16]
+//! Tests of the listener's behaviour under failures.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,84 +7,87 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp10::Termini;
+use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, Flow, Performative, SaslCode};
 use weida_amqp::amqp10::config::DurableTerminus;
 use weida_bridge::auth::Logins;
 use weida_bridge::body::Length;
 use weida_bridge::engine::RouteSettings;
-use weida_bridge::{BoxFuture, Fabric, MemoryFabric, MemoryStore, Outcome, Pattern};
+use weida_bridge::{BoxFuture, MemoryRouteTable, MemoryStore, Outcome, Pattern, RouteTable};
 
-use crate::access::guarded;
+use crate::access::password_config;
 use crate::client::{Client, message, payload};
-use crate::limits::fabric;
-use crate::reading::envelope;
+use crate::harness::{Harness, TIMEOUT, config, time};
+use crate::limits::route_table;
+use crate::receiving::envelope;
 use crate::resuming::{durable, run, store};
-use crate::world::{PATIENCE, World, config, time};
 
 const IDLE: Duration = Duration::from_secs(2);
 
-/// What a silent client had goes to the next one, or waits for it where its link is kept.
+/// A silent client's unsettled messages return to the route, or stay in the store if its link is
+/// durable.
 #[tokio::test]
-async fn amqp_16_cut_listener_releases_or_keeps_what_was_unsettled() {
-    for keeps in [false, true] {
-        let fabric = MemoryFabric::new();
-        let out = fabric.add_egress("out", 1);
+async fn idle_timeout_releases_or_stores_unsettled_messages() {
+    for is_durable in [false, true] {
+        let route_table = MemoryRouteTable::new();
+        let out = route_table.add_egress("out", 1);
         let mut config = config(&[("out", Pattern::Pull)]);
         config.listener.options.amqp.idle_timeout = time(IDLE);
-        if keeps {
+        if is_durable {
             config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
         }
-        config.listener.options.anonymous_sessions = keeps;
-        config.termini = Some(Termini::load(store()).await.unwrap());
-        let world = World::start(fabric, config).await;
-        let mut silent = Client::connect(world.addr).await;
+        config.listener.options.anonymous_sessions = is_durable;
+        config.termini = Some(TerminusRegistry::load(store()).await.unwrap());
+        let harness = Harness::start(route_table, config).await;
+        let mut silent = Client::connect(harness.addr).await;
         silent.attach(durable("l", None)).await.unwrap();
         silent.grant(0, 1).await;
         let settled = out.push(envelope("1"));
         silent.receive().await;
-        assert!(silent.is_thrown_out().await);
-        let mut next = Client::connect(world.addr).await;
+        assert!(silent.is_disconnected().await);
+        let mut next = Client::connect(harness.addr).await;
         next.attach(durable("other", None)).await.unwrap();
-        if keeps {
+        if is_durable {
             assert!(next.drain(0, 1).await.is_empty());
             next.detach(0, true).await;
             next.attach(durable("l", None)).await.unwrap();
             next.grant(0, 1).await;
             assert_eq!(payload(&next.receive().await.1), b"1");
         }
-        let expected = if keeps {
+        let expected = if is_durable {
             Outcome::Stored
         } else {
             Outcome::Indeterminate
         };
-        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), expected);
+        assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), expected);
         drop(next);
-        world.stop().await;
+        harness.stop().await;
     }
 }
 
-/// Clients attach again what went with a connection, and not what was closed (`docs/decisions/0042-amqp10-engine.md`).
+/// Clients reattach the links of a closed connection, but not links that were closed explicitly
+/// (`docs/decisions/0042-amqp10-engine.md`).
 #[tokio::test]
-async fn amqp_16_sigterm_listener_closes_no_link() {
-    let (world, _out) = run(&store()).await;
-    let mut client = Client::connect(world.addr).await;
+async fn shutdown_closes_the_connection_but_not_its_links() {
+    let (harness, _out) = run(&store()).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.receiver(1, "out", 1).await.unwrap();
-    world.begin_stop();
-    let end = client.wait(|it| matches!(it, Performative::Detach(_) | Performative::Close(_)));
+    harness.begin_stop();
+    let end =
+        client.wait(|frame| matches!(frame, Performative::Detach(_) | Performative::Close(_)));
     let Some((Performative::Close(close), _)) = end.await else {
         panic!("no close");
     };
     assert!(close.error.unwrap().is(Condition::ConnectionForced));
-    assert_eq!(world.stop().await, 0);
+    assert_eq!(harness.stop().await, 0);
 }
 
-/// A password that is good once.
+/// A credential store that accepts only the first login.
 #[derive(Debug, Default)]
-struct Rotated(AtomicBool);
+struct SingleUseLogins(AtomicBool);
 
-impl Logins for Rotated {
+impl Logins for SingleUseLogins {
     fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
         Box::pin(async move { !self.0.swap(true, Ordering::Relaxed) })
     }
@@ -95,46 +98,49 @@ impl Logins for Rotated {
 }
 
 #[tokio::test]
-async fn amqp_16_rotated_listener_keeps_who_is_in() {
-    let fabric = fabric();
-    let mut cx = fabric.context();
-    cx.logins = Arc::new(Rotated::default());
-    let world = World::start_on(fabric, cx, guarded()).await;
-    let mut client = Client::connect_as(world.addr, b"\0ann\0pw").await.unwrap();
+async fn password_change_keeps_existing_connections() {
+    let route_table = route_table();
+    let mut cx = route_table.context();
+    cx.logins = Arc::new(SingleUseLogins::default());
+    let harness = Harness::start_on(route_table, cx, password_config()).await;
+    let mut client = Client::connect_as(harness.addr, b"\0ann\0pw")
+        .await
+        .unwrap();
     assert_eq!(
-        Client::login(world.addr, b"\0ann\0pw").await.1,
+        Client::login(harness.addr, b"\0ann\0pw").await.1,
         Some(SaslCode::Auth)
     );
     client.sender(0, "in").await.unwrap();
     let id = client.send(0, &message("a", "1")).await;
     assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
-    world.stop().await;
+    harness.stop().await;
 }
 
 #[tokio::test]
-async fn amqp_16_disk_listener_refuses_new_durable_links_alone() {
-    let (world, _out) = run(&Arc::new(MemoryStore::new(1000, 1))).await;
-    let mut client = Client::connect(world.addr).await;
+async fn full_store_rejects_only_new_durable_links() {
+    let (harness, _out) = run(&Arc::new(MemoryStore::new(1000, 1))).await;
+    let mut client = Client::connect(harness.addr).await;
     let refused = client.attach(durable("l", None)).await.unwrap_err();
     assert_eq!(&*refused, "amqp:resource-limit-exceeded");
     client.receiver(1, "out", 1).await.unwrap();
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// It is there and says so, but its window stays shut. The source is free again, and the reader never has a short message.
+/// The client stays alive, but keeps its session window closed. The source is released, and the
+/// client never sees a truncated message as complete.
 #[tokio::test]
-async fn a_body_whose_reader_has_no_room_is_aborted() {
-    let fabric = MemoryFabric::new();
+async fn streamed_body_is_aborted_if_the_window_stays_closed() {
+    let route_table = MemoryRouteTable::new();
     let settings = RouteSettings {
         streaming: Some((0, 1)),
         ..RouteSettings::default()
     };
-    fabric.add_route("out", settings);
-    let mut source = fabric.source(&"out".into()).unwrap();
+    route_table.add_route("out", settings);
+    let mut source = route_table.source(&"out".into()).unwrap();
     let mut config = config(&[("out", Pattern::Pull)]);
     config.listener.options.amqp.idle_timeout = time(IDLE);
-    let world = World::start(fabric, config).await;
-    let mut client = Client::connect(world.addr).await;
+    let harness = Harness::start(route_table, config).await;
+    let mut client = Client::connect(harness.addr).await;
     let window = |incoming_window| {
         Performative::Flow(Flow {
             next_incoming_id: Some(0),
@@ -146,29 +152,31 @@ async fn a_body_whose_reader_has_no_room_is_aborted() {
         })
     };
     client.receiver(0, "out", 0).await.unwrap();
-    client.say(window(3)).await;
+    client.send_frame(window(3)).await;
     let mut large = envelope("");
     let streaming = source.streaming().unwrap().clone();
-    let pieces = stream::iter(vec![Ok(Bytes::from_static(&[0; 1000])); 100]);
+    let chunks = stream::iter(vec![Ok(Bytes::from_static(&[0; 1000])); 100]);
     let body = streaming
-        .place()
+        .try_acquire()
         .unwrap()
-        .body(Length::Exactly(100_000), pieces);
+        .body(Length::Exactly(100_000), chunks);
     body.into_envelope(&mut large);
-    let begun = Instant::now();
+    let start = Instant::now();
     source.push(Some(0), large);
     let mut acks = Vec::new();
     while acks.is_empty() {
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(start.elapsed() < TIMEOUT);
         if timeout(IDLE / 20, source.acks(&mut acks)).await.is_err() {
-            client.say(window(3)).await;
+            client.send_frame(window(3)).await;
         }
     }
     assert_eq!(acks[0].outcome, Outcome::Indeterminate);
-    assert!(begun.elapsed() >= IDLE);
-    client.say(window(1000)).await;
-    let last = client.wait(|it| matches!(it, Performative::Transfer(it) if it.aborted || !it.more));
-    assert!(matches!(last.await, Some((Performative::Transfer(it), _)) if it.aborted));
-    assert_eq!(streaming.under_way(), 0);
-    world.stop().await;
+    assert!(start.elapsed() >= IDLE);
+    client.send_frame(window(1000)).await;
+    let last = client.wait(
+        |frame| matches!(frame, Performative::Transfer(frame) if frame.aborted || !frame.more),
+    );
+    assert!(matches!(last.await, Some((Performative::Transfer(frame), _)) if frame.aborted));
+    assert_eq!(streaming.active_streams(), 0);
+    harness.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The bounds of a listener, at them and one beyond. [amqp 10]
+//! Tests of the listener's limits.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -6,24 +6,23 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::Performative;
 use weida_bridge::config::Count;
-use weida_bridge::{MemoryFabric, Outcome, Pattern};
+use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually_some;
 
-use crate::access::guarded;
+use crate::access::password_config;
 use crate::client::Client;
-use crate::world::{PATIENCE, World, config};
+use crate::harness::{Harness, TIMEOUT, config};
 
-pub(crate) fn fabric() -> MemoryFabric {
-    let fabric = MemoryFabric::new();
-    fabric.add_ingress("in", Outcome::Receipt);
-    fabric
+pub(crate) fn route_table() -> MemoryRouteTable {
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("in", Outcome::Receipt);
+    route_table
 }
 
-/// And our container-id is our own, whatever the client calls itself. [amqp 15]
 #[tokio::test]
-async fn amqp_10_terms_are_announced() {
-    let world = World::start(fabric(), config(&[("in", Pattern::Push)])).await;
-    let mut client = Client::connect(world.addr).await;
+async fn limits_are_announced() {
+    let harness = Harness::start(route_table(), config(&[("in", Pattern::Push)])).await;
+    let mut client = Client::connect(harness.addr).await;
     let Some((Performative::Open(open), _)) = client.wait(|_| true).await else {
         panic!("no open");
     };
@@ -36,23 +35,24 @@ async fn amqp_10_terms_are_announced() {
     );
     let link = client.sender(63, "in").await.unwrap();
     assert_eq!(link.max_message_size, Some((1 << 20) + (64 << 10)));
-    let flow = client.wait(|it| matches!(it, Performative::Flow(it) if it.handle.is_some()));
+    let flow =
+        client.wait(|frame| matches!(frame, Performative::Flow(frame) if frame.handle.is_some()));
     let Some((Performative::Flow(flow), _)) = flow.await else {
         panic!("no credit");
     };
     assert_eq!(flow.link_credit, Some(128));
     assert!((1..=1024).contains(&flow.incoming_window));
-    world.stop().await;
+    harness.stop().await;
 }
 
 #[tokio::test]
-async fn amqp_10_max_sessions_lets_the_next_client_wait() {
+async fn max_sessions_delays_the_next_client() {
     let mut config = config(&[("in", Pattern::Push)]);
     config.listener.common.max_sessions = Some(Count::new(2));
-    let world = World::start(fabric(), config).await;
-    let first = Client::connect(world.addr).await;
-    let _second = Client::connect(world.addr).await;
-    let mut third = pin!(Client::connect(world.addr));
+    let harness = Harness::start(route_table(), config).await;
+    let first = Client::connect(harness.addr).await;
+    let _second = Client::connect(harness.addr).await;
+    let mut third = pin!(Client::connect(harness.addr));
     assert!(
         timeout(Duration::from_millis(200), &mut third)
             .await
@@ -60,15 +60,15 @@ async fn amqp_10_max_sessions_lets_the_next_client_wait() {
     );
     drop(first);
     third.await.sender(0, "in").await.unwrap();
-    world.stop().await;
+    harness.stop().await;
 }
 
 #[tokio::test]
-async fn amqp_10_per_principal_there_are_so_many_connections() {
-    let mut config = guarded();
+async fn connections_are_limited_per_principal() {
+    let mut config = password_config();
     config.listener.options.amqp.max_connections_per_principal = Count::new(2);
-    let world = World::start(fabric(), config).await;
-    let ann = || Client::connect_as(world.addr, b"\0ann\0pw");
+    let harness = Harness::start(route_table(), config).await;
+    let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
     let (first, _second) = (ann().await.unwrap(), ann().await.unwrap());
     assert_eq!(
         ann().await.err().as_deref(),
@@ -76,9 +76,9 @@ async fn amqp_10_per_principal_there_are_so_many_connections() {
     );
     drop(first);
     assert!(
-        eventually_some(|| async { ann().await.ok() }, PATIENCE)
+        eventually_some(|| async { ann().await.ok() }, TIMEOUT)
             .await
             .is_some()
     );
-    world.stop().await;
+    harness.stop().await;
 }

@@ -1,17 +1,17 @@
-//! The listener with clients made of frames and weida in memory.
+//! Tests of the listener, with frame-level clients and an in-memory route table.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod access;
 mod client;
 mod failures;
+mod harness;
 mod limits;
 mod names;
-mod reading;
+mod receiving;
 #[path = "../support/reload.rs"]
 mod reload;
 mod requests;
 mod resuming;
 mod senders;
 mod sending;
-mod world;

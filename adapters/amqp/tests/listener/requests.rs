@@ -1,19 +1,19 @@
-//! Requests of clients, answered on a link that only they know. [amqp 7] [amqp 21 B-16]
+//! Tests of requests from and to clients.
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Attach, Condition, DeliveryState, Role, Source, Target, Value};
-use weida_bridge::{DropCause, MemoryFabric, Outcome, Pattern, Refusal, Reply};
+use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, Reply};
 
 use crate::client::{Client, message, payload};
-use crate::reading::envelope;
-use crate::world::{PATIENCE, World, config};
+use crate::harness::{Harness, TIMEOUT, config};
+use crate::receiving::envelope;
 
 #[tokio::test]
-async fn amqp_b16_an_answer_comes_on_the_dynamic_link_with_its_correlation() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
-    let world = World::start(fabric, config(&[("ask", Pattern::Request)])).await;
-    let mut client = Client::connect(world.addr).await;
+async fn reply_arrives_on_the_dynamic_link_with_its_correlation_id() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
+    let harness = Harness::start(route_table, config(&[("ask", Pattern::Request)])).await;
+    let mut client = Client::connect(harness.addr).await;
     let dynamic = Source {
         dynamic: true,
         ..Source::default()
@@ -36,28 +36,28 @@ async fn amqp_b16_an_answer_comes_on_the_dynamic_link_with_its_correlation() {
         ),
     ] {
         probe.then(outcome);
-        let mut question = message("price", "?");
-        question.properties.reply_to = Some(address.clone());
-        question.properties.message_id = Value::Ulong(7);
-        let id = client.send(1, &question).await;
-        let (_, answer) = client.receive().await;
-        assert_eq!(payload(&answer), expected);
-        assert_eq!(answer.properties.correlation_id, Value::Ulong(7));
-        let word = answer.application_properties.get("x-weida-error");
-        assert_eq!(word.and_then(Value::as_text), error);
+        let mut request = message("price", "?");
+        request.properties.reply_to = Some(address.clone());
+        request.properties.message_id = Value::Ulong(7);
+        let id = client.send(1, &request).await;
+        let (_, response) = client.receive().await;
+        assert_eq!(payload(&response), expected);
+        assert_eq!(response.properties.correlation_id, Value::Ulong(7));
+        let error_property = response.application_properties.get("x-weida-error");
+        assert_eq!(error_property.and_then(Value::as_text), error);
         assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
     }
-    let asked = timeout(PATIENCE, probe.next()).await.unwrap();
-    assert_eq!(asked.topic.as_str(), "price");
-    // Another client cannot be answered there.
-    let mut stranger = Client::connect(world.addr).await;
-    let there = stranger.receiver(0, &address, 1).await;
-    assert_eq!(&*there.unwrap_err(), "amqp:not-found");
-    world.stop().await;
+    let received = timeout(TIMEOUT, probe.next()).await.unwrap();
+    assert_eq!(received.topic.as_str(), "price");
+    // Another client cannot attach to the reply address.
+    let mut other = Client::connect(harness.addr).await;
+    let attached = other.receiver(0, &address, 1).await;
+    assert_eq!(&*attached.unwrap_err(), "amqp:not-found");
+    harness.stop().await;
 }
 
-/// A link that names no address.
-fn anywhere(handle: u32) -> Attach {
+/// Returns the `attach` of an anonymous relay link.
+fn relay_attach(handle: u32) -> Attach {
     Attach {
         source: Some(Source::default()),
         target: Some(Target::node(None)),
@@ -65,41 +65,41 @@ fn anywhere(handle: u32) -> Attach {
     }
 }
 
-/// A weida requester is answered by a client: on a link to the address that the request names, or on one without an address. [amqp 7]
+/// The reply may arrive on a link to the reply address, or on an anonymous link.
 #[tokio::test]
-async fn amqp_7_a_client_answers_a_weida_requester() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("price", 8);
-    let world = World::start(fabric, config(&[("price", Pattern::Reply)])).await;
-    let mut client = Client::connect(world.addr).await;
+async fn client_replies_to_a_request_from_a_route() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("price", 8);
+    let harness = Harness::start(route_table, config(&[("price", Pattern::Reply)])).await;
+    let mut client = Client::connect(harness.addr).await;
     client.receiver(0, "price", 10).await.unwrap();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     for handle in [1, 2] {
-        let asked = out.request(envelope("?"), until);
-        let (id, question) = client.receive().await;
-        let address = question.properties.reply_to.unwrap();
+        let pending = out.request(envelope("?"), until);
+        let (id, request) = client.receive().await;
+        let address = request.properties.reply_to.unwrap();
         assert!(address.len() > 32, "the address is unguessable");
-        // What it does with it the answer says.
+        // Accepting the request does not complete it. The reply does.
         client.dispose(id, DeliveryState::Accepted).await;
-        let mut answer = message("", "4.2");
-        answer.properties.correlation_id = question.properties.correlation_id;
+        let mut response = message("", "4.2");
+        response.properties.correlation_id = request.properties.correlation_id;
         if handle == 1 {
             client.sender(handle, &address).await.unwrap();
         } else {
-            client.attach(anywhere(handle)).await.unwrap();
-            answer.properties.to = Some(address);
+            client.attach(relay_attach(handle)).await.unwrap();
+            response.properties.to = Some(address);
         }
         for _ in 0..2 {
-            let id = client.send(handle, &answer).await;
+            let id = client.send(handle, &response).await;
             assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
         }
-        let Outcome::Reply(reply) = timeout(PATIENCE, asked).await.unwrap() else {
+        let Outcome::Reply(reply) = timeout(TIMEOUT, pending).await.unwrap() else {
             panic!("expected a reply");
         };
-        assert_eq!((&*reply.payload, reply.meta.len()), (&b"4.2"[..], 0));
+        assert_eq!((&*reply.payload, reply.headers.len()), (&b"4.2"[..], 0));
     }
     assert_eq!(
-        world.metrics.reply_orphan.get(),
+        harness.metrics.reply_orphan.get(),
         2,
         "only the first reply counts"
     );
@@ -116,60 +116,61 @@ async fn amqp_7_a_client_answers_a_weida_requester() {
         ),
         (failed, Outcome::Indeterminate),
     ] {
-        let asked = out.request(envelope("?"), until);
+        let pending = out.request(envelope("?"), until);
         let (id, _) = client.receive().await;
         client.dispose(id, state).await;
-        assert_eq!(timeout(PATIENCE, asked).await.unwrap(), expected);
+        assert_eq!(timeout(TIMEOUT, pending).await.unwrap(), expected);
     }
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// Each message of a link without an address is allowed by itself, and one that is not ends nothing. [amqp 4]
+/// Each message is authorized separately, and a denied one does not close the link.
 #[tokio::test]
-async fn amqp_4_an_anonymous_relay_sorts_its_messages() {
+async fn anonymous_relay_routes_each_message() {
     for relays in [false, true] {
-        let fabric = MemoryFabric::new();
-        let probes = ["a", "b", "secret"].map(|it| fabric.add_ingress(it, Outcome::Receipt));
-        let routes = ["a", "b", "secret"].map(|it| (it, Pattern::Push));
+        let route_table = MemoryRouteTable::new();
+        let probes =
+            ["a", "b", "secret"].map(|name| route_table.add_ingress(name, Outcome::Receipt));
+        let routes = ["a", "b", "secret"].map(|name| (name, Pattern::Push));
         let mut config = config(&routes);
         config.listener.options.amqp.anonymous_relay = relays;
         config.acl[0].deny_publish = vec!["secret".into()];
-        let world = World::start(fabric, config).await;
-        let mut client = Client::connect(world.addr).await;
-        let attached = client.attach(anywhere(0)).await;
+        let harness = Harness::start(route_table, config).await;
+        let mut client = Client::connect(harness.addr).await;
+        let attached = client.attach(relay_attach(0)).await;
         if !relays {
             assert_eq!(&*attached.unwrap_err(), Condition::NotImplemented.as_str());
             continue;
         }
-        for (to, is_taken) in [("a", true), ("secret", false), ("/b", true), ("c", false)] {
+        for (to, is_accepted) in [("a", true), ("secret", false), ("/b", true), ("c", false)] {
             let mut sent = message("x", to);
             sent.properties.to = Some(to.into());
             let id = client.send(0, &sent).await;
             match client.outcome(id).await {
-                DeliveryState::Accepted => assert!(is_taken, "{to}"),
+                DeliveryState::Accepted => assert!(is_accepted, "{to}"),
                 DeliveryState::Rejected(Some(error)) => {
-                    assert!(!is_taken && error.is(Condition::NotFound), "{to}");
+                    assert!(!is_accepted && error.is(Condition::NotFound), "{to}");
                 }
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(probes.map(|it| it.seen()), [1, 1, 0]);
-        world.stop().await;
+        assert_eq!(probes.map(|probe| probe.seen()), [1, 1, 0]);
+        harness.stop().await;
     }
 }
 
 #[tokio::test]
-async fn amqp_10_the_name_of_a_link_has_a_kibibyte() {
-    let fabric = MemoryFabric::new();
-    let _out = fabric.add_egress("price", 8);
-    let world = World::start(fabric, config(&[("price", Pattern::Reply)])).await;
-    let mut client = Client::connect(world.addr).await;
+async fn link_name_is_limited_to_1_kib() {
+    let route_table = MemoryRouteTable::new();
+    let _out = route_table.add_egress("price", 8);
+    let harness = Harness::start(route_table, config(&[("price", Pattern::Reply)])).await;
+    let mut client = Client::connect(harness.addr).await;
     let named = |handle, bytes| Attach {
         name: "n".repeat(bytes).into(),
-        ..anywhere(handle)
+        ..relay_attach(handle)
     };
     let refused = client.attach(named(0, 1025)).await.unwrap_err();
     assert_eq!(&*refused, "amqp:resource-limit-exceeded");
     client.attach(named(1, 1024)).await.unwrap();
-    world.stop().await;
+    harness.stop().await;
 }

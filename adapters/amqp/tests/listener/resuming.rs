@@ -1,4 +1,4 @@
-//! Links that outlive their connections, and links that somebody else takes over. [amqp 8]
+//! Tests of durable links and link stealing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,47 +6,48 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use weida_amqp::amqp10::Termini;
+use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{
-    Attach, Condition, DeliveryState, Expiry, Performative, Role, Source, Target, Value,
+    Attach, Condition, DeliveryState, ExpiryPolicy, Performative, Role, Source, Target, Value,
 };
 use weida_amqp::amqp10::config::DurableTerminus;
 use weida_bridge::memory::EgressProbe;
-use weida_bridge::{DropCause, MemoryFabric, MemoryStore, Outcome, Pattern, Refusal, Store};
+use weida_bridge::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
 use weida_testkit::eventually;
 
 use crate::client::{Client, payload};
-use crate::reading::envelope;
-use crate::world::{PATIENCE, World, config};
+use crate::harness::{Harness, TIMEOUT, config};
+use crate::receiving::envelope;
 
-/// One run of a gateway over a store, with the route `out`.
-pub(crate) async fn run(store: &Arc<MemoryStore>) -> (World, EgressProbe) {
+/// Starts a listener on `store`, with the route `out`.
+pub(crate) async fn run(store: &Arc<MemoryStore>) -> (Harness, EgressProbe) {
     let store = Arc::clone(store) as Arc<dyn Store>;
-    run_with(Termini::load(store).await.unwrap()).await
+    run_with(TerminusRegistry::load(store).await.unwrap()).await
 }
 
-async fn run_with(termini: Arc<Termini>) -> (World, EgressProbe) {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+async fn run_with(termini: Arc<TerminusRegistry>) -> (Harness, EgressProbe) {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let mut config = config(&[("out", Pattern::Pull)]);
     config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
     config.listener.options.anonymous_sessions = true;
     config.termini = Some(termini);
-    (World::start(fabric, config).await, out)
+    (Harness::start(route_table, config).await, out)
 }
 
 pub(crate) fn store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(1000, 1 << 20))
 }
 
-/// A link that is to be there for ever; `unsettled` is what its client says of an earlier life.
+/// Returns the `attach` of a durable link that never expires. `unsettled` is the client's unsettled
+/// state.
 pub(crate) fn durable(name: &str, unsettled: Option<Value>) -> Attach {
     Attach {
         unsettled,
         source: Some(Source {
             address: Some("out".into()),
             durable: 2,
-            expiry: Expiry::Never,
+            expiry: ExpiryPolicy::Never,
             ..Source::default()
         }),
         target: Some(Target::node(None)),
@@ -54,43 +55,46 @@ pub(crate) fn durable(name: &str, unsettled: Option<Value>) -> Attach {
     }
 }
 
-fn payloads(came: Vec<(Bytes, bool, Bytes)>) -> Vec<Bytes> {
-    came.into_iter().map(|(_, _, payload)| payload).collect()
+fn payloads(transfers: Vec<(Bytes, bool, Bytes)>) -> Vec<Bytes> {
+    transfers
+        .into_iter()
+        .map(|(_, _, payload)| payload)
+        .collect()
 }
 
-/// Its source is done with a message as soon as the store has it, and a client that comes back after a restart gets what it had not
-/// settled: that, and nothing else. [amqp 21 B-11]
+/// The source is acknowledged once the message is stored. After a restart the client gets exactly
+/// the messages that it had not settled.
 #[tokio::test]
-async fn amqp_b11_a_reader_goes_on_after_a_restart() {
+async fn durable_link_resumes_after_a_restart() {
     let store = store();
-    let (world, out) = run(&store).await;
-    let mut client = Client::connect(world.addr).await;
-    let answer = client.attach(durable("l", None)).await.unwrap();
-    let source = answer.source.unwrap();
-    assert_eq!((source.durable, source.expiry), (2, Expiry::Never));
+    let (harness, out) = run(&store).await;
+    let mut client = Client::connect(harness.addr).await;
+    let response = client.attach(durable("l", None)).await.unwrap();
+    let source = response.source.unwrap();
+    assert_eq!((source.durable, source.expiry), (2, ExpiryPolicy::Never));
     client.grant(0, 10).await;
     for number in ["1", "2", "3"] {
         let settled = out.push(envelope(number));
-        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
+        assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), number.as_bytes());
         if number == "2" {
             client.dispose(id, DeliveryState::Accepted).await;
         }
     }
-    // Everything that it said is heard before the end.
+    // The detach round trip ensures that the dispositions were processed.
     client.detach(0, false).await;
     drop(client);
-    assert_eq!(world.stop().await, 0);
+    assert_eq!(harness.stop().await, 0);
 
-    let (world, out) = run(&store).await;
-    let mut stranger = Client::connect(world.addr).await;
-    stranger.attach(durable("other", None)).await.unwrap();
+    let (harness, out) = run(&store).await;
+    let mut other = Client::connect(harness.addr).await;
+    other.attach(durable("other", None)).await.unwrap();
     assert!(
-        stranger.drain(0, 10).await.is_empty(),
+        other.drain(0, 10).await.is_empty(),
         "the messages belong to another link"
     );
-    let mut client = Client::connect(world.addr).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     assert_eq!(payloads(client.drain(0, 10).await), ["1", "3"]);
     client.detach(0, false).await;
@@ -110,71 +114,71 @@ async fn amqp_b11_a_reader_goes_on_after_a_restart() {
         b"4",
         "settled messages are not redelivered"
     );
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
-    world.stop().await;
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
+    harness.stop().await;
 }
 
-/// Both sides say what they know: what the client has settled it may forget, what it has a part of is resumed, and what it never saw
-/// is new. [amqp 8]
+/// A delivery that the client completed is settled, one that it has partly is resumed, and one that
+/// it has not seen is sent as new.
 #[tokio::test]
-async fn amqp_8_both_maps_are_compared() {
+async fn unsettled_maps_are_reconciled() {
     let store = store();
-    let (world, out) = run(&store).await;
-    let mut client = Client::connect(world.addr).await;
+    let (harness, out) = run(&store).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     let mut settled = Vec::new();
     for payload in ["accepted", "begun", "unseen"] {
         settled.push(out.push(envelope(payload)));
     }
-    let came = client.drain(0, 10).await;
+    let transfers = client.drain(0, 10).await;
     for settled in settled {
-        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
+        assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     }
-    let tags: Vec<_> = came.into_iter().map(|(tag, ..)| tag).collect();
+    let tags: Vec<_> = transfers.into_iter().map(|(tag, ..)| tag).collect();
     assert_eq!(tags.len(), 3);
     client.detach(0, false).await;
     let accepted = Value::Described(Box::new((Value::Ulong(0x24), Value::List(Vec::new()))));
-    let known = Value::Map(vec![
+    let unsettled = Value::Map(vec![
         (Value::Binary(tags[0].clone()), accepted),
         (Value::Binary(tags[1].clone()), Value::Null),
         (Value::Binary("ours".into()), Value::Null),
     ]);
-    let answer = client.attach(durable("l", Some(known))).await.unwrap();
-    let Some(Value::Map(ours)) = answer.unsettled else {
-        panic!("{answer:?}");
+    let response = client.attach(durable("l", Some(unsettled))).await.unwrap();
+    let Some(Value::Map(server_tags)) = response.unsettled else {
+        panic!("{response:?}");
     };
-    let ours: Vec<_> = ours.into_iter().map(|(tag, _)| tag).collect();
+    let server_tags: Vec<_> = server_tags.into_iter().map(|(tag, _)| tag).collect();
     assert_eq!(
-        ours,
+        server_tags,
         tags.iter().cloned().map(Value::Binary).collect::<Vec<_>>()
     );
-    let came = client.drain(0, 10).await;
+    let transfers = client.drain(0, 10).await;
     let expected = [
         (tags[0].clone(), true, Bytes::new()),
         (tags[1].clone(), true, "begun".into()),
         (tags[2].clone(), false, "unseen".into()),
     ];
-    assert_eq!(came, expected);
-    // An earlier life that never was.
+    assert_eq!(transfers, expected);
+    // This link never existed.
     let mut other = durable("other", Some(Value::Map(Vec::new())));
     other.handle = 1;
     let refused = client.attach(other).await.unwrap_err();
     assert_eq!(&*refused, Condition::NotFound.as_str());
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// A client that ends its link wants nothing more of it: the next one gets what is left, with the attempt counted. [amqp 8]
+/// The next receiver gets the messages, with an incremented delivery count.
 #[tokio::test]
-async fn amqp_8_a_link_that_is_closed_leaves_its_messages() {
-    let (world, out) = run(&store()).await;
-    let mut client = Client::connect(world.addr).await;
+async fn closed_link_releases_its_messages() {
+    let (harness, out) = run(&store()).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
     let settled = out.push(envelope("1"));
     client.receive().await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     client.detach(0, true).await;
-    let mut next = Client::connect(world.addr).await;
+    let mut next = Client::connect(harness.addr).await;
     next.receiver(0, "out", 10).await.unwrap();
     let (id, message) = next.receive().await;
     assert_eq!(
@@ -182,26 +186,26 @@ async fn amqp_8_a_link_that_is_closed_leaves_its_messages() {
         (&b"1"[..], 1)
     );
     next.dispose(id, DeliveryState::Accepted).await;
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// Its source is done with a message that its client rejects, so the route's rule for dead letters gets it from us. [amqp 13]
+/// The source was already acknowledged, so the listener itself dead-letters the message.
 #[tokio::test]
-async fn amqp_8_a_rejected_message_is_a_dead_letter() {
-    let (world, out) = run(&store()).await;
-    world.fabric.keep_letters();
-    let mut client = Client::connect(world.addr).await;
+async fn rejected_stored_message_is_dead_lettered() {
+    let (harness, out) = run(&store()).await;
+    harness.route_table.store_dead_letters();
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
     let settled = out.push(envelope("bad"));
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     let (id, _) = client.receive().await;
     client.dispose(id, DeliveryState::Rejected(None)).await;
-    let buried = || world.fabric.buried().len() == 1;
-    assert!(eventually(buried, PATIENCE).await);
-    let (letter, cause) = world.fabric.buried().remove(0);
+    let is_dead_lettered = || harness.route_table.dead_letters().len() == 1;
+    assert!(eventually(is_dead_lettered, TIMEOUT).await);
+    let (dead_letter, cause) = harness.route_table.dead_letters().remove(0);
     assert_eq!(
-        (&*letter.payload, cause),
+        (&*dead_letter.payload, cause),
         (&b"bad"[..], DropCause::RefusedByDestination)
     );
     client.detach(0, false).await;
@@ -210,85 +214,86 @@ async fn amqp_8_a_rejected_message_is_a_dead_letter() {
         client.drain(0, 10).await.is_empty(),
         "the message is no longer stored"
     );
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// A listener that keeps nothing any more gives others what it had kept. [amqp 8]
 #[tokio::test]
-async fn amqp_8_another_configuration_loses_nothing() {
+async fn disabling_durable_links_releases_their_messages() {
     let store = store();
-    let (world, out) = run(&store).await;
-    let mut client = Client::connect(world.addr).await;
+    let (harness, out) = run(&store).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
     let settled = out.push(envelope("1"));
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     client.receive().await;
     drop(client);
-    world.stop().await;
+    harness.stop().await;
 
-    let fabric = MemoryFabric::new();
-    let _out = fabric.add_egress("out", 8);
+    let route_table = MemoryRouteTable::new();
+    let _out = route_table.add_egress("out", 8);
     let mut config = config(&[("out", Pattern::Pull)]);
-    config.termini = Some(Termini::load(store).await.unwrap());
-    let world = World::start(fabric, config).await;
-    let mut client = Client::connect(world.addr).await;
+    config.termini = Some(TerminusRegistry::load(store).await.unwrap());
+    let harness = Harness::start(route_table, config).await;
+    let mut client = Client::connect(harness.addr).await;
     client.receiver(0, "out", 10).await.unwrap();
     assert_eq!(payload(&client.receive().await.1), b"1");
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// If the store refuses a message, its link is detached and the route keeps the message.
+/// If the store rejects a message, its link is detached and the route keeps the message.
 #[tokio::test]
-async fn amqp_16_a_full_store_promises_nothing() {
+async fn full_store_detaches_the_link() {
     let store = Arc::new(MemoryStore::new(1000, 4096));
-    let (world, out) = run(&store).await;
-    let mut client = Client::connect(world.addr).await;
+    let (harness, out) = run(&store).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
     let large = "x".repeat(8000);
     let settled = out.push(envelope(&large));
-    let gone = client
-        .wait(|it| matches!(it, Performative::Detach(_)))
+    let detached = client
+        .wait(|frame| matches!(frame, Performative::Detach(_)))
         .await;
-    let Some((Performative::Detach(detach), _)) = gone else {
+    let Some((Performative::Detach(detach), _)) = detached else {
         panic!("expected detach");
     };
     assert!(detach.error.unwrap().is(Condition::ResourceLimitExceeded));
     assert_eq!(
-        timeout(PATIENCE, settled).await.unwrap(),
+        timeout(TIMEOUT, settled).await.unwrap(),
         Outcome::Unavailable
     );
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// A link is attached once: the newer connection has it, with what the older one had not settled. Strangers are independent, whatever
-/// they call themselves. [amqp 8] [amqp 21 B-9]
+/// The newer connection gets the link and its unsettled messages. Anonymous clients that use the
+/// same names stay independent.
 #[tokio::test]
-async fn amqp_b09_a_link_is_taken_over_by_its_owner_alone() {
-    let (world, out) = run(&store()).await;
-    let mut older = Client::connect(world.addr).await;
+async fn link_is_stolen_only_by_its_owner() {
+    let (harness, out) = run(&store()).await;
+    let mut older = Client::connect(harness.addr).await;
     older.attach(durable("l", None)).await.unwrap();
     older.grant(0, 10).await;
     let settled = out.push(envelope("1"));
     older.receive().await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
-    let mut newer = Client::connect(world.addr).await;
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
+    let mut newer = Client::connect(harness.addr).await;
     newer.attach(durable("l", None)).await.unwrap();
-    let gone = older.wait(|it| matches!(it, Performative::Detach(_))).await;
-    let Some((Performative::Detach(detach), _)) = gone else {
+    let detached = older
+        .wait(|frame| matches!(frame, Performative::Detach(_)))
+        .await;
+    let Some((Performative::Detach(detach), _)) = detached else {
         panic!("expected detach");
     };
     assert!(detach.error.unwrap().is(Condition::Stolen));
     assert_eq!(payloads(newer.drain(0, 10).await), ["1"]);
-    world.stop().await;
+    harness.stop().await;
 
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let world = World::start(fabric, config(&[("out", Pattern::Pull)])).await;
-    let mut one = Client::connect(world.addr).await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
+    let mut one = Client::connect(harness.addr).await;
     one.receiver(0, "out", 1).await.unwrap();
-    let mut other = Client::connect(world.addr).await;
+    let mut other = Client::connect(harness.addr).await;
     other.receiver(0, "out", 1).await.unwrap();
     let _first = out.push(envelope("1"));
     let _second = out.push(envelope("1"));
@@ -296,31 +301,30 @@ async fn amqp_b09_a_link_is_taken_over_by_its_owner_alone() {
         let (id, _) = client.receive().await;
         client.dispose(id, DeliveryState::Accepted).await;
     }
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// A client that can never take a message does not get it again, and another one does. [amqp 4]
 #[tokio::test]
-async fn amqp_4_what_is_undeliverable_here_goes_elsewhere() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let world = World::start(fabric, config(&[("out", Pattern::Pull)])).await;
-    let mut client = Client::connect(world.addr).await;
+async fn undeliverable_here_goes_to_another_receiver() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
+    let mut client = Client::connect(harness.addr).await;
     client.receiver(0, "out", 10).await.unwrap();
-    let mut other = Client::connect(world.addr).await;
+    let mut other = Client::connect(harness.addr).await;
     other.receiver(0, "out", 0).await.unwrap();
     let settled = out.push(envelope("bad"));
     let (id, _) = client.receive().await;
-    let elsewhere = DeliveryState::Modified {
+    let undeliverable = DeliveryState::Modified {
         delivery_failed: true,
         undeliverable_here: true,
     };
-    client.dispose(id, elsewhere.clone()).await;
+    client.dispose(id, undeliverable.clone()).await;
     let good = out.push(envelope("good"));
     let (id, message) = client.receive().await;
     assert_eq!(payload(&message), b"good");
     client.dispose(id, DeliveryState::Accepted).await;
-    assert_eq!(timeout(PATIENCE, good).await.unwrap(), Outcome::Accepted);
+    assert_eq!(timeout(TIMEOUT, good).await.unwrap(), Outcome::Accepted);
     other.grant(0, 1).await;
     let (id, message) = other.receive().await;
     assert_eq!(
@@ -328,27 +332,26 @@ async fn amqp_4_what_is_undeliverable_here_goes_elsewhere() {
         (&b"bad"[..], 1)
     );
     // No remaining receiver accepts it.
-    other.dispose(id, elsewhere).await;
+    other.dispose(id, undeliverable).await;
     let rejected = Outcome::Refused(Refusal::Rejected);
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), rejected);
-    world.stop().await;
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), rejected);
+    harness.stop().await;
 }
 
-/// Who ends a link without waiting for its answer has ended it: nothing is kept for a client that said it does not come back. [amqp 8]
 #[tokio::test]
-async fn amqp_8_a_link_can_be_ended_before_it_is_answered() {
-    let termini = Termini::load(store()).await.unwrap();
-    let (world, out) = run_with(Arc::clone(&termini)).await;
-    let mut client = Client::connect(world.addr).await;
+async fn link_can_be_closed_before_the_attach_completes() {
+    let termini = TerminusRegistry::load(store()).await.unwrap();
+    let (harness, out) = run_with(Arc::clone(&termini)).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
     let settled = out.push(envelope("1"));
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     client.receive().await;
     client.detach(0, false).await;
     client.attach_and_close(durable("l", None)).await;
     client.attach_and_close(durable("other", None)).await;
-    assert!(eventually(|| termini.links().is_empty(), PATIENCE).await);
+    assert!(eventually(|| termini.links().is_empty(), TIMEOUT).await);
     client.receiver(0, "out", 10).await.unwrap();
     assert_eq!(
         payload(&client.receive().await.1),
@@ -356,53 +359,51 @@ async fn amqp_8_a_link_can_be_ended_before_it_is_answered() {
         "any receiver gets it"
     );
     drop(client);
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// The same from a client that waits for nothing at all. [amqp 8]
 #[tokio::test]
-async fn amqp_8_a_link_can_be_ended_with_the_connection() {
-    let termini = Termini::load(store()).await.unwrap();
-    let (world, _out) = run_with(Arc::clone(&termini)).await;
-    let mut client = Client::connect(world.addr).await;
+async fn pipelined_attach_detach_and_close_deletes_the_link() {
+    let termini = TerminusRegistry::load(store()).await.unwrap();
+    let (harness, _out) = run_with(Arc::clone(&termini)).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.detach(0, false).await;
     assert_eq!(termini.links().len(), 1);
-    client.attach_close_and_leave(durable("l", None)).await;
-    assert!(eventually(|| termini.links().is_empty(), PATIENCE).await);
-    world.stop().await;
+    client.attach_close_and_disconnect(durable("l", None)).await;
+    assert!(eventually(|| termini.links().is_empty(), TIMEOUT).await);
+    harness.stop().await;
 }
 
-/// A client that can use nothing for a while gets everything as soon as it can again, however much it gave back meanwhile. [amqp 8]
 #[tokio::test]
-async fn amqp_8_what_was_given_back_comes_again() {
+async fn released_messages_are_redelivered() {
     const BYTES: usize = 512 << 10;
-    /// So many fill what an address may have.
+    /// The number of messages that fill the address's limit for returned bytes.
     const FULL: usize = 8;
     const ALL: usize = 10;
     let store = Arc::new(MemoryStore::new(1000, 1 << 30));
-    let (world, out) = run(&store).await;
-    let mut client = Client::connect(world.addr).await;
+    let (harness, out) = run(&store).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 1000).await;
     let large = "x".repeat(BYTES);
     let feed = async {
         for number in 0..ALL {
             let next = out.push(envelope(&format!("{number}{large}")));
-            let settled = timeout(PATIENCE, next).await;
+            let settled = timeout(TIMEOUT, next).await;
             assert_eq!(settled.unwrap(), Outcome::Stored);
         }
     };
     let read = async {
-        let (mut seen, mut taken) = (BTreeSet::new(), BTreeSet::new());
-        while taken.len() < ALL {
+        let (mut seen, mut accepted) = (BTreeSet::new(), BTreeSet::new());
+        while accepted.len() < ALL {
             let (id, message) = client.receive().await;
             let number = payload(&message)[0];
-            // It takes the first one when it has given back as many as there may be.
+            // The client starts to accept once it has returned as many as the limit allows.
             let state = match seen.len() < FULL {
                 true => DeliveryState::Released,
                 false => {
-                    assert!(taken.insert(number), "duplicate delivery");
+                    assert!(accepted.insert(number), "duplicate delivery");
                     DeliveryState::Accepted
                 }
             };
@@ -411,40 +412,40 @@ async fn amqp_8_what_was_given_back_comes_again() {
         }
     };
     tokio::join!(feed, read);
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// A client that gives back everything fills neither our memory nor the store: its address has so much, and gets no more, whatever it
-/// calls its next link. [amqp 8]
+/// A client that returns everything fills neither memory nor the store. The limit is per address,
+/// so a new link name does not reset it.
 #[tokio::test]
-async fn amqp_8_what_is_given_back_counts() {
+async fn returned_messages_apply_backpressure() {
     const BYTES: usize = 512 << 10;
     let store = Arc::new(MemoryStore::new(1000, 1 << 30));
-    let (world, out) = run(&store).await;
-    let mut client = Client::connect(world.addr).await;
+    let (harness, out) = run(&store).await;
+    let mut client = Client::connect(harness.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 1000).await;
     let large = "x".repeat(BYTES);
-    let mut without_credit = Client::connect(world.addr).await;
+    let mut without_credit = Client::connect(harness.addr).await;
     without_credit.receiver(0, "out", 0).await.unwrap();
-    let mut taken = 0;
-    // Each message is left for the other client, which takes none.
+    let mut stored = 0;
+    // Each message is left for the other client, which has no credit.
     while let Ok(settled) = timeout(Duration::from_millis(500), out.push(envelope(&large))).await {
         assert_eq!(settled, Outcome::Stored);
         let (id, _) = client.receive().await;
-        let elsewhere = DeliveryState::Modified {
+        let undeliverable = DeliveryState::Modified {
             delivery_failed: false,
             undeliverable_here: true,
         };
-        client.dispose(id, elsewhere).await;
-        taken += 1;
+        client.dispose(id, undeliverable).await;
+        stored += 1;
     }
-    assert!((4..=9).contains(&taken), "{taken}");
+    assert!((4..=9).contains(&stored), "{stored}");
     client.detach(0, true).await;
     client.attach(durable("next", None)).await.unwrap();
     client.grant(0, 1000).await;
     let settled = out.push(envelope("more"));
     let more = timeout(Duration::from_millis(200), settled).await;
     assert!(more.is_err(), "{more:?}");
-    world.stop().await;
+    harness.stop().await;
 }

@@ -1,31 +1,31 @@
-//! Senders that want their links to outlive their connections. [amqp 8]
+//! Tests of senders that request a durable terminus.
 
-use weida_amqp::amqp10::Termini;
-use weida_amqp::amqp10::codec::{Attach, DeliveryState, Expiry, Role, Source, Target, Value};
+use weida_amqp::amqp10::TerminusRegistry;
+use weida_amqp::amqp10::codec::{Attach, DeliveryState, ExpiryPolicy, Role, Source, Target, Value};
 use weida_amqp::amqp10::config::DurableTerminus;
 use weida_bridge::Pattern;
 
 use crate::client::{Client, message};
-use crate::limits::fabric;
+use crate::harness::{Harness, config};
+use crate::limits::route_table;
 use crate::resuming::store;
-use crate::world::{World, config};
 
-async fn start(keeps: bool, strict: bool) -> World {
+async fn start(is_durable: bool, strict: bool) -> Harness {
     let mut config = config(&[("in", Pattern::Push)]);
-    if keeps {
+    if is_durable {
         config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
     }
-    config.listener.options.anonymous_sessions = keeps;
+    config.listener.options.anonymous_sessions = is_durable;
     config.listener.options.amqp.strict_terminus = strict;
-    config.termini = Some(Termini::load(store()).await.unwrap());
-    World::start(fabric(), config).await
+    config.termini = Some(TerminusRegistry::load(store()).await.unwrap());
+    Harness::start(route_table(), config).await
 }
 
-fn lasting(durable: u32) -> Target {
+fn durable_target(durable: u32) -> Target {
     Target::Node {
         address: Some("in".into()),
         durable,
-        expiry: Expiry::Never,
+        expiry: ExpiryPolicy::Never,
         timeout_secs: 0,
         dynamic: false,
         capabilities: Vec::new(),
@@ -35,50 +35,50 @@ fn lasting(durable: u32) -> Target {
 fn sender(durable: u32, unsettled: Option<Value>) -> Attach {
     Attach {
         source: Some(Source::default()),
-        target: Some(lasting(durable)),
+        target: Some(durable_target(durable)),
         unsettled,
         ..Attach::new("s", 0, Role::Sender)
     }
 }
 
 #[tokio::test]
-async fn amqp_8_a_sender_is_told_what_lasts_or_refused() {
-    let no = || Err("amqp:not-implemented".into());
-    for (keeps, strict, asked, expected) in [
+async fn sender_durability_is_downgraded_or_refused() {
+    let not_implemented = || Err("amqp:not-implemented".into());
+    for (is_durable, strict, requested, expected) in [
         (false, false, 2, Ok(Target::node(Some("in")))),
-        (false, true, 0, no()),
-        (false, true, 1, no()),
-        (true, false, 2, Ok(lasting(1))),
-        (true, true, 1, Ok(lasting(1))),
-        (true, true, 2, no()),
+        (false, true, 0, not_implemented()),
+        (false, true, 1, not_implemented()),
+        (true, false, 2, Ok(durable_target(1))),
+        (true, true, 1, Ok(durable_target(1))),
+        (true, true, 2, not_implemented()),
     ] {
-        let world = start(keeps, strict).await;
-        let mut client = Client::connect(world.addr).await;
-        let answer = client.attach(sender(asked, None)).await;
+        let harness = start(is_durable, strict).await;
+        let mut client = Client::connect(harness.addr).await;
+        let response = client.attach(sender(requested, None)).await;
         assert_eq!(
-            answer.map(|it| it.target.unwrap()),
+            response.map(|attach| attach.target.unwrap()),
             expected,
-            "{keeps} {strict} {asked}"
+            "{is_durable} {strict} {requested}"
         );
-        world.stop().await;
+        harness.stop().await;
     }
 }
 
-/// At a gateway that has just started. [amqp 14: N25]
+/// The listener has just started, so it has no state for the link.
 #[tokio::test]
-async fn amqp_n25_a_sender_that_resumes_sends_again_what_it_has() {
-    for keeps in [true, false] {
-        let world = start(keeps, false).await;
-        let mut client = Client::connect(world.addr).await;
+async fn resuming_sender_resends_its_unsettled_messages() {
+    for is_durable in [true, false] {
+        let harness = start(is_durable, false).await;
+        let mut client = Client::connect(harness.addr).await;
         let unsettled = Value::Map(vec![(Value::Binary(vec![0; 4].into()), Value::Null)]);
-        let answer = client.attach(sender(1, Some(unsettled))).await;
-        if keeps {
-            assert_eq!(answer.unwrap().unsettled, Some(Value::Map(Vec::new())));
+        let response = client.attach(sender(1, Some(unsettled))).await;
+        if is_durable {
+            assert_eq!(response.unwrap().unsettled, Some(Value::Map(Vec::new())));
             let id = client.send(0, &message("a", "1")).await;
             assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
         } else {
-            assert_eq!(&*answer.unwrap_err(), "amqp:not-found");
+            assert_eq!(&*response.unwrap_err(), "amqp:not-found");
         }
-        world.stop().await;
+        harness.stop().await;
     }
 }

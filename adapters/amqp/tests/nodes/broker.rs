@@ -1,4 +1,4 @@
-//! A broker that knows the rules of AMQP, and otherwise does what the test says.
+//! A scripted broker on top of the connection state machine.
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -7,10 +7,12 @@ use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{
     Attach, DeliveryState, ErrorBody, Message, SaslCode, Section, Source, Target,
 };
-use weida_amqp::amqp10::state::{Accepted, Connection, Delivery, Event, LinkId, Terms};
+use weida_amqp::amqp10::state::{
+    Connection, ConnectionLimits, Delivery, Event, LinkId, LinkParams,
+};
 use weida_net::BrokerUrl;
 
-use crate::world::PATIENCE;
+use crate::harness::TIMEOUT;
 
 pub(crate) struct Broker(TcpListener);
 
@@ -20,13 +22,13 @@ impl Broker {
     }
 
     pub(crate) fn addr(&self) -> BrokerUrl {
-        let at = self.0.local_addr().unwrap();
-        weida_amqp::URLS.parse(&format!("amqp://{at}")).unwrap()
+        let addr = self.0.local_addr().unwrap();
+        weida_amqp::URLS.parse(&format!("amqp://{addr}")).unwrap()
     }
 
-    /// The next connection, before anybody said anything.
+    /// Accepts the next TCP connection, without a handshake.
     pub(crate) async fn raw(&self) -> TcpStream {
-        let accepted = timeout(PATIENCE, self.0.accept()).await;
+        let accepted = timeout(TIMEOUT, self.0.accept()).await;
         let (stream, _) = accepted
             .expect("timed out waiting for a connection")
             .unwrap();
@@ -34,25 +36,25 @@ impl Broker {
         stream
     }
 
-    /// The next connection, open.
+    /// Accepts and opens the next connection.
     pub(crate) async fn accept(&self) -> Peer {
         self.accept_with(SaslCode::Ok).await
     }
 
-    /// The next connection, with this answer to its login.
+    /// Accepts the next connection, and responds to its login with `code`.
     pub(crate) async fn accept_with(&self, code: SaslCode) -> Peer {
-        let terms = Terms {
+        let limits = ConnectionLimits {
             mechanisms: vec!["ANONYMOUS".into(), "PLAIN".into()],
-            ..Terms::default()
+            ..ConnectionLimits::default()
         };
         let mut peer = Peer {
             stream: self.raw().await,
             input: BytesMut::new(),
-            machine: Connection::new(terms, Instant::now()),
+            machine: Connection::new(limits, Instant::now()),
         };
         let login = peer.event().await;
         assert!(matches!(login, Event::Login { .. }), "{login:?}");
-        peer.machine.logged_in(code);
+        peer.machine.finish_login(code);
         if code == SaslCode::Ok {
             let opened = peer.event().await;
             assert!(matches!(opened, Event::Opened(_)), "{opened:?}");
@@ -70,12 +72,12 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// The next thing that the client does.
+    /// Returns the next event from the client.
     pub(crate) async fn event(&mut self) -> Event {
         self.next().await.expect("the client is connected")
     }
 
-    /// The same; `None` when it is gone.
+    /// Returns the next event, or `None` if the client has disconnected.
     pub(crate) async fn next(&mut self) -> Option<Event> {
         loop {
             let now = Instant::now();
@@ -83,7 +85,7 @@ impl Peer {
                 return Some(event);
             }
             self.flush().await;
-            let read = timeout(PATIENCE, self.stream.read_buf(&mut self.input)).await;
+            let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input)).await;
             read.expect("timed out waiting for an event")
                 .ok()
                 .filter(|count| *count > 0)?;
@@ -95,8 +97,8 @@ impl Peer {
         self.stream.write_all(&out).await.unwrap();
     }
 
-    /// The next link that the client asks for.
-    pub(crate) async fn asked(&mut self) -> (LinkId, Box<Attach>) {
+    /// Waits for the client's next `attach`.
+    pub(crate) async fn next_attach(&mut self) -> (LinkId, Box<Attach>) {
         loop {
             match self.event().await {
                 Event::Attached(link, attach) => return (link, attach),
@@ -106,9 +108,9 @@ impl Peer {
         }
     }
 
-    /// Gives the next link what it asks for.
+    /// Waits for the client's next `attach`, and accepts it.
     pub(crate) async fn attached(&mut self) -> (LinkId, Box<Attach>) {
-        let (link, attach) = self.asked().await;
+        let (link, attach) = self.next_attach().await;
         self.accept(link, &attach).await;
         (link, attach)
     }
@@ -121,7 +123,7 @@ impl Peer {
         };
         self.machine.accept(
             link,
-            Accepted {
+            LinkParams {
                 source: Some(Source { address, ..source }),
                 target: Some(attach.target.clone().unwrap_or_else(|| Target::node(None))),
                 max_message_bytes: 1 << 20,
@@ -137,7 +139,7 @@ impl Peer {
         self.flush().await;
     }
 
-    /// Sends a message as soon as the client takes one.
+    /// Sends a message as soon as the link has credit.
     pub(crate) async fn send(&mut self, link: LinkId, message: &Message) -> u32 {
         let mut encoded = BytesMut::new();
         message.encode(&mut encoded);
@@ -154,11 +156,11 @@ impl Peer {
         sent.unwrap()
     }
 
-    /// What the client says next of a message.
+    /// Waits for the client's outcome of a delivery.
     pub(crate) async fn outcome(&mut self, id: u32) -> DeliveryState {
         loop {
             match self.event().await {
-                Event::Settled(_, it, state) if it == id => return state.unwrap(),
+                Event::Settled(_, settled, state) if settled == id => return state.unwrap(),
                 Event::Credit(_) => {}
                 event => panic!("no outcome: {event:?}"),
             }
@@ -173,7 +175,7 @@ impl Peer {
         }
     }
 
-    /// The next message of the client.
+    /// Returns the client's next message.
     pub(crate) async fn delivered(&mut self) -> (LinkId, Delivery, Message) {
         loop {
             match self.event().await {

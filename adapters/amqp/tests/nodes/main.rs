@@ -1,13 +1,13 @@
-//! The client of 1.0 brokers with brokers that do what a test says, and weida in memory.
+//! Tests of the AMQP 1.0 broker client, with scripted brokers and an in-memory route table.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod broker;
 mod failures;
+mod harness;
 mod links;
-mod reading;
 #[path = "../support/reload.rs"]
 mod reload;
 mod requests;
-mod world;
-mod writing;
+mod sink;
+mod source;

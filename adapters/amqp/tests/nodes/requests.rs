@@ -1,4 +1,4 @@
-//! Questions and answers through a broker, both ways. [amqp 7]
+//! Tests of requests and replies through a broker, in both directions.
 
 use std::time::Duration;
 
@@ -7,250 +7,255 @@ use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
 use weida_amqp::amqp10::state::{Event, LinkId};
 use weida_bridge::config::Count;
-use weida_bridge::{DeliveryClass, DropCause, MemoryFabric, Outcome, Pattern, Reply};
+use weida_bridge::{DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Reply};
 
 use crate::broker::{Broker, Peer, message, payload};
-use crate::world::{PATIENCE, World, envelope, sink, source};
+use crate::harness::{Harness, TIMEOUT, envelope, sink, source};
 
-/// Who asked gets the answer at its own address, and then the request is settled.
+/// The reply goes to the request's `reply-to`, and then the request is settled.
 #[tokio::test]
-async fn amqp_7_a_requester_at_the_broker_gets_its_answer() {
-    let fabric = MemoryFabric::new();
-    let answer = Reply {
+async fn requester_at_the_broker_gets_its_reply() {
+    let route_table = MemoryRouteTable::new();
+    let response = Reply {
         payload: Bytes::from_static(b"4.2"),
         ..Reply::default()
     };
-    let _probe = fabric.add_ingress("in", Outcome::Reply(Box::new(answer)));
+    let _probe = route_table.add_ingress("in", Outcome::Reply(Box::new(response)));
     let broker = Broker::start().await;
-    let world = World::start(fabric, &broker, vec![source(Pattern::Request)], vec![]);
+    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Request)], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
-    let mut question = message("price", "?");
-    question.properties.reply_to = Some("mine".into());
-    question.properties.message_id = Value::Ulong(7);
+    let mut request = message("price", "?");
+    request.properties.reply_to = Some("mine".into());
+    request.properties.message_id = Value::Ulong(7);
     for nth in 0..2 {
-        let id = peer.send(link, &question).await;
-        // The second answer takes the link of the first.
+        let id = peer.send(link, &request).await;
+        // The second reply reuses the link of the first.
         if nth == 0 {
-            let (_, asked) = peer.attached().await;
-            assert_eq!(asked.role, Role::Sender);
-            assert_eq!(asked.target.unwrap().address(), Some("mine"));
+            let (_, attach) = peer.attached().await;
+            assert_eq!(attach.role, Role::Sender);
+            assert_eq!(attach.target.unwrap().address(), Some("mine"));
         }
-        let (back, delivery, answer) = peer.delivered().await;
-        assert_eq!(payload(&answer), b"4.2");
-        assert_eq!(answer.properties.correlation_id, Value::Ulong(7));
-        peer.settle(back, &delivery, DeliveryState::Accepted).await;
+        let (reply_link, delivery, response) = peer.delivered().await;
+        assert_eq!(payload(&response), b"4.2");
+        assert_eq!(response.properties.correlation_id, Value::Ulong(7));
+        peer.settle(reply_link, &delivery, DeliveryState::Accepted)
+            .await;
         assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     }
     drop(peer);
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// A requester that is gone costs its answer and nothing else: the request is not asked again.
+/// The request is settled and not repeated.
 #[tokio::test]
-async fn amqp_7_an_answer_that_nobody_takes_is_counted() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
+async fn undeliverable_reply_is_counted() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     let broker = Broker::start().await;
-    let world = World::start(fabric, &broker, vec![source(Pattern::Request)], vec![]);
+    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Request)], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
-    let mut question = message("price", "?");
-    question.properties.reply_to = Some("gone".into());
-    let id = peer.send(link, &question).await;
-    let (asked, _) = peer.asked().await;
+    let mut request = message("price", "?");
+    request.properties.reply_to = Some("gone".into());
+    let id = peer.send(link, &request).await;
+    let (reply_link, _) = peer.next_attach().await;
     let error = ErrorBody::new(Condition::NotFound, "no such queue");
-    peer.refuse(asked, error).await;
+    peer.refuse(reply_link, error).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
-    assert_eq!(world.metrics.reply_undeliverable.get(), 1);
+    assert_eq!(harness.metrics.reply_undeliverable.get(), 1);
     assert_eq!(probe.seen(), 1);
     drop(peer);
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// Questions of weida peers carry an address that the broker made, and the first answer wins.
+/// Requests carry a dynamic reply address, and only the first reply counts.
 #[tokio::test]
-async fn amqp_7_a_responder_at_the_broker_is_asked() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("out", 16);
+async fn responder_at_the_broker_replies_to_a_route() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("out", 16);
     let broker = Broker::start().await;
-    let world = World::start(fabric, &broker, vec![], vec![sink(Pattern::Reply)]);
+    let harness = Harness::start(route_table, &broker, vec![], vec![sink(Pattern::Reply)]);
     let mut peer = broker.accept().await;
-    let (answers, asked) = peer.attached().await;
-    assert!(asked.role == Role::Receiver && asked.source.unwrap().dynamic);
+    let (reply_link, attach) = peer.attached().await;
+    assert!(attach.role == Role::Receiver && attach.source.unwrap().dynamic);
     peer.attached().await;
     let until = Instant::now() + Duration::from_secs(10);
-    let asked = probe.request(envelope("price", "?"), until);
-    let (link, delivery, question) = peer.delivered().await;
-    let address = question.properties.reply_to.as_deref();
+    let pending = probe.request(envelope("price", "?"), until);
+    let (link, delivery, request) = peer.delivered().await;
+    let address = request.properties.reply_to.as_deref();
     assert_eq!(address, Some("made/for-answers"));
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
-    let mut answer = message("", "4.2");
-    answer.properties.correlation_id = question.properties.correlation_id;
+    let mut response = message("", "4.2");
+    response.properties.correlation_id = request.properties.correlation_id;
     for _ in 0..2 {
-        peer.send(answers, &answer).await;
+        peer.send(reply_link, &response).await;
     }
-    let Outcome::Reply(reply) = timeout(PATIENCE, asked).await.unwrap() else {
+    let Outcome::Reply(reply) = timeout(TIMEOUT, pending).await.unwrap() else {
         panic!("no reply");
     };
     assert_eq!(&*reply.payload, b"4.2");
-    let orphan = || world.metrics.reply_orphan.get() == 1;
-    assert!(weida_testkit::eventually(orphan, PATIENCE).await);
-    // Nobody reads there: known at once, and not after the whole wait.
-    let asked = probe.request(envelope("price", "?"), until);
+    let orphan = || harness.metrics.reply_orphan.get() == 1;
+    assert!(weida_testkit::eventually(orphan, TIMEOUT).await);
+    // Without a consumer the request fails immediately, not at its timeout.
+    let pending = probe.request(envelope("price", "?"), until);
     let (link, delivery, _) = peer.delivered().await;
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let absent = Outcome::Dropped(DropCause::NoSubscriber);
-    assert_eq!(timeout(PATIENCE, asked).await.unwrap(), absent);
+    assert_eq!(timeout(TIMEOUT, pending).await.unwrap(), absent);
     drop(peer);
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// Some brokers end the whole session over an address that is not there. Whoever makes one up takes nobody else's answer.
+/// Some brokers end the whole session if an address does not exist.
 #[tokio::test]
-async fn amqp_7_a_made_up_address_costs_only_its_own_answer() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
+async fn invalid_reply_address_affects_only_its_own_reply() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     let broker = Broker::start().await;
-    let world = World::start(fabric, &broker, vec![source(Pattern::Request)], vec![]);
+    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Request)], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
-    let mut question = message("price", "?");
-    question.properties.reply_to = Some("honest".into());
-    let honest = peer.send(link, &question).await;
-    let (back, _) = peer.attached().await;
+    let mut request = message("price", "?");
+    request.properties.reply_to = Some("honest".into());
+    let valid = peer.send(link, &request).await;
+    let (reply_link, _) = peer.attached().await;
     let (_, delivery, _) = peer.delivered().await;
-    question.properties.reply_to = Some("made-up".into());
-    let other = peer.send(link, &question).await;
-    let (_, attach) = peer.asked().await;
+    request.properties.reply_to = Some("made-up".into());
+    let other = peer.send(link, &request).await;
+    let (_, attach) = peer.next_attach().await;
     assert_eq!(attach.target.unwrap().address(), Some("made-up"));
-    // The route's link has the first one, and the honest requester the second.
-    peer.machine.leave_session(2);
+    // Channel 0 has the route's link, and channel 1 the valid reply link.
+    peer.machine.close_session(2);
     peer.flush().await;
     assert_eq!(peer.outcome(other).await, DeliveryState::Accepted);
-    assert_eq!(world.metrics.reply_undeliverable.get(), 1);
-    peer.settle(back, &delivery, DeliveryState::Accepted).await;
-    assert_eq!(peer.outcome(honest).await, DeliveryState::Accepted);
-    assert_eq!(world.metrics.reply_undeliverable.get(), 1);
+    assert_eq!(harness.metrics.reply_undeliverable.get(), 1);
+    peer.settle(reply_link, &delivery, DeliveryState::Accepted)
+        .await;
+    assert_eq!(peer.outcome(valid).await, DeliveryState::Accepted);
+    assert_eq!(harness.metrics.reply_undeliverable.get(), 1);
     assert_eq!(probe.seen(), 2);
     drop(peer);
-    world.stop().await;
+    harness.stop().await;
 }
 
-/// The scripted broker has 32 channels, and each address needs one. Neither those that were answered keep theirs, nor those whose link
-/// the broker never speaks of.
+/// The scripted broker has 32 channels, and each reply address needs one. Channels are reclaimed
+/// from idle links and from links whose `attach` gets no response.
 #[tokio::test]
-async fn amqp_7_more_requesters_than_channels_get_their_answers() {
+async fn more_requesters_than_channels_get_their_replies() {
     const REQUESTERS: usize = 40;
     for ignored in [0, REQUESTERS] {
-        let fabric = MemoryFabric::new();
-        let _probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
+        let route_table = MemoryRouteTable::new();
+        let _probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
         let broker = Broker::start().await;
         let mut config = source(Pattern::Request);
         config.table.credit = Count::new(64);
         config.route.timeout = Some(Duration::from_secs(2));
-        let world = World::start(fabric, &broker, vec![config], vec![]);
+        let harness = Harness::start(route_table, &broker, vec![config], vec![]);
         let mut peer = broker.accept().await;
         let (link, _) = peer.attached().await;
-        let mut ask = async |listens: bool, requesters: usize| {
-            let (mut unasked, mut settled, mut answered) = (0..requesters, 0, 0);
+        let mut send_requests = async |accepts_links: bool, requesters: usize| {
+            let (mut unsent, mut settled, mut replied) = (0..requesters, 0, 0);
             while settled < requesters {
                 while peer.machine.credit(link) > 0
-                    && let Some(nth) = unasked.next()
+                    && let Some(nth) = unsent.next()
                 {
-                    let mut question = message("price", "?");
-                    question.properties.reply_to = Some(format!("{listens}-{nth}").into());
-                    peer.send(link, &question).await;
+                    let mut request = message("price", "?");
+                    request.properties.reply_to = Some(format!("{accepts_links}-{nth}").into());
+                    peer.send(link, &request).await;
                 }
                 match peer.event().await {
-                    Event::Attached(back, attach) if listens => peer.accept(back, &attach).await,
-                    Event::Delivered(back, answer) => {
-                        peer.settle(back, &answer, DeliveryState::Accepted).await;
-                        answered += 1;
+                    Event::Attached(reply_link, attach) if accepts_links => {
+                        peer.accept(reply_link, &attach).await
+                    }
+                    Event::Delivered(reply_link, response) => {
+                        peer.settle(reply_link, &response, DeliveryState::Accepted)
+                            .await;
+                        replied += 1;
                     }
                     Event::Settled(..) => settled += 1,
                     _ => {}
                 }
             }
-            answered
+            replied
         };
-        assert_eq!(ask(false, ignored).await, 0);
-        assert_eq!(ask(true, REQUESTERS).await, REQUESTERS);
+        assert_eq!(send_requests(false, ignored).await, 0);
+        assert_eq!(send_requests(true, REQUESTERS).await, REQUESTERS);
         drop(peer);
-        world.stop().await;
+        harness.stop().await;
     }
 }
 
-const QUESTIONS: usize = 10;
+const REQUESTS: usize = 10;
 
-/// Asks as often as it may, with another address for each answer.
-async fn ask(peer: &mut Peer, link: LinkId, asked: &mut usize) {
-    while *asked < QUESTIONS && peer.machine.credit(link) > 0 {
-        let mut question = message("price", "?");
-        question.properties.reply_to = Some(format!("requester-{asked}").into());
-        peer.send(link, &question).await;
-        *asked += 1;
+/// Sends as many requests as the credit allows, each with its own reply address.
+async fn send_requests(peer: &mut Peer, link: LinkId, sent: &mut usize) {
+    while *sent < REQUESTS && peer.machine.credit(link) > 0 {
+        let mut request = message("price", "?");
+        request.properties.reply_to = Some(format!("requester-{sent}").into());
+        peer.send(link, &request).await;
+        *sent += 1;
     }
 }
 
-/// A request that may be lost is settled before its answer is there. Who asks and does not listen fills no memory with answers all the
-/// same: the next requests wait at the broker. [amqp 9]
+/// An at-most-once request is settled before its reply is sent. Undelivered replies are bounded
+/// anyway: further requests wait at the broker.
 #[tokio::test]
-async fn amqp_9_amqp_n23_answers_that_nobody_takes_hold_up_the_next_requests() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
+async fn undelivered_replies_apply_backpressure() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     let broker = Broker::start().await;
     let mut config = source(Pattern::Request);
     config.table.credit = Count::new(2);
     config.route.delivery = DeliveryClass::AtMostOnce;
-    let world = World::start(fabric, &broker, vec![config], vec![]);
+    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
-    let (mut asked, mut back) = (0, Vec::new());
-    // Each answer needs a link, and none is answered.
+    let (mut sent, mut reply_links) = (0, Vec::new());
+    // Each reply needs a link, and no `attach` gets a response.
     let fifth = async {
-        while back.len() < 5 {
-            ask(&mut peer, link, &mut asked).await;
+        while reply_links.len() < 5 {
+            send_requests(&mut peer, link, &mut sent).await;
             if let Event::Attached(link, attach) = peer.event().await {
-                back.push((link, attach));
+                reply_links.push((link, attach));
             }
         }
     };
     let fifth = timeout(Duration::from_millis(300), fifth).await;
     assert!(fifth.is_err(), "pending replies are not bounded");
     assert!((1..=4).contains(&probe.seen()), "{}", probe.seen());
-    // They listen after all.
-    let mut answered = 0;
-    while answered < QUESTIONS {
-        for (link, attach) in std::mem::take(&mut back) {
+    // Now the broker accepts the links.
+    let mut replied = 0;
+    while replied < REQUESTS {
+        for (link, attach) in std::mem::take(&mut reply_links) {
             peer.accept(link, &attach).await;
         }
-        ask(&mut peer, link, &mut asked).await;
+        send_requests(&mut peer, link, &mut sent).await;
         match peer.event().await {
-            Event::Attached(link, attach) => back.push((link, attach)),
+            Event::Attached(link, attach) => reply_links.push((link, attach)),
             Event::Delivered(link, delivery) => {
                 peer.settle(link, &delivery, DeliveryState::Accepted).await;
-                answered += 1;
+                replied += 1;
             }
             _ => {}
         }
     }
     assert_eq!(probe.seen(), 10);
-    assert_eq!(world.metrics.reply_undeliverable.get(), 0);
+    assert_eq!(harness.metrics.reply_undeliverable.get(), 0);
     drop(peer);
-    world.stop().await;
+    harness.stop().await;
 }
 
 #[tokio::test]
-async fn amqp_10_so_many_questions_wait_for_answers_and_no_more() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("out", 1);
+async fn pending_requests_are_limited() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("out", 1);
     let broker = Broker::start().await;
-    let world = World::start(fabric, &broker, vec![], vec![sink(Pattern::Reply)]);
+    let harness = Harness::start(route_table, &broker, vec![], vec![sink(Pattern::Reply)]);
     let mut peer = broker.accept().await;
     peer.attached().await;
     peer.attached().await;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let first = probe.request(envelope("price", "1"), until);
     let second = probe.request(envelope("price", "2"), until);
     let (link, delivery, _) = peer.delivered().await;
@@ -259,9 +264,9 @@ async fn amqp_10_so_many_questions_wait_for_answers_and_no_more() {
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let (link, delivery, _) = peer.delivered().await;
     peer.settle(link, &delivery, DeliveryState::Released).await;
-    for asked in [first, second] {
-        assert_eq!(asked.await, Outcome::Dropped(DropCause::NoSubscriber));
+    for pending in [first, second] {
+        assert_eq!(pending.await, Outcome::Dropped(DropCause::NoSubscriber));
     }
     drop(peer);
-    world.stop().await;
+    harness.stop().await;
 }

@@ -1,4 +1,4 @@
-//! A broker that opens and closes by itself, sends no heartbeats, and otherwise does what the test says.
+//! A scripted broker. It handles opening and closing itself, and sends no heartbeats.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,13 +10,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::world::PATIENCE;
+use crate::harness::TIMEOUT;
 
 const METHOD: u8 = 1;
 const HEADER: u8 = 2;
 pub(crate) const BODY: u8 = 3;
 
-/// Class and number.
+/// A class ID and a method ID.
 pub(crate) type Method = (u8, u8);
 const START: Method = (10, 10);
 const START_OK: Method = (10, 11);
@@ -39,7 +39,7 @@ pub(crate) const ACK: Method = (60, 80);
 pub(crate) const NACK: Method = (60, 120);
 pub(crate) const SELECT: Method = (85, 10);
 
-/// Hands over each connection on which a route begins to read or write. Refuses new
+/// Passes on each connection once a route starts to consume or publish on it. Rejects new
 /// connections while `is_full` is set.
 pub(crate) async fn serve(
     listener: TcpListener,
@@ -58,7 +58,7 @@ pub(crate) async fn serve(
                 prefetch: 0,
             };
             peer.stream.read_u64().await.ok()?;
-            peer.say(START, b"\0\x09\0\0\0\0\0\0\0\x05PLAIN\0\0\0\x05en_US")
+            peer.send_method(START, b"\0\x09\0\0\0\0\0\0\0\x05PLAIN\0\0\0\x05en_US")
                 .await;
             if is_full {
                 peer.until(&[TUNE_OK]).await?;
@@ -78,9 +78,9 @@ pub(crate) async fn serve(
     }
 }
 
-/// What the client says of a delivery.
+/// The client's acknowledgement of a delivery.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Settled {
+pub(crate) enum Settlement {
     Ack(u8),
     Requeue(u8),
     Reject(u8),
@@ -96,9 +96,9 @@ pub(crate) struct Message {
 /// One connection of the client.
 pub(crate) struct Peer {
     stream: TcpStream,
-    /// The one that was opened last.
+    /// The channel that was opened last.
     channel: u16,
-    /// The bounds that it chose where we state none.
+    /// The arguments of the client's `tune-ok`. The broker proposes no limits.
     pub(crate) tuned: Vec<u8>,
     pub(crate) prefetch: u16,
 }
@@ -106,7 +106,7 @@ pub(crate) struct Peer {
 impl Peer {
     async fn write(&mut self, kind: u8, channel: u16, payload: &[u8]) {
         let frame = [&[kind][..], &channel.to_be_bytes(), &long(payload), b"\xce"].concat();
-        // Some tests go on talking to a client that has left.
+        // Some tests write to a client that has disconnected.
         let _: std::io::Result<()> = self.stream.write_all(&frame).await;
     }
 
@@ -114,24 +114,24 @@ impl Peer {
         self.write(kind, self.channel, payload).await;
     }
 
-    pub(crate) async fn say(&mut self, (class, number): Method, fields: &[u8]) {
+    pub(crate) async fn send_method(&mut self, (class, number): Method, fields: &[u8]) {
         let channel = if class == START.0 { 0 } else { self.channel };
         self.write(METHOD, channel, &[&[0, class, 0, number], fields].concat())
             .await;
     }
 
-    /// Ends the connection or the channel.
-    pub(crate) async fn close(&mut self, what: Method, code: u16) {
-        self.close_with(what, code, "why").await;
+    /// Closes the connection or the channel.
+    pub(crate) async fn close(&mut self, method: Method, code: u16) {
+        self.close_with(method, code, "why").await;
     }
 
-    pub(crate) async fn close_with(&mut self, what: Method, code: u16, text: &str) {
+    pub(crate) async fn close_with(&mut self, method: Method, code: u16, text: &str) {
         let fields = [&code.to_be_bytes()[..], &short(text), &[0; 4]].concat();
-        self.say(what, &fields).await;
+        self.send_method(method, &fields).await;
     }
 
-    /// The next frame, answered where every broker would.
-    async fn hear(&mut self) -> Option<(u8, Vec<u8>)> {
+    /// Reads the next frame, and responds to the methods that every broker confirms.
+    async fn read_frame(&mut self) -> Option<(u8, Vec<u8>)> {
         let kind = self.stream.read_u8().await.ok()?;
         let channel = self.stream.read_u16().await.ok()?;
         let mut payload = vec![0; self.stream.read_u32().await.ok()? as usize];
@@ -140,40 +140,41 @@ impl Peer {
         if let (METHOD, [_, class, _, number, fields @ ..]) = (kind, &*payload) {
             let ok = (*class, number + 1);
             match (*class, *number) {
-                START_OK => self.say(TUNE, &[0; 8]).await,
+                START_OK => self.send_method(TUNE, &[0; 8]).await,
                 TUNE_OK => self.tuned = fields.to_vec(),
-                OPEN => self.say(ok, &[0]).await,
+                OPEN => self.send_method(ok, &[0]).await,
                 CHANNEL_OPEN => {
                     self.channel = channel;
-                    self.say(ok, &[0; 4]).await;
+                    self.send_method(ok, &[0; 4]).await;
                 }
                 QOS => {
                     self.prefetch = u16::from_be_bytes([fields[4], fields[5]]);
-                    self.say(ok, &[]).await;
+                    self.send_method(ok, &[]).await;
                 }
-                DECLARE => self.say(ok, b"\x09amq.gen-1\0\0\0\0\0\0\0\0").await,
-                CONSUME | CANCEL => self.say(ok, b"\x01c").await,
+                DECLARE => self.send_method(ok, b"\x09amq.gen-1\0\0\0\0\0\0\0\0").await,
+                CONSUME | CANCEL => self.send_method(ok, b"\x01c").await,
                 SELECT => self.write(METHOD, channel, &[0, ok.0, 0, ok.1]).await,
-                CLOSE | CHANNEL_CLOSE => self.say(ok, &[]).await,
+                CLOSE | CHANNEL_CLOSE => self.send_method(ok, &[]).await,
                 _ => {}
             }
         }
         Some((kind, payload))
     }
 
-    /// The next of these methods with its fields; `None` when the client is gone.
-    pub(crate) async fn until(&mut self, wanted: &[Method]) -> Option<(Method, Vec<u8>)> {
+    /// Returns the next of these methods with its arguments, or `None` if the client disconnects.
+    pub(crate) async fn until(&mut self, methods: &[Method]) -> Option<(Method, Vec<u8>)> {
         loop {
-            let (kind, payload) = self.hear().await?;
-            if kind == METHOD && wanted.contains(&(payload[1], payload[3])) {
+            let (kind, payload) = self.read_frame().await?;
+            if kind == METHOD && methods.contains(&(payload[1], payload[3])) {
                 return Some(((payload[1], payload[3]), payload[4..].to_vec()));
             }
         }
     }
 
-    /// Everything in front of a body of so many bytes; `headers` are the entries of its table.
-    pub(crate) async fn announce(&mut self, tag: u64, headers: &[u8], bytes: u64) {
-        self.say(
+    /// Sends `basic.deliver` and a content header for a body of `bytes`. `headers` are the encoded
+    /// table entries.
+    pub(crate) async fn send_content_header(&mut self, tag: u64, headers: &[u8], bytes: u64) {
+        self.send_method(
             DELIVER,
             &[&b"\x01c"[..], &tag.to_be_bytes(), b"\0\0\x01k"].concat(),
         )
@@ -188,44 +189,44 @@ impl Peer {
     }
 
     pub(crate) async fn deliver(&mut self, tag: u8, headers: &[u8]) {
-        self.announce(tag.into(), headers, 5).await;
+        self.send_content_header(tag.into(), headers, 5).await;
         self.frame(BODY, b"whole").await;
     }
 
-    pub(crate) async fn settled(&mut self) -> Settled {
-        let said = timeout(PATIENCE, self.until(&[ACK, NACK])).await.unwrap();
-        match said.expect("the connection is open") {
-            (ACK, fields) => Settled::Ack(fields[7]),
-            (_, fields) if fields[8] & 2 != 0 => Settled::Requeue(fields[7]),
-            (_, fields) => Settled::Reject(fields[7]),
+    pub(crate) async fn settled(&mut self) -> Settlement {
+        let received = timeout(TIMEOUT, self.until(&[ACK, NACK])).await.unwrap();
+        match received.expect("the connection is open") {
+            (ACK, fields) => Settlement::Ack(fields[7]),
+            (_, fields) if fields[8] & 2 != 0 => Settlement::Requeue(fields[7]),
+            (_, fields) => Settlement::Reject(fields[7]),
         }
     }
 
-    /// The properties of the next message as they are spelled, its id among them.
+    /// Returns the encoded properties of the next published message, including its ID.
     pub(crate) async fn published(&mut self) -> Vec<u8> {
         loop {
-            if let (HEADER, header) = timeout(PATIENCE, self.hear()).await.unwrap().unwrap() {
-                assert_eq!(self.hear().await.unwrap().0, BODY);
+            if let (HEADER, header) = timeout(TIMEOUT, self.read_frame()).await.unwrap().unwrap() {
+                assert_eq!(self.read_frame().await.unwrap().0, BODY);
                 return header;
             }
         }
     }
 
-    /// Waits for one of these methods, and returns which one came.
-    pub(crate) async fn expect(&mut self, wanted: &[Method]) -> Method {
-        let received = timeout(PATIENCE, self.until(wanted)).await.unwrap();
+    /// Waits for one of these methods, and returns the one that arrived.
+    pub(crate) async fn expect(&mut self, methods: &[Method]) -> Method {
+        let received = timeout(TIMEOUT, self.until(methods)).await.unwrap();
         received.expect("the connection is open").0
     }
 
     /// Returns the next message to exchange `events`, whose body must fit into one frame.
     pub(crate) async fn message(&mut self) -> Message {
-        let publish = timeout(PATIENCE, self.until(&[PUBLISH])).await.unwrap();
+        let publish = timeout(TIMEOUT, self.until(&[PUBLISH])).await.unwrap();
         let fields = publish.unwrap().1;
         let key = &fields[2 + short("events").len() + 1..fields.len() - 1];
         Message {
             routing_key: String::from_utf8(key.to_vec()).unwrap(),
-            header: self.hear().await.unwrap().1,
-            body: String::from_utf8(self.hear().await.unwrap().1).unwrap(),
+            header: self.read_frame().await.unwrap().1,
+            body: String::from_utf8(self.read_frame().await.unwrap().1).unwrap(),
         }
     }
 
@@ -236,14 +237,14 @@ impl Peer {
             .is_err()
     }
 
-    /// Sends a message back as unroutable.
-    pub(crate) async fn give_back(&mut self, message: &Message) {
+    /// Returns a message as unroutable.
+    pub(crate) async fn return_message(&mut self, message: &Message) {
         let names = [
             short("NO_ROUTE"),
             short("events"),
             short(&message.routing_key),
         ];
-        self.say(
+        self.send_method(
             RETURN,
             &[&312_u16.to_be_bytes()[..], &names.concat()].concat(),
         )
@@ -254,19 +255,19 @@ impl Peer {
 
     /// Nacks all messages of the channel up to this one.
     pub(crate) async fn nack(&mut self, nth: u64) {
-        self.say(NACK, &[&nth.to_be_bytes()[..], &[1]].concat())
+        self.send_method(NACK, &[&nth.to_be_bytes()[..], &[1]].concat())
             .await;
     }
 
-    /// Answers one message of the channel with `ACK` or `NACK`.
-    pub(crate) async fn answer(&mut self, method: Method, nth: u64) {
-        self.say(method, &[&nth.to_be_bytes()[..], &[0]].concat())
+    /// Responds to one message of the channel with `ACK` or `NACK`.
+    pub(crate) async fn respond(&mut self, method: Method, nth: u64) {
+        self.send_method(method, &[&nth.to_be_bytes()[..], &[0]].concat())
             .await;
     }
 
     /// Delivers a message that expires after a millisecond.
     pub(crate) async fn deliver_expiring(&mut self, tag: u64) {
-        self.say(
+        self.send_method(
             DELIVER,
             &[&b"\x01c"[..], &tag.to_be_bytes(), b"\0\0\x01k"].concat(),
         )
@@ -275,9 +276,9 @@ impl Peer {
         self.frame(HEADER, &header.concat()).await;
     }
 
-    /// All messages of the channel up to this one.
+    /// Confirms all messages of the channel up to this one.
     pub(crate) async fn confirm(&mut self, nth: u64) {
-        self.say(ACK, &[&nth.to_be_bytes()[..], &[1]].concat())
+        self.send_method(ACK, &[&nth.to_be_bytes()[..], &[1]].concat())
             .await;
     }
 }
@@ -286,7 +287,7 @@ fn short(text: &str) -> Vec<u8> {
     [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }
 
-/// With their length in front.
+/// Encodes `bytes` with a four-byte length prefix.
 pub(crate) fn long(bytes: &[u8]) -> Vec<u8> {
     [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat()
 }

@@ -1,12 +1,13 @@
-//! The client of 0-9-1 brokers with brokers made of bytes, which do what no real one can be asked to, and weida in memory.
+//! Tests of the AMQP 0-9-1 client with byte-level scripted brokers, for behaviour that a real
+//! broker cannot be made to show.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
 mod broker;
 mod failures;
+mod harness;
 #[path = "../support/reload.rs"]
 mod reload;
 mod sink;
 mod source;
-mod world;

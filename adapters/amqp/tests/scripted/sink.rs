@@ -8,11 +8,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weida_bridge::config::Size;
 use weida_bridge::status::BrokerState;
-use weida_bridge::{AckAction, DropCause, Envelope, MemoryFabric, SourceHandle};
+use weida_bridge::{AckAction, DropCause, Envelope, MemoryRouteTable, SourceHandle};
 use weida_testkit::eventually;
 
 use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED};
-use crate::world::{A_WHILE, PATIENCE, World, message};
+use crate::harness::{Harness, QUIET_PERIOD, TIMEOUT, message};
 
 pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<Item = Envelope>) {
     for (tag, envelope) in (0..).zip(envelopes) {
@@ -25,7 +25,7 @@ pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<I
 pub(crate) async fn expect_acknowledged(source: &mut SourceHandle) {
     let mut acks = Vec::new();
     while source.outstanding() > 0 {
-        timeout(PATIENCE, source.acks(&mut acks)).await.unwrap();
+        timeout(TIMEOUT, source.acks(&mut acks)).await.unwrap();
     }
     let is_acknowledged = acks.iter().all(|ack| ack.action == AckAction::Acknowledge);
     assert!(is_acknowledged, "{acks:?}");
@@ -35,28 +35,28 @@ fn numbers(count: usize) -> impl Iterator<Item = Envelope> {
     (0..count).map(|number| message("a", &number.to_string()))
 }
 
-fn dead_letters(world: &World) -> Vec<(String, DropCause)> {
-    let letters = world.fabric.buried().into_iter();
-    let text = |letter: Envelope| String::from_utf8(letter.payload.to_vec()).unwrap();
-    letters
-        .map(|(letter, cause)| (text(letter), cause))
+fn dead_letters(harness: &Harness) -> Vec<(String, DropCause)> {
+    let stored = harness.route_table.dead_letters().into_iter();
+    let text = |envelope: Envelope| String::from_utf8(envelope.payload.to_vec()).unwrap();
+    stored
+        .map(|(envelope, cause)| (text(envelope), cause))
         .collect()
 }
 
-/// Acts like RabbitMQ until the route has finished: closes the channel over each message for which
-/// `refuse` returns an error, and confirms the others when the client pauses. Returns the bodies
-/// that it accepted, including copies, and the number of channels that it closed.
+/// Acts like RabbitMQ until the route has finished: closes the channel for each message for which
+/// `reject` returns an error, and confirms the others when the client pauses. Returns the bodies
+/// that it accepted, including duplicates, and the number of channels that it closed.
 async fn serve(
     peer: &mut Peer,
     source: &mut SourceHandle,
-    refuse: impl Fn(&Message) -> Option<(u16, String)>,
+    reject: impl Fn(&Message) -> Option<(u16, String)>,
 ) -> (Vec<String>, usize) {
     let (mut accepted, mut closed) = (Vec::new(), 0);
     let broker = async {
         let mut nth = 0;
         loop {
             let message = peer.message().await;
-            if let Some((code, text)) = refuse(&message) {
+            if let Some((code, text)) = reject(&message) {
                 peer.close_with(CHANNEL_CLOSE, code, &text).await;
                 (nth, closed) = (0, closed + 1);
                 peer.expect(&[SELECT]).await;
@@ -76,22 +76,22 @@ async fn serve(
     (accepted, closed)
 }
 
-/// Sends 100 messages with the routing key `key(number)`, of which `refuse` refuses every tenth.
-/// Checks what becomes of them, and returns the number of closed channels.
-async fn refuse_every_tenth(
+/// Sends 100 messages with the routing key `key(number)`, of which `reject` rejects every tenth.
+/// Checks their outcomes, and returns the number of closed channels.
+async fn reject_every_tenth(
     key: fn(usize) -> String,
-    refuse: fn(&Message) -> (u16, String),
+    reject: fn(&Message) -> (u16, String),
     cause: DropCause,
 ) -> usize {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     let body = |number: usize| format!("{number:02}{}", if number % 10 == 5 { "!" } else { "" });
     push_all(
         &mut source,
         (0..100).map(|number| message(&key(number), &body(number))),
     );
-    let refuse = |message: &Message| message.body.ends_with('!').then(|| refuse(message));
-    let (accepted, closed) = serve(&mut peer, &mut source, refuse).await;
+    let reject = |message: &Message| message.body.ends_with('!').then(|| reject(message));
+    let (accepted, closed) = serve(&mut peer, &mut source, reject).await;
 
     let (bad, good): (Vec<_>, Vec<_>) = (0..100).map(body).partition(|body| body.ends_with('!'));
     let copies = accepted.len() - good.len();
@@ -101,9 +101,9 @@ async fn refuse_every_tenth(
     );
     assert_eq!(accepted[copies..], good);
     let expected: Vec<_> = bad.into_iter().map(|body| (body, cause)).collect();
-    assert_eq!(dead_letters(&world), expected);
-    assert_eq!(world.fabric.counters("r").indeterminate, 0);
-    world.end(peer).await;
+    assert_eq!(dead_letters(&harness), expected);
+    assert_eq!(harness.route_table.counters("r").indeterminate, 0);
+    harness.shutdown(peer).await;
     closed
 }
 
@@ -117,7 +117,7 @@ fn deny_topic(message: &Message) -> (u16, String) {
 #[tokio::test]
 async fn denied_routing_key_is_dead_lettered_without_asking_every_time() {
     let key = |number| if number % 10 == 5 { "no" } else { "ok" }.to_owned();
-    let closed = refuse_every_tenth(key, deny_topic, DropCause::NotAuthorized).await;
+    let closed = reject_every_tenth(key, deny_topic, DropCause::NotAuthorized).await;
     assert!(closed < 10, "{closed}");
 }
 
@@ -125,39 +125,39 @@ async fn denied_routing_key_is_dead_lettered_without_asking_every_time() {
 async fn many_denied_routing_keys_hold_up_no_other_message() {
     let key = |number| format!("key.{number}");
     assert_eq!(
-        refuse_every_tenth(key, deny_topic, DropCause::NotAuthorized).await,
+        reject_every_tenth(key, deny_topic, DropCause::NotAuthorized).await,
         10
     );
 }
 
 #[tokio::test]
 async fn message_that_is_too_large_for_the_broker_is_found_by_its_size() {
-    let refuse = |_: &Message| {
+    let reject = |_: &Message| {
         (
             406,
             "message size 3 is larger than configured max size 2".to_owned(),
         )
     };
     assert_eq!(
-        refuse_every_tenth(|_| "a".to_owned(), refuse, DropCause::TooLarge).await,
+        reject_every_tenth(|_| "a".to_owned(), reject, DropCause::TooLarge).await,
         10
     );
 }
 
 #[tokio::test]
 async fn message_that_the_error_does_not_identify_is_found_by_sending_it_alone() {
-    let refuse = |_: &Message| (406, "PRECONDITION_FAILED".to_owned());
+    let reject = |_: &Message| (406, "PRECONDITION_FAILED".to_owned());
     let cause = DropCause::RefusedByDestination;
     assert_eq!(
-        refuse_every_tenth(|_| "a".to_owned(), refuse, cause).await,
+        reject_every_tenth(|_| "a".to_owned(), reject, cause).await,
         11
     );
 }
 
 #[tokio::test]
 async fn missing_or_forbidden_exchange_is_waited_for() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     push_all(&mut source, numbers(3));
     for (code, text) in [
         (404, "no exchange 'events'"),
@@ -165,88 +165,88 @@ async fn missing_or_forbidden_exchange_is_waited_for() {
     ] {
         assert_eq!(peer.message().await.body, "0");
         peer.close_with(CHANNEL_CLOSE, code, text).await;
-        world.expect_reason(text).await;
+        harness.expect_reason(text).await;
         peer.expect(&[SELECT]).await;
     }
     assert_eq!(
         serve(&mut peer, &mut source, |_| None).await.0,
         ["0", "1", "2"]
     );
-    assert_eq!(dead_letters(&world), []);
-    world.end(peer).await;
+    assert_eq!(dead_letters(&harness), []);
+    harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn nacked_messages_wait_and_keep_their_order() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     push_all(&mut source, numbers(3));
     for _ in 0..3 {
         peer.message().await;
     }
     peer.nack(3).await;
-    world.expect_reason("basic.nack").await;
-    // More refusals than a message has attempts.
-    let refusals = 4..24;
-    for nth in refusals.clone() {
+    harness.expect_reason("basic.nack").await;
+    // More nacks than a message has attempts.
+    let nacks = 4..24;
+    for nth in nacks.clone() {
         assert_eq!(peer.message().await.body, "0");
         peer.nack(nth).await;
     }
-    for (nth, body) in (refusals.end..).zip(["0", "1", "2"]) {
+    for (nth, body) in (nacks.end..).zip(["0", "1", "2"]) {
         assert_eq!(peer.message().await.body, body);
         peer.confirm(nth).await;
     }
     expect_acknowledged(&mut source).await;
-    assert_eq!(dead_letters(&world), []);
-    world.end(peer).await;
+    assert_eq!(dead_letters(&harness), []);
+    harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn returned_message_waits_for_a_binding() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     push_all(&mut source, numbers(1));
     let first = peer.message().await;
-    peer.give_back(&first).await;
+    peer.return_message(&first).await;
     peer.confirm(1).await;
-    world
+    harness
         .expect_reason("exchange \"events\" has no queue for routing key \"a\"")
         .await;
     assert_eq!(peer.message().await.body, "0");
     peer.confirm(2).await;
     expect_acknowledged(&mut source).await;
-    world.end(peer).await;
+    harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn blocked_connection_gets_no_second_copy() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     push_all(&mut source, [message("a", "first")]);
     peer.message().await;
-    peer.say(BLOCKED, b"\x0dlow on memory").await;
-    world
+    peer.send_method(BLOCKED, b"\x0dlow on memory").await;
+    harness
         .expect_reason("broker \"b\" has blocked publishing: low on memory")
         .await;
     push_all(&mut source, [message("a", "second")]);
-    assert!(timeout(A_WHILE, peer.message()).await.is_err());
-    peer.say(UNBLOCKED, &[]).await;
+    assert!(timeout(QUIET_PERIOD, peer.message()).await.is_err());
+    peer.send_method(UNBLOCKED, &[]).await;
     assert_eq!(peer.message().await.body, "second");
     peer.confirm(2).await;
     expect_acknowledged(&mut source).await;
-    world.end(peer).await;
+    harness.shutdown(peer).await;
 }
 
 /// The frame would close the connection, which other routes share.
 #[tokio::test]
 async fn headers_larger_than_a_frame_are_dead_lettered() {
-    let (mut world, mut source) =
-        World::with_sink(|broker| broker.amqp.frame_max = Size::new(8192)).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) =
+        Harness::with_sink(|broker| broker.amqp.frame_max = Size::new(8192)).await;
+    let mut peer = harness.peer().await;
     let with_header = |body, size| {
         let mut envelope = message("a", body);
-        envelope.meta.push("message-id", "1").unwrap();
-        envelope.meta.push("h", "x".repeat(size)).unwrap();
+        envelope.headers.push("message-id", "1").unwrap();
+        envelope.headers.push("h", "x".repeat(size)).unwrap();
         envelope
     };
     // The frame has 36 other bytes.
@@ -259,10 +259,10 @@ async fn headers_larger_than_a_frame_are_dead_lettered() {
     );
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["fits"]);
     assert_eq!(
-        dead_letters(&world),
-        [("large".to_owned(), DropCause::MetaTooLarge)]
+        dead_letters(&harness),
+        [("large".to_owned(), DropCause::HeadersTooLarge)]
     );
-    world.end(peer).await;
+    harness.shutdown(peer).await;
 }
 
 async fn expect_bodies(peer: &mut Peer, bodies: &[&str]) {
@@ -271,28 +271,32 @@ async fn expect_bodies(peer: &mut Peer, bodies: &[&str]) {
     }
 }
 
-async fn block(world: &World, peer: &mut Peer) {
-    peer.say(BLOCKED, b"\x0dlow on memory").await;
-    world.expect_reason("has blocked publishing").await;
+async fn block(harness: &Harness, peer: &mut Peer) {
+    peer.send_method(BLOCKED, b"\x0dlow on memory").await;
+    harness.expect_reason("has blocked publishing").await;
 }
 
 #[tokio::test]
 async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
     push_all(&mut source, numbers(3));
     for bodies in [&["0", "1", "2"][..], &["0", "1", "2"], &["0"], &["0"]] {
-        expect_bodies(&mut world.peer().await, bodies).await;
+        expect_bodies(&mut harness.peer().await, bodies).await;
     }
-    let mut peer = world.peer().await;
+    let mut peer = harness.peer().await;
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["1", "2"]);
     let poison = ("0".to_owned(), DropCause::AttemptsExhausted);
-    assert_eq!(dead_letters(&world), [poison]);
-    world.end(peer).await;
+    assert_eq!(dead_letters(&harness), [poison]);
+    harness.shutdown(peer).await;
 }
 
 /// Ends the connection over `poison` once `slow` is in flight on any connection, and confirms
 /// `slow` only after a message has been dead-lettered.
-async fn serve_poison(mut peer: Peer, slow_in_flight: Arc<AtomicBool>, fabric: MemoryFabric) {
+async fn serve_poison(
+    mut peer: Peer,
+    slow_in_flight: Arc<AtomicBool>,
+    route_table: MemoryRouteTable,
+) {
     let (mut has_poison, mut has_slow) = (false, false);
     while !(has_poison && slow_in_flight.load(Ordering::SeqCst)) {
         if !peer.is_idle().await {
@@ -300,7 +304,7 @@ async fn serve_poison(mut peer: Peer, slow_in_flight: Arc<AtomicBool>, fabric: M
             has_poison |= is_poison;
             has_slow |= !is_poison;
             slow_in_flight.fetch_or(has_slow, Ordering::SeqCst);
-        } else if has_slow && fabric.counters("r").dead_lettered.total() > 0 {
+        } else if has_slow && route_table.counters("r").dead_lettered.total() > 0 {
             peer.confirm(1).await;
             peer.until(&[]).await;
             return;
@@ -311,133 +315,136 @@ async fn serve_poison(mut peer: Peer, slow_in_flight: Arc<AtomicBool>, fabric: M
 
 #[tokio::test]
 async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
-    let (mut world, [mut source, mut other]) = World::with_two_sinks().await;
+    let (mut harness, [mut source, mut other]) = Harness::with_two_sinks().await;
     push_all(&mut source, [message("a", "poison")]);
     push_all(&mut other, [message("b", "slow")]);
     let (slow_in_flight, mut peers) = (Arc::default(), JoinSet::new());
     let broker = async {
         loop {
-            let (peer, fabric) = (world.peer().await, world.fabric.clone());
-            peers.spawn(serve_poison(peer, Arc::clone(&slow_in_flight), fabric));
+            let (peer, route_table) = (harness.peer().await, harness.route_table.clone());
+            peers.spawn(serve_poison(peer, Arc::clone(&slow_in_flight), route_table));
         }
     };
     tokio::select! {
         () = broker => {}
         () = expect_acknowledged(&mut other) => {}
     }
-    assert_eq!(world.fabric.counters("other").delivered, 1);
+    assert_eq!(harness.route_table.counters("other").delivered, 1);
     let poison = ("poison".to_owned(), DropCause::AttemptsExhausted);
-    assert_eq!(dead_letters(&world), [poison]);
+    assert_eq!(dead_letters(&harness), [poison]);
 }
 
 #[tokio::test]
 async fn route_returns_to_the_shared_connection_if_the_broker_allows_no_other() {
-    let (mut world, [mut source, _other]) = World::with_two_sinks().await;
+    let (mut harness, [mut source, _other]) = Harness::with_two_sinks().await;
     push_all(&mut source, numbers(1));
-    expect_bodies(&mut world.peer().await, &["0"]).await;
-    expect_bodies(&mut world.peer().await, &["0"]).await;
+    expect_bodies(&mut harness.peer().await, &["0"]).await;
+    expect_bodies(&mut harness.peer().await, &["0"]).await;
     // The two connections open in any order. The route's own is the one that gets the message.
-    let (mut shared, mut own) = (world.peer().await, world.peer().await);
+    let (mut shared, mut own) = (harness.peer().await, harness.peer().await);
     let find_own = async {
         while own.is_idle().await {
             std::mem::swap(&mut shared, &mut own);
         }
     };
-    timeout(PATIENCE, find_own).await.unwrap();
+    timeout(TIMEOUT, find_own).await.unwrap();
     expect_bodies(&mut own, &["0"]).await;
-    world.is_full.store(true, Ordering::SeqCst);
+    harness.is_full.store(true, Ordering::SeqCst);
     drop(own);
     assert_eq!(serve(&mut shared, &mut source, |_| None).await.0, ["0"]);
-    assert_eq!(world.metrics.status.snapshot().state, BrokerState::Running);
-    world.end(shared).await;
+    assert_eq!(
+        harness.metrics.status.snapshot().state,
+        BrokerState::Running
+    );
+    harness.shutdown(shared).await;
 }
 
 /// A proxy or an operator may close a blocked connection.
 #[tokio::test]
-async fn connection_losses_during_an_alarm_make_no_poison_message() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
+async fn disconnects_during_an_alarm_do_not_make_messages_poison() {
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
     push_all(&mut source, numbers(2));
     for _ in 0..4 {
-        let mut peer = world.peer().await;
+        let mut peer = harness.peer().await;
         expect_bodies(&mut peer, &["0"]).await;
-        block(&world, &mut peer).await;
+        block(&harness, &mut peer).await;
     }
-    let mut peer = world.peer().await;
+    let mut peer = harness.peer().await;
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["0", "1"]);
-    assert_eq!(dead_letters(&world), []);
-    world.end(peer).await;
+    assert_eq!(dead_letters(&harness), []);
+    harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn reload_during_an_alarm_resends_only_the_unconfirmed_and_keeps_the_order() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut old = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut old = harness.peer().await;
     push_all(&mut source, numbers(3));
     expect_bodies(&mut old, &["0", "1", "2"]).await;
-    block(&world, &mut old).await;
+    block(&harness, &mut old).await;
     push_all(&mut source, [message("a", "3")]);
-    let fabric = world.fabric.clone();
+    let route_table = harness.route_table.clone();
     let confirm_one = async move {
         old.confirm(1).await;
-        assert!(eventually(|| fabric.counters("r").delivered == 1, PATIENCE).await);
+        assert!(eventually(|| route_table.counters("r").delivered == 1, TIMEOUT).await);
     };
-    let mut world = world.reload_sink(confirm_one).await;
-    let mut peer = world.peer().await;
+    let mut harness = harness.reload_sink(confirm_one).await;
+    let mut peer = harness.peer().await;
     let (accepted, _) = serve(&mut peer, &mut source, |_| None).await;
     assert_eq!(accepted, ["1", "2", "3"]);
-    world.end(peer).await;
+    harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn full_queue_holds_up_no_other_routing_key() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     let full = (0..300).map(|_| message("full", "x"));
     push_all(&mut source, full.chain([message("free", "x")]));
     let mut nth = 1;
     while peer.message().await.routing_key == "full" {
         assert!(nth < 300, "the other key is not sent");
-        peer.answer(NACK, nth).await;
+        peer.respond(NACK, nth).await;
         nth += 1;
     }
-    peer.answer(ACK, nth).await;
-    assert!(eventually(|| world.fabric.counters("r").delivered == 1, PATIENCE).await);
-    assert_eq!(dead_letters(&world), []);
+    peer.respond(ACK, nth).await;
+    assert!(eventually(|| harness.route_table.counters("r").delivered == 1, TIMEOUT).await);
+    assert_eq!(dead_letters(&harness), []);
 }
 
 /// A headers exchange can route one message and return another with the same routing key.
 #[tokio::test]
 async fn returned_message_is_not_lost_to_another_with_the_same_id() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     let with_id = |mut envelope: Envelope| {
-        envelope.meta.push("message-id", "1").unwrap();
+        envelope.headers.push("message-id", "1").unwrap();
         envelope
     };
     push_all(&mut source, numbers(2).map(with_id));
     peer.message().await;
     let second = peer.message().await;
-    peer.give_back(&second).await;
-    peer.answer(ACK, 1).await;
-    // The sink cannot tell which one came back.
-    world.expect_reason("basic.return").await;
-    peer.answer(ACK, 2).await;
+    peer.return_message(&second).await;
+    peer.respond(ACK, 1).await;
+    // The sink cannot determine which one was returned.
+    harness.expect_reason("basic.return").await;
+    peer.respond(ACK, 2).await;
     for (nth, body) in [(3, "0"), (4, "1")] {
         expect_bodies(&mut peer, &[body]).await;
-        peer.answer(ACK, nth).await;
+        peer.respond(ACK, nth).await;
     }
     expect_acknowledged(&mut source).await;
-    world.end(peer).await;
+    harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn routing_key_above_255_bytes_is_dead_lettered_and_not_truncated() {
-    let (mut world, mut source) = World::with_sink(|_| {}).await;
-    let mut peer = world.peer().await;
+    let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
+    let mut peer = harness.peer().await;
     let sized = |size: usize| message(&"k".repeat(size), &size.to_string());
     push_all(&mut source, [256, 255].map(sized));
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["255"]);
     let too_long = ("256".to_owned(), DropCause::NameTooLong);
-    assert_eq!(dead_letters(&world), [too_long]);
-    world.end(peer).await;
+    assert_eq!(dead_letters(&harness), [too_long]);
+    harness.shutdown(peer).await;
 }

@@ -1,27 +1,30 @@
-//! The table of bad input, row by row: what it ends, and what goes on. [amqp 17]
+//! Tests of which protocol errors end a link, a session or the connection.
 
 use weida_amqp::amqp10::codec::{Attach, Begin, Condition, Detach, Open, Performative, Role};
-use weida_amqp::amqp10::state::{Event, Violation};
+use weida_amqp::amqp10::state::{Event, ProtocolViolation};
 
-use crate::kit::{Client, delivered};
+use crate::harness::{Client, delivered};
 
-/// What ends the session over something said on it.
-fn ended(client: &mut Client, said: Performative) -> Condition {
-    client.say(0, said).unwrap();
-    let heard = client.heard();
-    let end = heard
+/// Sends a performative, and returns the condition with which the session ends.
+fn session_error(client: &mut Client, performative: Performative) -> Condition {
+    client.send(0, performative).unwrap();
+    let frames = client.received();
+    let end = frames
         .iter()
         .find_map(|(performative, _)| match performative {
             Performative::End(end) => end.error.clone(),
             _ => None,
         });
-    let error = end.unwrap_or_else(|| panic!("{heard:?}"));
-    let all = Condition::ALL.iter();
-    *all.clone().find(|it| error.is(**it)).unwrap()
+    let error = end.unwrap_or_else(|| panic!("{frames:?}"));
+    let conditions = Condition::ALL.iter();
+    *conditions
+        .clone()
+        .find(|condition| error.is(**condition))
+        .unwrap()
 }
 
 #[tokio::test]
-async fn amqp_17_errors_of_a_session_end_it_and_no_other() {
+async fn session_error_ends_only_that_session() {
     let transfer = |handle| {
         Performative::Transfer(weida_amqp::amqp10::codec::Transfer {
             handle,
@@ -34,7 +37,7 @@ async fn amqp_17_errors_of_a_session_end_it_and_no_other() {
         error: None,
     });
     let attach = Performative::Attach(Box::new(Attach::new("other", 0, Role::Sender)));
-    for (said, expected) in [
+    for (performative, expected) in [
         (transfer(9), Condition::UnattachedHandle),
         (detach, Condition::UnattachedHandle),
         (attach, Condition::HandleInUse),
@@ -42,12 +45,12 @@ async fn amqp_17_errors_of_a_session_end_it_and_no_other() {
         let mut client = Client::open();
         client.sender(0, 5);
         client.begin(1);
-        client.heard();
-        assert_eq!(ended(&mut client, said), expected);
-        // What was on its way is passed over, and the neighbour is there.
+        client.received();
+        assert_eq!(session_error(&mut client, performative), expected);
+        // Frames in flight are discarded, and the channel can be reused.
         assert!(client.transfer(0, 0, false, b"x").is_empty());
         let end = Performative::End(Default::default());
-        client.say(0, end).unwrap();
+        client.send(0, end).unwrap();
         client.begin(0);
         client.sender(0, 1);
         delivered(client.transfer(0, 0, false, b"x"));
@@ -55,7 +58,7 @@ async fn amqp_17_errors_of_a_session_end_it_and_no_other() {
 }
 
 #[tokio::test]
-async fn amqp_17_delivery_numbers_have_no_gaps() {
+async fn delivery_ids_must_be_consecutive() {
     let mut client = Client::open();
     client.sender(0, 5);
     delivered(client.transfer(0, 7, false, b"x"));
@@ -64,7 +67,7 @@ async fn amqp_17_delivery_numbers_have_no_gaps() {
 }
 
 #[tokio::test]
-async fn amqp_17_errors_of_a_connection_end_it_with_a_reason() {
+async fn connection_error_closes_with_a_condition() {
     let begin = |remote_channel| {
         Performative::Begin(Begin {
             remote_channel,
@@ -75,7 +78,7 @@ async fn amqp_17_errors_of_a_connection_end_it_with_a_reason() {
         })
     };
     let high = Performative::Attach(Box::new(Attach::new("l", 64, Role::Sender)));
-    for (channel, said, expected) in [
+    for (channel, performative, expected) in [
         (32, begin(None), Condition::FramingError),
         (0, begin(None), Condition::NotAllowed),
         (0, high, Condition::FramingError),
@@ -91,45 +94,45 @@ async fn amqp_17_errors_of_a_connection_end_it_with_a_reason() {
         ),
     ] {
         let mut client = Client::open();
-        let violation: Violation = client.say(channel, said).unwrap_err();
+        let violation: ProtocolViolation = client.send(channel, performative).unwrap_err();
         assert_eq!(violation.condition, expected);
-        let heard = client.heard();
-        let Some((Performative::Close(close), _)) = heard.last() else {
-            panic!("{heard:?}");
+        let frames = client.received();
+        let Some((Performative::Close(close), _)) = frames.last() else {
+            panic!("{frames:?}");
         };
         assert!(close.error.as_ref().unwrap().is(expected));
-        assert!(client.machine.is_over());
+        assert!(client.machine.is_closed());
         assert!(client.bytes(b"anything").unwrap().is_empty());
     }
 }
 
-/// What cannot be lived with is refused at once, and said on an open connection. [amqp 10]
+/// The error is sent after the listener's own `open`.
 #[tokio::test]
-async fn amqp_10_an_open_beyond_measure_is_refused() {
+async fn open_with_invalid_limits_is_rejected() {
     let small = Open {
         max_frame_size: 511,
         ..Open::new("c")
     };
-    let hasty = Open {
+    let short_idle = Open {
         idle_timeout_millis: Some(99),
         ..Open::new("c")
     };
-    for open in [Open::new(&"c".repeat(1025)), small, hasty] {
-        let mut client = Client::new(crate::kit::terms());
-        let header = weida_amqp::amqp10::codec::Header::Amqp;
+    for open in [Open::new(&"c".repeat(1025)), small, short_idle] {
+        let mut client = Client::new(crate::harness::default_limits());
+        let header = weida_amqp::amqp10::codec::ProtocolHeader::Amqp;
         client.bytes(header.as_bytes()).unwrap();
-        let violation = client.say(0, Performative::Open(open)).unwrap_err();
+        let violation = client.send(0, Performative::Open(open)).unwrap_err();
         assert_eq!(violation.condition, Condition::InvalidField);
-        let heard = client.heard();
-        let [(Performative::Open(_), _), (Performative::Close(close), _)] = &*heard else {
-            panic!("{heard:?}");
+        let frames = client.received();
+        let [(Performative::Open(_), _), (Performative::Close(close), _)] = &*frames else {
+            panic!("{frames:?}");
         };
         assert!(close.error.is_some());
     }
 }
 
 #[tokio::test]
-async fn amqp_17_bytes_that_are_no_frame_end_the_connection() {
+async fn invalid_frame_closes_the_connection() {
     for (bytes, expected) in [
         (&b"\0\0\0\x07\x02\0\0\0"[..], Condition::FramingError),
         (b"\0\0\0\x08\x01\0\0\0", Condition::FramingError),
@@ -146,12 +149,11 @@ async fn amqp_17_bytes_that_are_no_frame_end_the_connection() {
     }
 }
 
-/// Messages that never end are bounded over all links together. [amqp 17]
 #[tokio::test]
-async fn amqp_17_more_for_ever_is_bounded() {
-    let mut client = Client::open_with(weida_amqp::amqp10::state::Terms {
+async fn incomplete_messages_are_bounded_across_links() {
+    let mut client = Client::open_with(weida_amqp::amqp10::state::ConnectionLimits {
         max_partial_bytes: 1500,
-        ..crate::kit::terms()
+        ..crate::harness::default_limits()
     });
     client.sender(0, 5);
     client.sender(1, 5);
@@ -166,7 +168,7 @@ async fn amqp_17_more_for_ever_is_bounded() {
 }
 
 #[tokio::test]
-async fn amqp_17_tags_have_32_bytes_and_are_there() {
+async fn delivery_tag_is_required_and_at_most_32_bytes() {
     let tagged = |bytes: Option<usize>| {
         let mut client = Client::open();
         client.sender(0, 5);
@@ -175,7 +177,7 @@ async fn amqp_17_tags_have_32_bytes_and_are_there() {
             delivery_tag: bytes.map(|bytes| vec![0; bytes].into()),
             ..Default::default()
         };
-        client.say_with(0, Performative::Transfer(transfer), b"x")
+        client.send_with(0, Performative::Transfer(transfer), b"x")
     };
     delivered(tagged(Some(32)).unwrap());
     assert_eq!(

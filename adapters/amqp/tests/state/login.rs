@@ -1,17 +1,17 @@
-//! Headers and the login. [amqp 11] [amqp 17]
+//! Tests of protocol headers and SASL.
 
 use bytes::{Bytes, BytesMut};
 use weida_amqp::amqp10::codec::{
-    Decoded, FrameKind, Header, Open, Performative, SaslCode, SaslFrame, decode_frame,
+    Decoded, FrameKind, Open, Performative, ProtocolHeader, SaslCode, SaslFrame, decode_frame,
 };
-use weida_amqp::amqp10::state::{Event, Terms};
+use weida_amqp::amqp10::state::{ConnectionLimits, Event};
 
-use crate::kit::Client;
+use crate::harness::Client;
 
-fn guarded() -> Terms {
-    Terms {
+fn sasl_limits() -> ConnectionLimits {
+    ConnectionLimits {
         mechanisms: vec!["PLAIN".into()],
-        ..Terms::default()
+        ..ConnectionLimits::default()
     }
 }
 
@@ -29,7 +29,7 @@ fn init(mechanism: &str) -> BytesMut {
 
 fn outcome(client: &mut Client) -> Option<SaslCode> {
     let mut out = std::mem::take(client.machine.output());
-    assert!(out.starts_with(Header::Sasl.as_bytes()));
+    assert!(out.starts_with(ProtocolHeader::Sasl.as_bytes()));
     let _: BytesMut = out.split_to(8);
     let mut last = None;
     while let Ok(Decoded::Frame(frame)) = decode_frame(&mut out, 512) {
@@ -41,87 +41,92 @@ fn outcome(client: &mut Client) -> Option<SaslCode> {
     last
 }
 
-/// Complaint B-18: whatever comes behind a wrong password is never read.
 #[tokio::test]
-async fn amqp_20_18_a_pipelined_open_does_not_follow_a_wrong_password() {
-    for (code, over) in [(SaslCode::Auth, true), (SaslCode::Ok, false)] {
-        let mut client = Client::new(guarded());
-        let mut all = BytesMut::from(&Header::Sasl.as_bytes()[..]);
-        all.extend_from_slice(&init("PLAIN"));
-        all.extend_from_slice(Header::Amqp.as_bytes());
-        Performative::Open(Open::new("c")).encode(0, &[], &mut all);
-        let events = client.bytes(&all).unwrap();
+async fn pipelined_open_is_ignored_after_a_failed_login() {
+    for (code, is_closed) in [(SaslCode::Auth, true), (SaslCode::Ok, false)] {
+        let mut client = Client::new(sasl_limits());
+        let mut pipelined = BytesMut::from(&ProtocolHeader::Sasl.as_bytes()[..]);
+        pipelined.extend_from_slice(&init("PLAIN"));
+        pipelined.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
+        Performative::Open(Open::new("c")).encode(0, &[], &mut pipelined);
+        let events = client.bytes(&pipelined).unwrap();
         assert!(matches!(&*events, [Event::Login { .. }]), "{events:?}");
-        client.machine.logged_in(code);
+        client.machine.finish_login(code);
         let events = client.bytes(&[]).unwrap();
-        assert_eq!(client.machine.is_over(), over);
-        assert_eq!(events.is_empty(), over);
-        assert!(client.machine.output().starts_with(Header::Sasl.as_bytes()));
+        assert_eq!(client.machine.is_closed(), is_closed);
+        assert_eq!(events.is_empty(), is_closed);
+        assert!(
+            client
+                .machine
+                .output()
+                .starts_with(ProtocolHeader::Sasl.as_bytes())
+        );
     }
 }
 
-/// Only what was offered is a way in, and a login has one try.
 #[tokio::test]
-async fn amqp_17_an_unknown_mechanism_ends_the_login() {
-    let mut client = Client::new(guarded());
-    client.bytes(Header::Sasl.as_bytes()).unwrap();
+async fn unknown_mechanism_fails_the_login() {
+    let mut client = Client::new(sasl_limits());
+    client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
     let events = client.bytes(&init("ANONYMOUS")).unwrap();
-    assert!(events.is_empty() && client.machine.is_over());
+    assert!(events.is_empty() && client.machine.is_closed());
     assert_eq!(outcome(&mut client), Some(SaslCode::Auth));
 }
 
-/// A frame above 512 bytes before the login is given up by its head alone.
+/// A SASL frame over 512 bytes is rejected from its header alone.
 #[tokio::test]
-async fn amqp_17_a_large_login_is_not_waited_for() {
-    let mut client = Client::new(guarded());
-    client.bytes(Header::Sasl.as_bytes()).unwrap();
+async fn oversized_sasl_frame_fails_the_login() {
+    let mut client = Client::new(sasl_limits());
+    client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
     client.bytes(b"\x7f\xff\xff\xff\x02\x01\0\0").unwrap();
-    assert!(client.machine.is_over());
+    assert!(client.machine.is_closed());
     assert_eq!(outcome(&mut client), Some(SaslCode::Sys));
 }
 
-/// Whoever speaks something else hears what is spoken here, and nothing more. [AMQP10 2.2]
+/// [AMQP10 2.2]
 #[tokio::test]
-async fn amqp_17_another_protocol_is_answered_with_ours() {
-    for (terms, spoken) in [
-        (guarded(), Header::Sasl),
-        (crate::kit::terms(), Header::Amqp),
+async fn unsupported_protocol_gets_a_supported_header() {
+    for (limits, expected) in [
+        (sasl_limits(), ProtocolHeader::Sasl),
+        (crate::harness::default_limits(), ProtocolHeader::Amqp),
     ] {
         for other in [
             &b"AMQP\0\0\x09\x01"[..],
             b"GET / HTTP/1.1\r\n",
             b"\x16\x03\x01\x02\0",
         ] {
-            let mut client = Client::new(terms.clone());
+            let mut client = Client::new(limits.clone());
             assert!(client.bytes(other).unwrap().is_empty());
-            assert_eq!(&client.machine.output()[..], spoken.as_bytes());
-            assert!(client.machine.is_over());
+            assert_eq!(&client.machine.output()[..], expected.as_bytes());
+            assert!(client.machine.is_closed());
         }
     }
 }
 
-/// Without a login where one is needed: the header that is wanted, and the end.
 #[tokio::test]
-async fn amqp_11_a_bare_header_is_no_way_around_the_login() {
-    let mut client = Client::new(guarded());
-    client.bytes(Header::Amqp.as_bytes()).unwrap();
-    assert_eq!(&client.machine.output()[..], Header::Sasl.as_bytes());
-    assert!(client.machine.is_over());
+async fn amqp_header_cannot_bypass_sasl() {
+    let mut client = Client::new(sasl_limits());
+    client.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
+    assert_eq!(
+        &client.machine.output()[..],
+        ProtocolHeader::Sasl.as_bytes()
+    );
+    assert!(client.machine.is_closed());
 }
 
 #[tokio::test]
-async fn amqp_17_sasl_frames_that_are_empty_or_come_twice_end_the_login() {
-    let mut client = Client::new(guarded());
-    client.bytes(Header::Sasl.as_bytes()).unwrap();
+async fn empty_or_repeated_sasl_frame_closes_the_connection() {
+    let mut client = Client::new(sasl_limits());
+    client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
     client.bytes(b"\0\0\0\x08\x02\x01\0\0").unwrap();
-    assert!(client.machine.is_over());
+    assert!(client.machine.is_closed());
     assert_eq!(outcome(&mut client), Some(SaslCode::Sys));
     for code in [SaslCode::Auth, SaslCode::Ok] {
-        let mut client = Client::new(guarded());
-        client.bytes(Header::Sasl.as_bytes()).unwrap();
+        let mut client = Client::new(sasl_limits());
+        client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
         assert_eq!(client.bytes(&init("PLAIN").repeat(2)).unwrap().len(), 1);
-        client.machine.logged_in(code);
+        client.machine.finish_login(code);
         assert!(client.bytes(&[]).unwrap().is_empty());
-        assert!(client.machine.is_over());
+        assert!(client.machine.is_closed());
     }
 }

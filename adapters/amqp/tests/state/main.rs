@@ -1,11 +1,11 @@
-//! The rules of a connection, with a client made of frames and a clock in the hand.
+//! Tests of the connection state machine, with a frame-level peer and a manual clock.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
 mod credit;
 mod dial;
-mod kit;
+mod harness;
 mod login;
-mod parts;
+mod streaming;
 mod windows;

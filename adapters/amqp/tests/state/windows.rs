@@ -1,18 +1,17 @@
-//! Session windows and signs of life. [AMQP10 2.5.6] [AMQP10 2.4.5]
+//! Tests of session windows and heartbeats. [AMQP10 2.5.6] [AMQP10 2.4.5]
 
 use std::time::Duration;
 
-use weida_amqp::amqp10::codec::{Flow, Header, Open, Performative};
-use weida_amqp::amqp10::state::{Event, Terms};
+use weida_amqp::amqp10::codec::{Flow, Open, Performative, ProtocolHeader};
+use weida_amqp::amqp10::state::{ConnectionLimits, Event};
 
-use crate::kit::{Client, delivered, terms};
+use crate::harness::{Client, default_limits, delivered};
 
-/// Complaint B-22: a steady sender never runs out of window.
 #[tokio::test]
-async fn amqp_20_22_the_session_window_is_told_before_it_is_used_up() {
-    let mut client = Client::open_with(Terms {
+async fn session_window_is_reopened_before_it_is_exhausted() {
+    let mut client = Client::open_with(ConnectionLimits {
         session_window: 10,
-        ..terms()
+        ..default_limits()
     });
     let link = client.sender(0, 1000);
     for id in 0..500 {
@@ -20,19 +19,18 @@ async fn amqp_20_22_the_session_window_is_told_before_it_is_used_up() {
         let accepted = weida_amqp::amqp10::codec::DeliveryState::Accepted;
         client.machine.settle(link, &delivery, accepted);
     }
-    let told = client.heard();
-    let windows = told
+    let frames = client.received();
+    let windows = frames
         .iter()
-        .filter(|(it, _)| matches!(it, Performative::Flow(flow) if flow.handle.is_none()));
+        .filter(|(frame, _)| matches!(frame, Performative::Flow(flow) if flow.handle.is_none()));
     assert_eq!(windows.count(), 100);
 }
 
-/// A client whose messages pile up here uses up its window, and is heard in everything else. [BR-10]
 #[tokio::test]
-async fn br_10_a_closed_window_stops_messages_alone() {
-    let mut client = Client::open_with(Terms {
+async fn closed_window_blocks_only_transfers() {
+    let mut client = Client::open_with(ConnectionLimits {
         session_window: 10,
-        ..terms()
+        ..default_limits()
     });
     client.sender(0, 1000);
     let out = client.receiver(1, 5);
@@ -40,17 +38,16 @@ async fn br_10_a_closed_window_stops_messages_alone() {
     for id in 0..10 {
         delivered(client.transfer(0, id, false, b"x"));
     }
-    assert!(client.heard().is_empty(), "the window was reopened");
+    assert!(client.received().is_empty(), "the window was reopened");
     client.grant(1, 0, 7, false);
     assert_eq!(client.machine.credit(out), 7);
     client.machine.set_full(false);
-    let heard = client.heard();
-    assert!(matches!(&*heard, [(Performative::Flow(flow), _)] if flow.incoming_window == 10));
+    let frames = client.received();
+    assert!(matches!(&*frames, [(Performative::Flow(flow), _)] if flow.incoming_window == 10));
 }
 
-/// What the client has no window for waits, and goes on where it stopped.
 #[tokio::test]
-async fn a_message_waits_for_the_window_of_the_client() {
+async fn transfer_waits_for_the_clients_window() {
     let mut client = Client::open();
     let link = client.receiver(0, 5);
     let window = |incoming_window| {
@@ -60,19 +57,18 @@ async fn a_message_waits_for_the_window_of_the_client() {
             ..Flow::default()
         })
     };
-    client.say(0, window(0)).unwrap();
+    client.send(0, window(0)).unwrap();
     client.machine.send(link, "x".into(), false).unwrap();
-    assert!(client.heard().is_empty());
-    client.say(0, window(1)).unwrap();
-    assert_eq!(client.heard().len(), 1);
+    assert!(client.received().is_empty());
+    client.send(0, window(1)).unwrap();
+    assert_eq!(client.received().len(), 1);
 }
 
-/// A storm of questions gets one answer each, and an answer asks nothing. [amqp 17]
 #[tokio::test]
-async fn amqp_17_an_echo_is_answered_once() {
+async fn echo_gets_one_response_without_echo() {
     let mut client = Client::open();
     client.sender(0, 5);
-    let ask = Flow {
+    let echo = Flow {
         next_incoming_id: Some(0),
         incoming_window: 100,
         handle: Some(0),
@@ -80,49 +76,47 @@ async fn amqp_17_an_echo_is_answered_once() {
         ..Flow::default()
     };
     for _ in 0..10 {
-        client.say(0, Performative::Flow(ask.clone())).unwrap();
+        client.send(0, Performative::Flow(echo.clone())).unwrap();
     }
-    let heard = client.heard();
-    assert_eq!(heard.len(), 10);
+    let frames = client.received();
+    assert_eq!(frames.len(), 10);
     assert!(
-        heard
+        frames
             .iter()
-            .all(|(it, _)| matches!(it, Performative::Flow(flow) if !flow.echo))
+            .all(|(frame, _)| matches!(frame, Performative::Flow(flow) if !flow.echo))
     );
 }
 
-/// A silent client is given up, and hears from us in time. [amqp 21 B-14]
 #[tokio::test]
-async fn amqp_b14_silence_has_an_end_on_both_sides() {
-    let mut client = Client::new(terms());
-    client.bytes(Header::Amqp.as_bytes()).unwrap();
+async fn heartbeats_are_sent_and_idle_timeout_is_enforced() {
+    let mut client = Client::new(default_limits());
+    client.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
     let open = Open {
         idle_timeout_millis: Some(4000),
         ..Open::new("c")
     };
-    client.say(0, Performative::Open(open)).unwrap();
-    client.heard();
+    client.send(0, Performative::Open(open)).unwrap();
+    client.received();
     client.machine.wrote(client.now);
-    let due = client.machine.next_deadline().unwrap();
-    assert_eq!(due, client.now + Duration::from_secs(2));
+    let deadline = client.machine.next_deadline().unwrap();
+    assert_eq!(deadline, client.now + Duration::from_secs(2));
     client.advance(Duration::from_secs(2));
     client.machine.check_time(client.now).unwrap();
     assert_eq!(client.machine.output().len(), 8, "an empty frame");
-    client.heard();
+    client.received();
     client.machine.wrote(client.now);
     client.advance(Duration::from_secs(28));
     assert!(client.machine.check_time(client.now).is_err());
-    let heard = client.heard();
-    assert!(matches!(&*heard, [(Performative::Close(close), _)] if close.error.is_some()));
-    assert!(client.machine.is_over());
+    let frames = client.received();
+    assert!(matches!(&*frames, [(Performative::Close(close), _)] if close.error.is_some()));
+    assert!(client.machine.is_closed());
 }
 
-/// Complaint B-17: everything at once, before any answer, is as good as one after the other.
 #[tokio::test]
-async fn amqp_20_17_a_pipelining_client_is_served() {
-    let mut client = Client::new(terms());
-    let mut all = bytes::BytesMut::from(&Header::Amqp.as_bytes()[..]);
-    Performative::Open(Open::new("c")).encode(0, &[], &mut all);
+async fn pipelined_handshake_is_accepted() {
+    let mut client = Client::new(default_limits());
+    let mut pipelined = bytes::BytesMut::from(&ProtocolHeader::Amqp.as_bytes()[..]);
+    Performative::Open(Open::new("c")).encode(0, &[], &mut pipelined);
     let begin = weida_amqp::amqp10::codec::Begin {
         remote_channel: None,
         next_outgoing_id: 0,
@@ -130,60 +124,59 @@ async fn amqp_20_17_a_pipelining_client_is_served() {
         outgoing_window: 10,
         handle_max: 10,
     };
-    Performative::Begin(begin).encode(0, &[], &mut all);
+    Performative::Begin(begin).encode(0, &[], &mut pipelined);
     let role = weida_amqp::amqp10::codec::Role::Receiver;
     let attach = weida_amqp::amqp10::codec::Attach::new("l", 0, role);
-    Performative::Attach(Box::new(attach)).encode(0, &[], &mut all);
+    Performative::Attach(Box::new(attach)).encode(0, &[], &mut pipelined);
     let flow = Flow {
         incoming_window: 10,
         handle: Some(0),
         link_credit: Some(7),
         ..Flow::default()
     };
-    Performative::Flow(flow).encode(0, &[], &mut all);
-    // Answered as the events come, as a driver does.
-    let mut input = all;
+    Performative::Flow(flow).encode(0, &[], &mut pipelined);
+    // Respond to each event as it occurs, like the driver.
+    let mut input = pipelined;
     let mut link = None;
     while let Some(event) = client.machine.receive(&mut input, client.now).unwrap() {
         if let Event::Attached(id, _) = event {
-            client.machine.accept(id, crate::kit::accepted(0));
+            client.machine.accept(id, crate::harness::link_params(0));
             link = Some(id);
         }
     }
     assert_eq!(client.machine.credit(link.unwrap()), 7);
 }
 
-/// While we do not read, a client's silence is ours.
 #[tokio::test]
-async fn amqp_9_a_client_that_is_not_read_is_not_silent() {
+async fn idle_timer_can_be_reset_during_backpressure() {
     let mut client = Client::open();
     client.advance(Duration::from_secs(29));
-    client.machine.excuse(client.now);
+    client.machine.reset_idle_timer(client.now);
     client.advance(Duration::from_secs(29));
     assert!(client.machine.check_time(client.now).is_ok());
     client.advance(Duration::from_secs(1));
     assert!(client.machine.check_time(client.now).is_err());
 }
 
-/// What a client may send ahead is for all its sessions together. [amqp 10]
 #[tokio::test]
-async fn amqp_10_sessions_share_what_may_be_sent_ahead() {
-    const AHEAD: usize = 16 * FRAME;
+async fn sessions_share_the_window_budget() {
+    const WINDOW_BYTES: usize = 16 * FRAME;
     const FRAME: usize = 1024;
-    let mut client = Client::open_with(Terms {
+    let mut client = Client::open_with(ConnectionLimits {
         max_frame_bytes: 1024,
-        ahead_bytes: AHEAD,
-        ..terms()
+        window_bytes: WINDOW_BYTES,
+        ..default_limits()
     });
     for channel in 1..8 {
         client.begin(channel);
     }
-    let ahead = client.machine.ahead_bytes(None);
-    // The first one had all of it; each of the others may send a frame, or nothing would ever come there.
-    assert_eq!(ahead, AHEAD + 7 * FRAME);
+    let window_bytes = client.machine.window_bytes(None);
+    // The first session gets the whole budget. Each other one gets one frame, so that it can make
+    // progress.
+    assert_eq!(window_bytes, WINDOW_BYTES + 7 * FRAME);
     client.sender(0, 1000);
     for id in 0..50 {
         delivered(client.transfer(0, id, false, &[7; 900]));
-        assert!(client.machine.ahead_bytes(None) <= AHEAD + 7 * FRAME);
+        assert!(client.machine.window_bytes(None) <= WINDOW_BYTES + 7 * FRAME);
     }
 }

@@ -1,28 +1,29 @@
-//! A route's next configuration, as the gateway makes it for a reload.
+//! Simulates a configuration reload of one route.
 
 use std::sync::Arc;
 
-use weida_bridge::engine::{Ends, RouteSettings};
+use weida_bridge::engine::{RouteEnds, RouteSettings};
 use weida_bridge::{
-    ComponentContext, Fabric, FabricError, MemoryFabric, RouteId, SinkHandle, SourceHandle,
+    ComponentContext, MemoryRouteTable, RouteId, RouteTable, RouteTableError, SinkHandle,
+    SourceHandle,
 };
 
 #[derive(Debug)]
-struct Reloaded(Ends);
+struct ReloadedRoute(RouteEnds);
 
-impl Fabric for Reloaded {
-    fn source(&self, _: &RouteId) -> Result<SourceHandle, FabricError> {
+impl RouteTable for ReloadedRoute {
+    fn source(&self, _: &RouteId) -> Result<SourceHandle, RouteTableError> {
         Ok(self.0.source())
     }
 
-    fn sink(&self, _: &RouteId) -> Result<SinkHandle, FabricError> {
-        self.0.sink().ok_or(FabricError::SinkTaken)
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, RouteTableError> {
+        self.0.sink().ok_or(RouteTableError::SinkTaken)
     }
 }
 
 /// Activates new settings for `route`, and returns the context for the next adapter.
-pub(crate) fn reload(fabric: &MemoryFabric, route: &str) -> ComponentContext {
-    let ends = fabric.route(route).prepare(RouteSettings::default());
+pub(crate) fn reload(route_table: &MemoryRouteTable, route: &str) -> ComponentContext {
+    let ends = route_table.route(route).prepare(RouteSettings::default());
     ends.activate();
-    ComponentContext::new(Arc::new(Reloaded(ends)))
+    ComponentContext::new(Arc::new(ReloadedRoute(ends)))
 }

@@ -1,4 +1,4 @@
-//! What an adapter tells the gateway about its tables and route ends.
+//! Capabilities that an adapter declares for its brokers, listeners and route ends.
 //!
 //! The gateway derives a route's guarantee and defaults from this data alone.
 
@@ -8,14 +8,15 @@ use std::time::Duration;
 use crate::auth::PrincipalKind;
 use crate::config::Bind;
 use crate::engine::Unroutable;
-use crate::{Level, NamedLoss, ReservedNames, Space};
+use crate::{Level, NamedLoss, ReservedNames, TopicSyntax};
 
 /// Whether an end has a capability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// It has.
+    /// The capability is supported.
     Yes,
-    /// It has not. Diagnostics show the reason, such as `QoS 0 has no acknowledgements`.
+    /// The capability is not supported. Diagnostics show the reason, such as
+    /// `QoS 0 has no acknowledgements`.
     No(&'static str),
 }
 
@@ -36,14 +37,14 @@ impl Support {
     }
 }
 
-/// What travels through a route end. A route carries requests if one end requires them.
+/// The message exchange pattern of a route end. A route carries requests if one end requires them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exchange {
     /// Only messages without a reply.
     OneWay,
     /// Only requests.
     Request,
-    /// Whatever the other end requires.
+    /// Either pattern, as required by the other end.
     Either,
 }
 
@@ -52,9 +53,9 @@ pub enum Exchange {
 pub enum GraphNode {
     /// The broker of this name.
     Broker(String),
-    /// A place inside this gateway, under a name that starts with the protocol.
+    /// An endpoint inside this gateway. Its name starts with the protocol.
     Local(String),
-    /// A place that no other route is known to use.
+    /// An endpoint that no other route is known to use.
     Unknown,
 }
 
@@ -66,10 +67,10 @@ impl GraphNode {
     }
 }
 
-/// What happens to a message that the route rejects because it is full.
+/// How a source handles a message that the route rejects because it is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejections {
-    /// The sender learns of it.
+    /// The rejection is reported to the sender.
     Reported,
     /// The message is lost, so `overflow = "reject"` needs an at-most-once route.
     Lost,
@@ -80,35 +81,36 @@ pub enum Rejections {
 /// Whether a source's broker has dead-lettering of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NativeDeadLetters {
-    /// It has none.
+    /// The broker has no dead-lettering.
     No,
-    /// It discards a rejected message unless it is set up otherwise, which the gateway cannot see.
+    /// The broker discards rejected messages unless configured otherwise, which the gateway cannot
+    /// verify.
     Unverified,
-    /// It keeps or reports a rejected message.
+    /// The broker keeps or reports rejected messages.
     Yes,
 }
 
-/// What a route does when its dead-letter queue is full.
+/// The policy for a full dead-letter queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeadLetterOverflow {
-    /// It waits until an operator makes room.
+    /// Block the route until an operator frees space.
     Block,
-    /// It rejects the message to its sender and continues.
+    /// Reject the message to its sender and continue.
     Refuse,
-    /// It removes the oldest dead letter.
+    /// Remove the oldest dead letter.
     DropOldest,
-    /// It removes the oldest dead letters of the topic that uses the most space.
+    /// Remove the oldest dead letters of the topic that uses the most space.
     EvictLargestTopic,
 }
 
 /// Whether an end can stream large bodies. See `docs/decisions/0045-streamed-bodies.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streaming {
-    /// It needs whole messages.
+    /// The end needs whole messages.
     No,
-    /// It streams if the other end asks for it.
+    /// The end streams if the other end requests it.
     Supported,
-    /// It asks to stream bodies above this many bytes.
+    /// The end requests streaming for bodies above this many bytes.
     Above(usize),
 }
 
@@ -116,26 +118,29 @@ pub enum Streaming {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceCaps {
     /// The syntax of its topics.
-    pub syntax: &'static Space,
+    pub syntax: &'static TopicSyntax,
     /// Its topic filters, whose wildcards a template can use. Empty if it has none.
     pub filters: Vec<String>,
     /// The prefixes that it subscribes to, for a protocol without wildcards. Empty means all.
     pub prefixes: Vec<String>,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
-    /// Whether an unacknowledged message comes again after a reconnect.
+    /// Whether an unacknowledged message is redelivered after a reconnect.
     pub redelivers: Support,
     /// Whether a message can stay at the source while the route is full.
     pub backpressure: bool,
-    /// Whether it keeps each message until a consumer has taken it.
+    /// Whether it keeps each message until a consumer has acknowledged it.
     pub is_queue: bool,
-    /// Whether that queue only stands in for a subscription, so that nothing waits for a consumer.
+    /// Whether that queue only backs a subscription, so that it keeps no messages without a
+    /// consumer.
     pub is_temporary: bool,
-    /// Whether its messages are copies that must go on at once, so that `ack_on` is always `sent`.
+    /// Whether its messages are fan-out copies that must be forwarded immediately, so that `ack_on`
+    /// is always `sent`.
     pub fan_out: bool,
-    /// Whether a message that stops the route can stay at the source, given that it [`acks`](Self::acks).
+    /// Whether a message that stops the route can stay at the source, given that it
+    /// [`acks`](Self::acks).
     pub can_hold: bool,
-    /// What happens to a message that a full route rejects.
+    /// The handling of a message that a full route rejects.
     pub rejections: Rejections,
     /// Whether its broker has dead-lettering of its own.
     pub native_dead_letters: NativeDeadLetters,
@@ -151,7 +156,7 @@ pub struct SourceCaps {
     pub namespace: Option<Box<str>>,
     /// The header that names the exchange to which a message was published.
     pub namespace_header: Option<&'static str>,
-    /// Where it reads.
+    /// The node that it reads from.
     pub node: GraphNode,
     /// The address to show for an end that names no table.
     pub address: Option<String>,
@@ -161,14 +166,14 @@ pub struct SourceCaps {
     pub slow_peers: bool,
     /// Whether it can stream large bodies.
     pub streaming: Streaming,
-    /// What this end can lose, for display.
+    /// The ways in which this end can lose messages, for display.
     pub losses: Vec<NamedLoss>,
 }
 
 impl SourceCaps {
     /// Describes a source that waits for acknowledgements, redelivers and applies backpressure.
     #[must_use]
-    pub const fn new(syntax: &'static Space) -> Self {
+    pub const fn new(syntax: &'static TopicSyntax) -> Self {
         Self {
             syntax,
             filters: Vec::new(),
@@ -202,14 +207,14 @@ impl SourceCaps {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkCaps {
     /// The syntax of its topics.
-    pub syntax: &'static Space,
+    pub syntax: &'static TopicSyntax,
     /// The template for a message's name. `None` keeps the source's topic.
     pub template: Option<String>,
     /// The key of the `to` table that holds the template.
     pub template_key: &'static str,
-    /// Whether all messages go to one place, whatever their topic.
+    /// Whether all messages go to one destination, regardless of their topic.
     pub fixed_destination: bool,
-    /// The names that messages must not choose.
+    /// The destination names that messages must not be mapped to.
     pub reserved: ReservedNames,
     /// The longest topic in bytes, if the route must enforce one.
     pub max_topic_bytes: Option<usize>,
@@ -240,15 +245,15 @@ pub struct SinkCaps {
     pub attempt_timeout: Duration,
     /// Whether that default also ends one attempt of an idempotent request.
     pub limits_attempts: bool,
-    /// Whether it tells the route which topics its subscribers want.
+    /// Whether it reports its subscribers' topic filters to the route.
     pub reports_interest: bool,
-    /// Whether loop detection recognises a message that comes back from it.
+    /// Whether loop detection recognises a message that re-enters the gateway from it.
     pub loop_marks: Support,
     /// Whether a cycle of routes through this broker is an error, instead of being cut at run time.
     pub rejects_cycles: bool,
     /// The exchange that it publishes to, where topics are only unique within one.
     pub namespace: Option<Box<str>>,
-    /// Where it writes.
+    /// The node that it writes to.
     pub node: GraphNode,
     /// The address to show for an end that names no table.
     pub address: Option<String>,
@@ -258,14 +263,14 @@ pub struct SinkCaps {
     pub slow_peers: bool,
     /// Whether it can stream large bodies.
     pub streaming: Streaming,
-    /// What this end can lose, for display.
+    /// The ways in which this end can lose messages, for display.
     pub losses: Vec<NamedLoss>,
 }
 
 impl SinkCaps {
     /// Describes a sink that confirms the receipt of every message.
     #[must_use]
-    pub const fn new(syntax: &'static Space) -> Self {
+    pub const fn new(syntax: &'static TopicSyntax) -> Self {
         Self {
             syntax,
             template: None,
@@ -301,7 +306,7 @@ impl SinkCaps {
 
     /// Describes a sink that confirms nothing, for the given reason.
     #[must_use]
-    pub fn unconfirmed(syntax: &'static Space, reason: &'static str) -> Self {
+    pub fn unconfirmed(syntax: &'static TopicSyntax, reason: &'static str) -> Self {
         Self {
             reliable: Support::No(reason),
             confirms: Level::Sent,

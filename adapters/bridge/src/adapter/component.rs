@@ -20,8 +20,8 @@ use crate::{BoxFuture, RouteId};
 pub trait Component<A: Adapter>: Send + Sync + 'static {
     /// Decides how the component follows a reload.
     ///
-    /// The gateway asks repeatedly, until no component renews another route. A restart renews all
-    /// routes of the component.
+    /// The gateway calls this repeatedly, until no component renews another route. A restart renews
+    /// all routes of the component.
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
         match plan.is_unchanged() {
             true => Reload::InPlace,
@@ -44,16 +44,17 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
         ready(Ok(None))
     }
 
-    /// Tells the component that a reload removed it, before its task is stopped. `routes_moved` is
-    /// true if no removed route still delivers to it.
+    /// Notifies the component that a reload removed it, before its task is stopped. `routes_moved`
+    /// is true if no removed route still delivers to it.
     fn removed(&self, _routes_moved: bool) {}
 
-    /// Returns the name and the bound address of each listener, with the ports that the system chose.
+    /// Returns the name and the bound address of each listener, with the ports that the system
+    /// chose.
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         Vec::new()
     }
 
-    /// Returns the sessions that are not in [`ComponentContext::roster`].
+    /// Returns the sessions that are not in [`ComponentContext::client_registry`].
     fn sessions(&self) -> Vec<ClientSession> {
         Vec::new()
     }
@@ -154,8 +155,8 @@ impl Task {
 
     /// Creates a task that first opens what its predecessor must release, such as a Unix socket.
     ///
-    /// A failure ends the process at startup. After a reload, the gateway builds the component again
-    /// every minute.
+    /// A failure ends the process at startup. After a reload, the gateway builds the component
+    /// again every minute.
     pub fn after(
         open: impl Future<Output = Result<Self, ComponentError>> + Send + 'static,
     ) -> Self {
@@ -194,9 +195,9 @@ impl fmt::Debug for Task {
 /// Any error type converts into it, so `?` works in adapters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ComponentError {
-    /// What failed.
+    /// A description of the failure.
     pub message: String,
-    /// What the operator can do.
+    /// A suggested fix.
     pub help: Option<String>,
     /// The key that it concerns, such as `listener.devices.bind`.
     pub key: Option<String>,
@@ -205,7 +206,7 @@ pub struct ComponentError {
 }
 
 impl ComponentError {
-    /// Creates an error that says what failed.
+    /// Creates an error with the given description.
     pub fn new(message: impl Into<String>) -> Self {
         Self {
             message: message.into(),
@@ -226,7 +227,7 @@ impl ComponentError {
         }
     }
 
-    /// Adds what the operator can do.
+    /// Adds a suggested fix.
     #[must_use]
     pub fn with_help(mut self, help: impl Into<String>) -> Self {
         self.help = Some(help.into());
@@ -269,9 +270,9 @@ pub struct Incident {
     pub code: &'static str,
     /// The name of the listener or broker.
     pub subject: Arc<str>,
-    /// What happened, and what to do about it.
+    /// A description of the event and a suggested fix.
     pub message: &'static str,
-    /// How often it has happened so far.
+    /// The number of occurrences so far.
     pub count: u64,
 }
 
@@ -293,5 +294,5 @@ pub struct ClientSession {
     /// The time since the client connected, and since it last sent data.
     pub ages: Option<(Duration, Duration)>,
     /// Its subscriptions and messages.
-    pub load: crate::roster::Load,
+    pub load: crate::clients::ClientLoad,
 }

@@ -1,4 +1,4 @@
-//! What the gateway provides to a component.
+//! The services that the gateway provides to a component.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -10,12 +10,12 @@ use std::{fmt, io};
 use weida_core::Filter;
 
 use crate::auth::Logins;
+use crate::clients::ClientRegistry;
 use crate::metrics::MetricsScope;
-use crate::roster::Roster;
 use crate::status::BrokerStatus;
 use crate::{
-    Fabric, FabricError, GatewayId, Pressure, Refusal, RouteId, SinkHandle, SourceHandle, Store,
-    TurnedAway,
+    GatewayId, Pressure, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle,
+    SourceHandle, Store,
 };
 
 /// A socket that the service manager opened for a listener.
@@ -63,17 +63,17 @@ impl SocketPool for () {
     }
 }
 
-/// What all components of a gateway share, for the life of the process.
+/// State that all components of a gateway share for the lifetime of the process.
 #[derive(Default)]
 pub struct Process {
     /// The ID that marks this gateway's messages and names its sessions at brokers.
     pub gateway_id: GatewayId,
-    /// The store, unless it ends with the process.
+    /// The store, if it is durable.
     pub store: Option<Arc<dyn Store>>,
     /// The memory pressure.
     pub pressure: Pressure,
     /// The connected clients of listeners without a session table.
-    pub roster: Roster,
+    pub client_registry: ClientRegistry,
     /// The values of [`ComponentContext::shared`].
     pub shared: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
@@ -99,12 +99,12 @@ impl fmt::Debug for Process {
 
 /// A component's access to the gateway, under one configuration. Clones are cheap.
 ///
-/// Tests get one from `MemoryFabric::context`.
+/// Tests get one from `MemoryRouteTable::context`.
 #[derive(Debug, Clone)]
 pub struct ComponentContext {
     /// The route ends of this configuration.
-    pub routes: Arc<dyn Fabric>,
-    /// What all components share.
+    pub routes: Arc<dyn RouteTable>,
+    /// State shared by all components.
     pub process: Arc<Process>,
     /// The listening sockets.
     pub sockets: Arc<dyn SocketPool>,
@@ -119,7 +119,7 @@ pub struct ComponentContext {
 impl ComponentContext {
     /// Creates a context with these routes, no store and no users.
     #[must_use]
-    pub fn new(routes: Arc<dyn Fabric>) -> Self {
+    pub fn new(routes: Arc<dyn RouteTable>) -> Self {
         Self {
             routes,
             process: Arc::default(),
@@ -134,7 +134,7 @@ impl ComponentContext {
     ///
     /// # Errors
     /// Fails if the route does not exist.
-    pub fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+    pub fn source(&self, route: &RouteId) -> Result<SourceHandle, RouteTableError> {
         self.routes.source(route)
     }
 
@@ -142,27 +142,27 @@ impl ComponentContext {
     ///
     /// # Errors
     /// Fails if the route does not exist, or if its sink was already taken.
-    pub fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+    pub fn sink(&self, route: &RouteId) -> Result<SinkHandle, RouteTableError> {
         self.routes.sink(route)
     }
 
-    /// See [`Fabric::is_wanted`].
+    /// See [`RouteTable::has_demand`].
     #[must_use]
-    pub fn is_wanted(&self, route: &RouteId) -> bool {
-        self.routes.is_wanted(route)
+    pub fn has_demand(&self, route: &RouteId) -> bool {
+        self.routes.has_demand(route)
     }
 
-    /// See [`Fabric::want`].
+    /// See [`RouteTable::subscribe_on_demand`].
     ///
     /// # Errors
     /// Fails if the source accepts no more subscriptions.
-    pub fn want(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
-        self.routes.want(route, filters)
+    pub fn subscribe_on_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
+        self.routes.subscribe_on_demand(route, filters)
     }
 
     /// Records a rejected client operation so that it appears in the admin API.
-    pub fn turned_away(&self, rejected: &TurnedAway) {
-        self.routes.turned_away(rejected);
+    pub fn record_rejection(&self, rejection: &Rejection) {
+        self.routes.record_rejection(rejection);
     }
 
     /// Returns the process's memory pressure.
@@ -173,8 +173,8 @@ impl ComponentContext {
 
     /// Returns the registry of connected clients, for listeners without a session table.
     #[must_use]
-    pub fn roster(&self) -> Roster {
-        self.process.roster.clone()
+    pub fn client_registry(&self) -> ClientRegistry {
+        self.process.client_registry.clone()
     }
 
     /// Returns state that several components of an adapter share, such as what it read from the

@@ -184,7 +184,7 @@ pub struct AnyInstance {
     pub adapter: AnyAdapter,
     /// Its name.
     pub name: Arc<str>,
-    /// What the adapter said about it.
+    /// The capabilities that the adapter declared for it.
     pub caps: InstanceCaps,
     /// The table as written.
     pub section: Section,

@@ -1,11 +1,11 @@
-//! What the `init` and `bridge` commands need to write a configuration for a broker.
+//! Broker descriptions that the `init` and `bridge` commands use to generate a configuration.
 
 /// The description of a kind of broker, for the commands that generate a configuration.
 #[derive(Debug)]
 pub struct BrokerSetup {
     /// The name of the first such broker in a generated file.
     pub name: &'static str,
-    /// What users call it, such as `NATS server`.
+    /// The product name shown to users, such as `NATS server`.
     pub product: &'static str,
     /// An example of its URL, for help texts.
     pub example: &'static str,
@@ -69,13 +69,13 @@ impl UrlScheme {
 /// The first bytes of a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Greeting {
-    /// What a client sends.
+    /// The bytes that a client sends.
     pub request: &'static [u8],
-    /// What the broker's response starts with.
+    /// The prefix of the broker's response.
     pub response: &'static [u8],
 }
 
-/// One way to name a place at a broker.
+/// A kind of source or destination at a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Field {
     /// A topic filter of a source, or the topic template of a destination.
@@ -122,25 +122,25 @@ pub struct EndSetup {
     pub needs: &'static [Field],
     /// Adds the values that the others imply.
     pub complete: fn(&mut Selection),
-    /// What `init` asks, in order.
+    /// The prompts of `init`, in order.
     pub questions: &'static [Question],
     /// Returns a shell command that publishes to this source, or subscribes at this destination.
     pub client: fn(&ClientTarget<'_>) -> Option<String>,
 }
 
-/// A question of `init`.
+/// An interactive prompt of `init`.
 #[derive(Debug, Clone, Copy)]
 pub struct Question {
     /// The field that a non-empty answer sets.
     pub field: Field,
-    /// The question, with an example.
+    /// The prompt text, with an example.
     pub text: &'static str,
-    /// Whether a non-empty answer makes the remaining questions unnecessary.
+    /// Whether a non-empty answer skips the remaining prompts.
     pub is_final: bool,
 }
 
 impl Question {
-    /// Creates a question that the next one always follows.
+    /// Creates a prompt that never skips the following ones.
     #[must_use]
     pub const fn new(field: Field, text: &'static str) -> Self {
         Self {
@@ -179,7 +179,7 @@ pub struct ListenerSetup {
     pub client_image: &'static str,
 }
 
-/// What a stock client needs to test one end of a route.
+/// The parameters that a stock client needs to test one end of a route.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientTarget<'a> {
     /// The host, without brackets.

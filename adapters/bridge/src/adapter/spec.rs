@@ -86,7 +86,8 @@ pub struct ComponentSpec<A: Adapter> {
     pub instances: Vec<Instance<A>>,
     /// The routes that it feeds, in file order.
     pub sources: Vec<RouteEndSpec<A::Source>>,
-    /// The disabled routes that it would feed. What they have left at a broker is still theirs.
+    /// The disabled routes that it would feed. They still own their queues and subscriptions at the
+    /// broker.
     pub disabled_sources: Vec<RouteEndSpec<A::Source>>,
     /// The routes that it delivers, in file order.
     pub sinks: Vec<RouteEndSpec<A::Sink>>,
@@ -151,9 +152,9 @@ pub struct RouteSpec {
     pub sets_max_message_bytes: bool,
     /// Whether the file sets `on_unroutable`.
     pub sets_on_unroutable: bool,
-    /// What happens to a message without a subscriber.
+    /// The policy for a message without a subscriber.
     pub on_unroutable: Unroutable,
-    /// What happens to a message when the route is full.
+    /// The policy for a message that arrives while the route is full.
     pub overflow: Overflow,
     /// Where undeliverable messages go.
     pub dead_letter: DeadLetterTarget,
@@ -233,12 +234,13 @@ pub struct ListenerAddresses {
     pub addresses: Vec<Bind>,
 }
 
-/// What is known of a route while one of its ends is checked.
+/// Information about a route that is available while one of its ends is checked.
 #[derive(Debug, Clone, Copy)]
 pub struct EndScope<'a> {
     /// The route's name.
     pub route: &'a str,
-    /// Whether the route carries requests. False until both ends have named their [`Exchange`](super::Exchange).
+    /// Whether the route carries requests. False until both ends have named their
+    /// [`Exchange`](super::Exchange).
     pub is_request: bool,
     /// The route's source, while its destination is checked.
     pub source: Option<&'a SourceCaps>,
@@ -249,7 +251,8 @@ pub struct EndScope<'a> {
 }
 
 impl EndScope<'_> {
-    /// Returns the name of the gateway's own listener that a connection to `host` and `port` reaches.
+    /// Returns the name of the gateway's own listener that a connection to `host` and `port`
+    /// reaches.
     #[must_use]
     pub fn own_listener(&self, protocol: &str, host: &str, port: u16) -> Option<&str> {
         let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
@@ -274,7 +277,7 @@ pub struct EndContext<'a, A: Adapter> {
     pub instances: Vec<&'a Instance<A>>,
     /// The `from` or `to` table as written, for diagnostics.
     pub section: &'a Section,
-    /// What is known of the route.
+    /// Information about the route.
     pub scope: EndScope<'a>,
 }
 

@@ -17,7 +17,7 @@ const ACCEPTED_ITERATIONS: RangeInclusive<u32> = 4096..=10_000_000;
 /// A SHA-256 digest or HMAC key.
 pub type Key = [u8; 32];
 
-/// What a server stores for a password. It is not enough to log in with.
+/// The data that a server stores for a password. It is not sufficient to log in.
 #[derive(Clone)]
 pub struct Verifier {
     /// The PBKDF2 iteration count.

@@ -1,4 +1,4 @@
-//! Lengths, pace and places of bodies.
+//! Tests of the length checks, the progress timeout and the permits of streamed bodies.
 
 use tokio_test::stream_mock::StreamMockBuilder;
 
@@ -8,21 +8,24 @@ fn streaming() -> Streaming {
     Streaming::new(0, 1, Arc::default())
 }
 
-/// Reads a body whose pieces of these sizes each come after a pause.
+/// Reads a body with chunks of the given sizes, each of which arrives after `pause`.
 async fn read(length: Length, pause: Duration, sizes: &[usize]) -> Result<usize, DropCause> {
     let mut source = StreamMockBuilder::new();
     for size in sizes {
         source = source.wait(pause).next(Ok(Bytes::from(vec![7; *size])));
     }
-    let body = streaming().place().unwrap().body(length, source.build());
-    // The source would complain of pieces that nobody read.
-    let mut pieces = std::mem::ManuallyDrop::new(body.take().unwrap());
-    while pieces.next().await?.is_some() {}
-    Ok(body.passed_bytes())
+    let body = streaming()
+        .try_acquire()
+        .unwrap()
+        .body(length, source.build());
+    // The mock panics if it is dropped with unread chunks.
+    let mut chunks = std::mem::ManuallyDrop::new(body.take().unwrap());
+    while chunks.next().await?.is_some() {}
+    Ok(body.bytes_read())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_of_another_length_than_was_said_is_none() {
+async fn body_must_match_its_declared_length() {
     for (length, expected) in [
         (Length::Exactly(5), Ok(5)),
         (Length::Exactly(4), Err(DropCause::BadPayload)),
@@ -35,23 +38,26 @@ async fn a_body_of_another_length_than_was_said_is_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_source_is_waited_for_and_one_that_drips_is_not() {
-    let (any, pause) = (Length::AtMost(usize::MAX), PACE_TIME * 2 / 3);
-    assert_eq!(read(any, pause, &[PACE_BYTES; 4]).await, Ok(4 * PACE_BYTES));
-    let began = Instant::now();
+async fn slow_source_succeeds_but_trickling_source_expires() {
+    let (any, pause) = (Length::AtMost(usize::MAX), PROGRESS_TIMEOUT * 2 / 3);
+    assert_eq!(
+        read(any, pause, &[PROGRESS_BYTES; 4]).await,
+        Ok(4 * PROGRESS_BYTES)
+    );
+    let start = Instant::now();
     assert_eq!(read(any, pause, &[1; 4]).await, Err(DropCause::Expired));
-    assert_eq!(began.elapsed(), PACE_TIME);
+    assert_eq!(start.elapsed(), PROGRESS_TIMEOUT);
 }
 
 #[tokio::test]
-async fn a_body_is_read_once_and_has_its_place_until_then() {
+async fn body_is_read_once_and_holds_its_permit_until_dropped() {
     let streaming = streaming();
-    let place = streaming.place().unwrap();
-    let body = place.body(Length::AtMost(1), StreamMockBuilder::new().build());
-    let pieces = body.take().unwrap();
+    let permit = streaming.try_acquire().unwrap();
+    let body = permit.body(Length::AtMost(1), StreamMockBuilder::new().build());
+    let chunks = body.take().unwrap();
     assert!(body.is_taken() && body.take().is_none());
     drop(body);
-    assert!(streaming.place().is_none());
-    drop(pieces);
-    assert!(streaming.place().is_some());
+    assert!(streaming.try_acquire().is_none());
+    drop(chunks);
+    assert!(streaming.try_acquire().is_some());
 }

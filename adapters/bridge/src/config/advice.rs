@@ -1,10 +1,10 @@
-//! Words the diagnostics about invalid, missing and misplaced keys.
+//! Builds the messages and help texts for invalid, missing and misplaced keys.
 
 use std::sync::LazyLock;
 
 use serde_json::Value as Json;
 
-use super::de::{Culprit, Problem, SEPARATOR};
+use super::de::{InvalidNode, Problem, SEPARATOR};
 use super::mask::{is_secret, mask_urls};
 use super::reader::OWN;
 use super::schema::{self, KnownKey};
@@ -22,28 +22,28 @@ fn static_code(code: &str) -> &'static str {
 /// Reports an invalid value. `schema` describes its key, and `guess` is its help from `legacy`.
 pub(super) fn report_value(
     problem: &Problem,
-    culprit: &Culprit,
+    invalid: &InvalidNode,
     schema: &Json,
     guess: Option<&str>,
     out: &mut Diagnostics,
 ) {
-    let key = culprit.keys.last().unwrap_or(&culprit.location.path);
+    let key = invalid.keys.last().unwrap_or(&invalid.location.path);
     let (code, message, help) = match problem {
         Problem::Reported | Problem::Missing(_) => return,
         Problem::Type(_)
-            if culprit.location.is_override() && matches!(culprit.value, Value::Table(_)) =>
+            if invalid.location.is_override() && matches!(invalid.value, Value::Table(_)) =>
         {
             let help = format!("end the variable's name with {}", key.to_ascii_uppercase());
             ("E014", format!("`{key}` is not a table"), help)
         }
         Problem::Type(expected) => {
-            let subject = if culprit.is_item { "each item of " } else { "" };
-            let found = culprit.value.type_name();
+            let subject = if invalid.is_item { "each item of " } else { "" };
+            let found = invalid.value.type_name();
             let message = format!("{subject}`{key}` must be {expected}, but is {found}");
-            ("E005", message, type_help(key, culprit, schema, guess))
+            ("E005", message, type_help(key, invalid, schema, guess))
         }
         Problem::Variant(variants) => {
-            let text = culprit.value.scalar().unwrap_or_default();
+            let text = invalid.value.scalar().unwrap_or_default();
             let help = variant_help(&text, variants);
             ("E008", format!("`{key}` cannot be {text:?}"), help)
         }
@@ -61,7 +61,7 @@ pub(super) fn report_value(
             (static_code(code), message, help)
         }
     };
-    out.error(code, &culprit.location, message, help);
+    out.error(code, &invalid.location, message, help);
 }
 
 fn with_description(help: String, schema: &Json) -> String {
@@ -74,21 +74,21 @@ fn with_description(help: String, schema: &Json) -> String {
 }
 
 /// Shows how to write the key, keeping the user's value where it can be converted.
-fn type_help(key: &str, culprit: &Culprit, schema: &Json, guess: Option<&str>) -> String {
-    if let ("bind", Value::Integer(port)) = (key, &culprit.value) {
+fn type_help(key: &str, invalid: &InvalidNode, schema: &Json, guess: Option<&str>) -> String {
+    if let ("bind", Value::Integer(port)) = (key, &invalid.value) {
         return format!("write `bind = \"127.0.0.1:{port}\"`");
     }
     let is_array_of_tables = schema["type"] == "array" && schema::table(schema).is_some();
-    if is_array_of_tables && matches!(culprit.value, Value::Table(_)) {
+    if is_array_of_tables && matches!(invalid.value, Value::Table(_)) {
         return format!(
             "write the table's header with double brackets, or an inline table as \
              `{key} = [{{ ... }}]`"
         );
     }
-    let converted = convert(&culprit.value, schema).filter(|_| !culprit.is_item && !is_secret(key));
+    let converted = convert(&invalid.value, schema).filter(|_| !invalid.is_item && !is_secret(key));
     let keys = Vec::from_iter(schema::properties(schema).map(|(key, _)| key.as_str()));
     let may_be_empty = schema["type"] == "object" && schema["required"][0].is_null();
-    let help = match (converted, guess, &culprit.value) {
+    let help = match (converted, guess, &invalid.value) {
         (Some(value), ..) => format!("write `{key} = {value}`"),
         (None, Some(guess), _) => return guess.to_owned(),
         // An empty table could turn on what `false` was meant to turn off.
@@ -170,7 +170,8 @@ pub(super) fn missing(key: &str, schema: &Json) -> String {
     }
 }
 
-/// Says where `key` belongs, if it was found in `table` but is valid in another one.
+/// Returns a help text that names the table where `key` belongs, if it was found in `table` but is
+/// valid in another one.
 ///
 /// `section` is the table being read, which is `table` or contains it.
 pub(super) fn misplaced(
@@ -181,7 +182,7 @@ pub(super) fn misplaced(
 ) -> Option<String> {
     let (protocol, section) = (section.protocol, &*section.kind);
     let is_end = |table: &str| table.starts_with("route.");
-    // The protocol of one end of a route says nothing about the other end.
+    // The protocol of one end of a route does not constrain the other end.
     let protocol_at = |target: &str| protocol.filter(|_| !is_end(section) || !is_end(target));
     let matching = || known.iter().filter(|known| known.key == key);
     let elsewhere = || matching().filter(|known| known.table != table);
@@ -193,8 +194,8 @@ pub(super) fn misplaced(
             "route" => known.table == section,
             _ => known.table.starts_with(section),
         };
-        let foreign = matching().filter(in_section);
-        let mut protocols: Vec<&str> = foreign.filter_map(|known| known.protocol).collect();
+        let in_this_section = matching().filter(in_section);
+        let mut protocols: Vec<&str> = in_this_section.filter_map(|known| known.protocol).collect();
         protocols.dedup();
         if !protocols.is_empty() {
             let protocols = protocols.join(", ");
@@ -210,11 +211,11 @@ pub(super) fn misplaced(
             targets.retain(is_near);
         }
     }
-    let (mut places, mut otherwise) = (Vec::new(), "");
+    let (mut suggestions, mut otherwise) = (Vec::new(), "");
     for KnownKey { table, .. } in targets.iter().copied() {
         let is_repeated = matching().any(|known| known.table == *table && known.repeated);
         let nest = |inner: String, key: &str| format!("{key} = {{ {inner} }}");
-        let mut place = match table.split_once('.') {
+        let mut suggestion = match table.split_once('.') {
             _ if table.is_empty() => "the top of the file, above the first table".to_owned(),
             _ if !is_repeated => format!("the table `[{table}]`"),
             Some((outer, inner)) => {
@@ -229,13 +230,13 @@ pub(super) fn misplaced(
             && (is_end(table) || protocol.is_none())
         {
             owners.dedup();
-            place = format!("{place} if that uses {}", owners.join(" or "));
+            suggestion = format!("{suggestion} if that uses {}", owners.join(" or "));
             otherwise = "; otherwise remove it";
         }
-        if !places.contains(&place) {
-            places.push(place);
+        if !suggestions.contains(&suggestion) {
+            suggestions.push(suggestion);
         }
     }
-    matches!(places.len(), 1..=3)
-        .then(|| format!("move it to {}{otherwise}", places.join(", or to ")))
+    matches!(suggestions.len(), 1..=3)
+        .then(|| format!("move it to {}{otherwise}", suggestions.join(", or to ")))
 }

@@ -33,7 +33,7 @@ pub(super) fn id<T>(item: &T) -> usize {
     std::ptr::from_ref(item).addr()
 }
 
-/// What deserialization has learned about a table and those nested in it.
+/// The state of deserializing a table and its nested tables, kept across retries.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// Nodes that had an error and are skipped.
@@ -58,7 +58,7 @@ pub(super) enum Problem {
     /// The value has another type than the one described.
     #[error("expected {0}")]
     Type(String),
-    /// The string is none of these variants.
+    /// The string matches none of these variants.
     #[error("expected one of {}", .0.join(", "))]
     Variant(&'static [&'static str]),
     /// The table lacks this key.
@@ -74,7 +74,7 @@ pub(super) enum Problem {
 
 /// The node that caused an error.
 #[derive(Debug)]
-pub(super) struct Culprit {
+pub(super) struct InvalidNode {
     pub(super) id: usize,
     pub(super) value: Value,
     pub(super) location: Location,
@@ -83,7 +83,7 @@ pub(super) struct Culprit {
     pub(super) is_item: bool,
 }
 
-impl Culprit {
+impl InvalidNode {
     pub(super) fn new(node: &Node, path: &str, is_item: bool) -> Box<Self> {
         Box::new(Self {
             id: id(node),
@@ -99,7 +99,7 @@ impl Culprit {
 #[error("{problem}")]
 pub(super) struct Error {
     pub(super) problem: Problem,
-    pub(super) culprit: Option<Box<Culprit>>,
+    pub(super) culprit: Option<Box<InvalidNode>>,
 }
 
 impl From<Problem> for Error {
@@ -140,7 +140,7 @@ pub(super) struct NodeDeserializer<'a> {
 }
 
 impl<'a> NodeDeserializer<'a> {
-    /// Returns the text of an environment override, which takes the type that is asked for.
+    /// Returns the text of an environment override, which is converted to the requested type.
     fn override_text(self) -> Option<&'a str> {
         self.node.text().filter(|_| self.node.origin.is_env())
     }
@@ -352,8 +352,8 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
             ..*array
         };
         seed.deserialize(item).map(Some).map_err(|mut error| {
-            let blame = || Culprit::new(node, array.path, id(node) != id(array.node));
-            error.culprit.get_or_insert_with(blame);
+            let locate = || InvalidNode::new(node, array.path, id(node) != id(array.node));
+            error.culprit.get_or_insert_with(locate);
             error
         })
     }
@@ -394,8 +394,8 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
             result = Err(Problem::Reported.into());
         }
         result.map_err(|mut error| {
-            let blame = || Culprit::new(value.node, value.path, false);
-            let culprit = error.culprit.get_or_insert_with(blame);
+            let locate = || InvalidNode::new(value.node, value.path, false);
+            let culprit = error.culprit.get_or_insert_with(locate);
             if culprit.keys.is_empty() {
                 culprit.location.written.clone_from(&entry.written);
             }

@@ -21,7 +21,7 @@ const MAX_STORED: usize = 1000;
 /// The number of diagnostics that [`Diagnostics::to_text`] prints.
 const MAX_PRINTED: usize = 100;
 
-/// The position of a key or value. The default stands for the configuration as a whole.
+/// The position of a key or value. The default refers to the configuration as a whole.
 ///
 /// All locations compare equal, so that moving a line does not count as a change on reload.
 #[derive(Debug, Clone, Default)]
@@ -126,9 +126,9 @@ pub struct Diagnostic {
     pub col: usize,
     /// The dotted path of the key. Empty for the configuration as a whole.
     pub path: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub message: String,
-    /// How to fix it.
+    /// A suggested fix.
     pub help: String,
     #[serde(skip)]
     excerpt: Option<Excerpt>,
@@ -222,7 +222,7 @@ pub struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// Adds an error. `message` says what is wrong, and `help` how to fix it.
+    /// Adds an error. `message` describes the problem, and `help` the fix.
     pub fn error(
         &mut self,
         code: &'static str,
@@ -234,7 +234,7 @@ impl Diagnostics {
         self.add(code, Severity::Error, location.borrow(), texts);
     }
 
-    /// Adds a warning. `message` says what is wrong, and `help` how to fix it.
+    /// Adds a warning. `message` describes the problem, and `help` the fix.
     pub fn warning(
         &mut self,
         code: &'static str,

@@ -1,6 +1,6 @@
-//! Keys and values of earlier versions, and keys that newcomers often guess.
+//! Keys and values of earlier versions, and keys that new users often guess.
 //!
-//! [`upgrade`] rewrites a table before it is parsed, so that no other code knows an old name.
+//! [`upgrade`] rewrites a table before it is parsed, so that no other code handles an old name.
 
 use std::sync::Arc;
 
@@ -191,11 +191,11 @@ pub struct Row {
     pub protocols: &'static [&'static str],
     /// The dotted path of the key within the table. A [`Mistake`] may list several, with spaces.
     pub key: &'static str,
-    /// What happens to the key.
+    /// The change to the key.
     pub change: Change,
 }
 
-/// What [`upgrade`] does with a key.
+/// The action that [`upgrade`] applies to a key.
 #[derive(Debug, Clone, Copy)]
 pub enum Change {
     /// Moves the key to this path.
@@ -204,7 +204,7 @@ pub enum Change {
     Value(&'static str, &'static str),
     /// Removes the key with warning W020, which gives this reason.
     Obsolete(&'static str),
-    /// Nothing. If the key is unknown or has the wrong type, its error has this help.
+    /// Leaves the key unchanged. If it is unknown or has the wrong type, its error has this help.
     Mistake(&'static str),
 }
 

@@ -1,8 +1,8 @@
-//! Typed configuration with positions and advice.
+//! Typed configuration with source positions and help texts.
 //!
-//! Each table is one struct in the crate that uses it. Its doc comments are the reference, and
-//! the schema and defaults are generated from it. A [`Section`] is the table as it was written:
-//! it parses into the struct, and locates keys for [`Diagnostics`].
+//! Each table is one struct in the crate that uses it. Its doc comments are the reference, and the
+//! schema and defaults are generated from it. A [`Section`] is the table as it was written: it
+//! parses into the struct, and locates keys for [`Diagnostics`].
 //!
 //! ```
 //! use schemars::JsonSchema;
@@ -25,8 +25,8 @@
 //! assert_eq!((consumer.prefetch.get(), out.entries()[0].code), (64, "E007"));
 //! ```
 //!
-//! Do not use serde's `flatten`, `tag`, `untagged` or `alias`: they hide positions or field
-//! names. Use a [`Reader`] for structs that share a table, and [`legacy`] for old names.
+//! Do not use serde's `flatten`, `tag`, `untagged` or `alias`: they hide positions or field names.
+//! Use a [`Reader`] for structs that share a table, and [`legacy`] for old names.
 
 mod advice;
 mod de;

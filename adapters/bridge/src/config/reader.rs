@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::de::{Culprit, Error, NodeDeserializer, Problem, Progress, id};
+use super::de::{Error, InvalidNode, NodeDeserializer, Problem, Progress, id};
 use super::schema::{self, KnownKey};
 use super::tree::{Entry, Node, Table, Value, join};
 use super::{Config, Diagnostics, Location, Section, advice, legacy, nearest};
@@ -67,7 +67,8 @@ impl Reader {
                 Err(error) => error,
             };
             let can_retry = culprit.is_some();
-            let culprit = culprit.unwrap_or_else(|| Culprit::new(&root, &self.section.path, false));
+            let culprit =
+                culprit.unwrap_or_else(|| InvalidNode::new(&root, &self.section.path, false));
             self.report(&problem, &culprit, schema.get_or_init(schema::of::<T>), out);
             if !can_retry || !self.progress.get_mut().dropped.insert(culprit.id) {
                 break;
@@ -83,7 +84,13 @@ impl Reader {
         progress.fields.get(&id(table)).cloned().unwrap_or_default()
     }
 
-    fn report(&mut self, problem: &Problem, culprit: &Culprit, root: &Json, out: &mut Diagnostics) {
+    fn report(
+        &mut self,
+        problem: &Problem,
+        culprit: &InvalidNode,
+        root: &Json,
+        out: &mut Diagnostics,
+    ) {
         let schema = culprit.keys.iter().fold(root, |outer, key| {
             schema::table(outer).map_or(&outer["additionalProperties"], |table| {
                 &table["properties"][key]

@@ -11,7 +11,7 @@ use super::tree::{Entry, Node, Origin, Table, Value, join, split};
 use super::{Config, Diagnostics, Location};
 use crate::report;
 
-/// What is needed to interpret the values of a configuration.
+/// The context for interpreting the values of a configuration.
 #[derive(Clone, Default)]
 pub struct Context {
     /// The folder that relative paths start from.
@@ -20,7 +20,7 @@ pub struct Context {
     pub allow_inline_secrets: bool,
     /// The variables that `*_env` keys refer to. Others are read from the process environment.
     pub environment: Vec<(String, String)>,
-    /// Lists the keys of all tables, to tell where a misplaced key belongs.
+    /// Lists the keys of all tables, to suggest where a misplaced key belongs.
     pub known_keys: Option<Arc<dyn Fn() -> Vec<KnownKey> + Send + Sync>>,
 }
 

@@ -212,7 +212,8 @@ pub struct Limits {
     /// MQTT: how long such a ban lasts.
     #[default(Time::new(60_000))]
     pub login_ban: Time<1000, DAY>,
-    /// MQTT: takeovers of one client ID per minute after which the newest address is banned from it.
+    /// MQTT: takeovers of one client ID per minute after which the newest address is banned from
+    /// it.
     #[default(Count::new(5))]
     pub takeovers_per_minute: Count<1, 1_000_000>,
     /// MQTT: how long that ban lasts.

@@ -1,3 +1,5 @@
+//! Tests of parsing, diagnostics and secret masking.
+
 use std::path::Path;
 use std::time::Duration;
 

@@ -42,7 +42,7 @@ impl CircuitBreaker {
         }
     }
 
-    /// Records an attempt. A rejection is an answer, and does not count as a failure.
+    /// Records an attempt. A rejection by the destination does not count as a failure.
     pub(super) fn record(&mut self, failed: bool, now: Instant) {
         let open = State::Open {
             until: now + self.settings.open_for,

@@ -26,9 +26,9 @@ pub struct Counters {
     /// Messages returned to a source that will redeliver them.
     pub requeued: u64,
     /// Lost messages, by cause.
-    pub dropped: Causes,
+    pub dropped: CauseCounts,
     /// Dead-lettered messages, by cause.
-    pub dead_lettered: Causes,
+    pub dead_lettered: CauseCounts,
     /// Messages at the sink.
     pub in_flight: u64,
     /// Messages that wait in memory or in the spool.
@@ -80,16 +80,16 @@ impl Counters {
             | Outcome::Stored
             | Outcome::Processed
             | Outcome::Reply(_)
-            | Outcome::Fanned { copies: 1.., .. } => {
+            | Outcome::Published { copies: 1.., .. } => {
                 self.delivered += 1;
                 self.delivered_bytes += payload_bytes as u64;
                 return;
             }
-            Outcome::Filtered | Outcome::Fanned { dropped: 0, .. } => return self.filtered += 1,
+            Outcome::Filtered | Outcome::Published { dropped: 0, .. } => return self.filtered += 1,
             Outcome::Expired => return self.expired += 1,
             Outcome::Unavailable => return self.requeued += 1,
             Outcome::DeadLettered(cause) => return self.dead_lettered.0[cause.index()] += 1,
-            Outcome::Fanned { .. } => DropCause::QueueFull,
+            Outcome::Published { .. } => DropCause::QueueFull,
             Outcome::Refused(refusal) => refusal.cause(),
             Outcome::Dropped(cause) => *cause,
             Outcome::Indeterminate => DropCause::AttemptsExhausted,
@@ -100,9 +100,9 @@ impl Counters {
 
 /// Counts by [`DropCause`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Causes([u64; DropCause::ALL.len()]);
+pub struct CauseCounts([u64; DropCause::ALL.len()]);
 
-impl Causes {
+impl CauseCounts {
     /// Returns the count for one cause.
     #[must_use]
     pub const fn of(&self, cause: DropCause) -> u64 {

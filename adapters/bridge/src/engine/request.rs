@@ -22,11 +22,11 @@ use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 
 use super::settings::{RequestSettings, RouteSettings};
-use super::state::{Class, Offer, SourceId, action, classify};
-use super::{Ends, Engine};
+use super::state::{OutcomeClass, PendingMessage, SourceId, action, classify};
+use super::{Engine, RouteEnds};
 use crate::envelope::Envelope;
-use crate::fabric::BoxFuture;
 use crate::outcome::{DropCause, Outcome};
+use crate::route_table::BoxFuture;
 use crate::source::Ack;
 
 pub(super) type RequestService = BoxCloneSyncService<Arc<Request>, Outcome, BoxError>;
@@ -61,11 +61,11 @@ pub(super) fn service(
         .timeout(attempt_timeout.unwrap_or(settings.timeout * 2))
         .service_fn(move |request| attempt(engine.clone(), request));
     // `oneshot` puts the wait for the concurrency limit inside the timeout.
-    let waits = service_fn(move |request| attempts.clone().oneshot(request));
+    let waiting_service = service_fn(move |request| attempts.clone().oneshot(request));
     BoxCloneSyncService::new(
         ServiceBuilder::new()
             .timeout(settings.timeout)
-            .service(waits),
+            .service(waiting_service),
     )
 }
 
@@ -86,19 +86,24 @@ impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
         result: &mut Result<Outcome, BoxError>,
     ) -> Option<Sleep> {
         let idempotent = self.idempotent && !request.envelope.at_most_once;
-        let class = result.as_ref().map_or(Class::Indeterminate, classify);
-        let again = match class {
+        let class = result
+            .as_ref()
+            .map_or(OutcomeClass::Indeterminate, classify);
+        let should_retry = match class {
             _ if request.recalled.load(Relaxed) || self.engine.lock().core.is_closed() => false,
             // It was never sent.
-            Class::Unavailable if matches!(result, Ok(Outcome::Unavailable)) => true,
-            Class::Unavailable => idempotent,
-            Class::Indeterminate => {
+            OutcomeClass::Unavailable if matches!(result, Ok(Outcome::Unavailable)) => true,
+            OutcomeClass::Unavailable => idempotent,
+            OutcomeClass::Indeterminate => {
                 self.attempts_left = self.attempts_left.saturating_sub(1);
                 idempotent && self.attempts_left > 0
             }
-            Class::Delivered | Class::Removed | Class::NoSubscriber | Class::Rejected(_) => false,
+            OutcomeClass::Delivered
+            | OutcomeClass::Removed
+            | OutcomeClass::NoSubscriber
+            | OutcomeClass::Rejected(_) => false,
         };
-        again.then(|| {
+        should_retry.then(|| {
             self.engine
                 .lock()
                 .core
@@ -123,7 +128,7 @@ struct Attempt {
 }
 
 async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxError> {
-    let mut offer = Offer::shared(Some(0), Arc::clone(&request.envelope));
+    let mut offer = PendingMessage::shared(Some(0), Arc::clone(&request.envelope));
     offer.deadline = Some(request.deadline);
     let Some(id) = engine.update(|shared, now| shared.core.start_attempt(offer, now)) else {
         return Ok(Outcome::Dropped(DropCause::Internal));
@@ -182,7 +187,7 @@ pub(crate) struct OpenRequests {
 /// Counts a request when it ends, even if it is cancelled.
 struct OpenRequest {
     engine: Engine,
-    offer: Offer,
+    offer: PendingMessage,
     outcome: Outcome,
 }
 
@@ -195,7 +200,7 @@ impl Drop for OpenRequest {
 }
 
 impl OpenRequests {
-    pub(crate) fn start(&mut self, ends: &Ends, mut offer: Offer) {
+    pub(crate) fn start(&mut self, ends: &RouteEnds, mut offer: PendingMessage) {
         let (engine, recalled) = (ends.engine().clone(), Arc::clone(&self.recalled));
         let service = engine.lock().requests.clone();
         let (verdict, span) = (offer.verdict.take(), offer.span.take());
@@ -272,7 +277,7 @@ fn counted(outcome: &Outcome) -> Outcome {
     match outcome {
         Outcome::Reply(_) => Outcome::Receipt,
         // A request without a responder has failed, unlike a publish without a subscriber.
-        outcome if outcome.reached_nobody() => Outcome::Dropped(DropCause::NoSubscriber),
+        outcome if outcome.had_no_subscribers() => Outcome::Dropped(DropCause::NoSubscriber),
         outcome => outcome.clone(),
     }
 }

@@ -24,7 +24,7 @@ pub struct RouteSettings {
     pub buffer_bytes: usize,
     /// The most messages at the sink.
     pub max_in_flight: usize,
-    /// What happens to a message that finds the buffer full.
+    /// The policy for a message that arrives while the buffer is full.
     pub overflow: Overflow,
     /// Whether the source is acknowledged only after the message is in the spool. Requires
     /// [`Overflow::Spill`].
@@ -32,25 +32,25 @@ pub struct RouteSettings {
     /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
     /// from blocking others even if `overflow` is not [`Overflow::Spill`].
     pub can_spool: bool,
-    /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine then
-    /// does not look for deliverable messages behind it.
+    /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
+    /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
     /// Whether delivered messages are kept for replay.
-    pub remember: bool,
+    pub keep_history: bool,
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// How long a one-way message may wait. Time does not count while the destination is
-    /// disconnected or takes no messages.
+    /// disconnected or accepts no messages.
     pub timeout: Option<Duration>,
-    /// How long the sink may be silent before the status says so.
+    /// How long the sink may be unresponsive before the status reports it.
     pub silent_after: Duration,
     /// The first and the longest wait between retries.
     pub backoff: (Duration, Duration),
-    /// What happens to a message that has no subscriber.
+    /// The policy for a message that has no subscriber.
     pub on_unroutable: Unroutable,
-    /// Where a rejected message goes.
+    /// The destination of rejected messages.
     pub dead_letter: DeadLetterTarget,
-    /// Whether a message is refused when the dead-letter store is full. Otherwise the route waits.
+    /// Whether a message is rejected when the dead-letter store is full. Otherwise the route waits.
     pub refuse_when_dead_letters_full: bool,
     /// The most connection losses that a message may be in flight for before it counts as poison.
     /// The engine usually identifies a poison message after four.
@@ -82,7 +82,7 @@ impl Default for RouteSettings {
             store_first: false,
             can_spool: false,
             fixed_destination: false,
-            remember: false,
+            keep_history: false,
             ordering: Ordering::None,
             timeout: None,
             silent_after: Duration::from_secs(2),
@@ -112,7 +112,7 @@ pub struct RequestSettings {
     pub attempt_timeout: Option<Duration>,
 }
 
-/// What happens to a message that finds the route full.
+/// The policy for a message that arrives while the route is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Overflow {
@@ -141,7 +141,7 @@ pub enum Ordering {
     Total,
 }
 
-/// What happens to a message that has no subscriber.
+/// The policy for a message that has no subscriber.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unroutable {
@@ -157,16 +157,16 @@ pub enum Unroutable {
     Filter,
 }
 
-/// Where a rejected message goes.
+/// The destination of rejected messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeadLetterTarget {
-    /// To [`RouteStore::dead_letter`](super::RouteStore::dead_letter).
+    /// Write it to [`RouteStore::dead_letter`](super::RouteStore::dead_letter).
     Store,
-    /// Back to its source, as rejected. A message that no longer has a source goes to the store.
+    /// Reject it to its source. A message that no longer has a source goes to the store.
     Source,
-    /// Nowhere. The route stops until an operator resumes it.
+    /// Stop the route until an operator resumes it.
     Stop,
-    /// Nowhere. It is counted as dropped and rejected to its source.
+    /// Count it as dropped and reject it to its source.
     Discard,
 }
 

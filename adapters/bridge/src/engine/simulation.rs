@@ -23,7 +23,7 @@ fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
     for _ in 0..400 {
         world.random_step()?;
     }
-    // One consumer stays away for longer than every timer, and must not hold up the others.
+    // One consumer stays disconnected for longer than every timer, and must not block the others.
     world.repair(true);
     world.run_until(Duration::from_secs(600), World::have_healthy_keys_finished)?;
     world.repair(false);

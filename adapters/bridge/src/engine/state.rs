@@ -29,7 +29,7 @@ use rustc_hash::FxBuildHasher;
 use slab::Slab;
 use tokio::time::Instant;
 
-pub(crate) use self::complete::{Class, action, classify};
+pub(crate) use self::complete::{OutcomeClass, action, classify};
 use self::keys::{Keys, Queue};
 use self::spool::Spool;
 pub use self::status::Status;
@@ -69,7 +69,7 @@ pub(crate) struct RouteCore {
     memory_limit: Option<usize>,
 
     sources: Slab<Source>,
-    /// Sources with a backlog, in the order of their turns.
+    /// Sources with a backlog, in round-robin order.
     blocked: VecDeque<SourceId>,
     /// Sources that have something new to poll.
     notified: Vec<SourceId>,
@@ -97,9 +97,9 @@ pub(crate) struct RouteCore {
     request_bytes: usize,
 
     /// The entries in [`State::DeadLettering`], by sequence number.
-    letters: BTreeMap<u64, PendingLetter>,
-    /// When to try the dead letters that the store refused again.
-    letters_retry_at: Option<Instant>,
+    dead_letters: BTreeMap<u64, PendingDeadLetter>,
+    /// When to retry the dead letters that the store rejected.
+    dead_letters_retry_at: Option<Instant>,
     spool: Spool,
 
     rate: Option<RateLimiter>,
@@ -129,7 +129,7 @@ enum Phase {
     Closed,
 }
 
-/// What a sink has reported about its destination.
+/// The state that a sink has reported for its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SinkState {
     pub(crate) connection: ConnectionState,
@@ -151,7 +151,7 @@ impl Default for SinkState {
 pub(crate) struct SourceOptions {
     /// See [`SourceHandle::set_parking`](crate::SourceHandle::set_parking).
     pub(crate) parking: bool,
-    /// The source brings messages that the route has seen before. They skip the filter, and are
+    /// The source replays messages that the route has seen before. They skip the filter, and are
     /// admitted even while the route is paused or its dead-letter store is full.
     pub(crate) replay: bool,
 }
@@ -159,11 +159,11 @@ pub(crate) struct SourceOptions {
 #[derive(Debug, Default)]
 struct Source {
     options: SourceOptions,
-    backlog: VecDeque<Offer>,
+    backlog: VecDeque<PendingMessage>,
     backlog_bytes: usize,
     acks: Vec<Ack>,
     /// Admitted requests that the handle has not started yet.
-    requests: Vec<Offer>,
+    requests: Vec<PendingMessage>,
     /// The number of entries that refer to this source.
     entries: usize,
     notified: bool,
@@ -171,7 +171,7 @@ struct Source {
 
 /// A message that the route has not admitted yet.
 #[derive(Debug)]
-pub(crate) struct Offer {
+pub(crate) struct PendingMessage {
     pub(crate) tag: Option<AckTag>,
     pub(crate) envelope: Arc<Envelope>,
     pub(crate) size: usize,
@@ -182,7 +182,7 @@ pub(crate) struct Offer {
     pub(crate) deadline: Option<Instant>,
 }
 
-impl Offer {
+impl PendingMessage {
     pub(crate) fn new(tag: Option<AckTag>, envelope: Envelope) -> Self {
         Self::shared(tag, Arc::new(envelope))
     }
@@ -190,7 +190,7 @@ impl Offer {
     pub(crate) fn shared(tag: Option<AckTag>, envelope: Arc<Envelope>) -> Self {
         Self {
             tag,
-            size: envelope.payload.len() + envelope.topic.as_str().len() + envelope.meta.bytes(),
+            size: envelope.payload.len() + envelope.topic.as_str().len() + envelope.headers.bytes(),
             envelope,
             verdict: None,
             span: None,
@@ -214,7 +214,7 @@ struct Entry {
     recalled: bool,
     /// See [`Completer::park`](crate::Completer::park).
     parked: bool,
-    /// Whether the destination has turned the message back before.
+    /// Whether the destination has failed the message before.
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
     may_have_arrived: bool,
@@ -256,14 +256,14 @@ enum Row {
 }
 
 #[derive(Debug)]
-struct PendingLetter {
+struct PendingDeadLetter {
     index: usize,
     letter: DeadLetter,
-    step: LetterStep,
+    step: DeadLetterStep,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LetterStep {
+enum DeadLetterStep {
     New,
     Writing,
     Refused,
@@ -305,8 +305,8 @@ impl RouteCore {
             after_poison: false,
             open_requests: 0,
             request_bytes: 0,
-            letters: BTreeMap::new(),
-            letters_retry_at: None,
+            dead_letters: BTreeMap::new(),
+            dead_letters_retry_at: None,
             spool: Spool::new(spool, now),
             rate: None,
             permit: dispatch::Permit::None,
@@ -387,7 +387,7 @@ impl RouteCore {
         }
     }
 
-    /// Admits what fits and arms the timers. Call this after every other change.
+    /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
         if !self.blocked.is_empty() {
             self.admit_backlogs(now);
@@ -501,7 +501,13 @@ impl RouteCore {
     }
 
     /// Adds an entry that is in no queue yet.
-    fn insert(&mut self, offer: Offer, source: Option<SourceId>, seq: u64, now: Instant) -> usize {
+    fn insert(
+        &mut self,
+        offer: PendingMessage,
+        source: Option<SourceId>,
+        seq: u64,
+        now: Instant,
+    ) -> usize {
         let source = source.zip(offer.tag);
         if let Some((id, _)) = source {
             self.sources[id].entries += 1;
@@ -534,8 +540,8 @@ impl RouteCore {
     }
 
     /// Returns the indices of the entries that satisfy `wanted`, oldest first.
-    fn select(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<usize> {
-        let entries = self.entries.iter().filter(|(_, entry)| wanted(entry));
+    fn select(&self, predicate: impl Fn(&Entry) -> bool) -> Vec<usize> {
+        let entries = self.entries.iter().filter(|(_, entry)| predicate(entry));
         let mut indices: Vec<_> = entries.map(|(index, _)| index).collect();
         indices.sort_unstable_by_key(|index| self.entries[*index].seq);
         indices

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::envelope::Envelope;
-use crate::fabric::BoxFuture;
 use crate::outcome::{DropCause, Reason};
+use crate::route_table::BoxFuture;
 
 /// The spool, dead letters and history of one route.
 ///
@@ -24,7 +24,7 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Writes rows and syncs them. After an error, all or none of them may exist.
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()>;
 
-    /// Reads the rows that exist of those asked for, in order.
+    /// Reads those of the requested rows that exist, in order.
     fn read(&self, rows: Rows) -> StoreFuture<'_, Vec<SpoolRow>>;
 
     /// Removes rows. Some may not exist.
@@ -33,8 +33,8 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Stores a dead letter durably. Several calls run at once.
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()>;
 
-    /// Keeps delivered messages for replay, if there is room.
-    fn remember(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()>;
+    /// Keeps delivered messages for replay, if the store has space.
+    fn append_history(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()>;
 }
 
 /// The result of a [`RouteStore`] call.
@@ -79,7 +79,7 @@ pub struct SpoolRow {
 pub struct DeadLetter {
     /// The message.
     pub envelope: Arc<Envelope>,
-    /// Why it failed.
+    /// The cause of the failure.
     pub cause: DropCause,
     /// The error, for operators.
     pub reason: Reason,
@@ -96,7 +96,7 @@ pub(crate) enum StoreRequest {
     Read(Rows),
     Remove(Vec<u64>),
     DeadLetter(u64, DeadLetter),
-    Remember(Vec<Arc<Envelope>>),
+    AppendHistory(Vec<Arc<Envelope>>),
 }
 
 /// The result of a [`StoreRequest`].
@@ -106,7 +106,7 @@ pub(crate) enum StoreEvent {
     Read(Result<Vec<SpoolRow>, StoreUnavailable>),
     Removed(Result<(), StoreUnavailable>),
     DeadLettered(u64, Result<(), StoreUnavailable>),
-    Remembered,
+    HistoryAppended,
 }
 
 impl StoreRequest {
@@ -118,9 +118,9 @@ impl StoreRequest {
             Self::DeadLetter(seq, letter) => {
                 StoreEvent::DeadLettered(seq, store.dead_letter(letter).await)
             }
-            Self::Remember(messages) => {
-                store.remember(messages).await;
-                StoreEvent::Remembered
+            Self::AppendHistory(messages) => {
+                store.append_history(messages).await;
+                StoreEvent::HistoryAppended
             }
         }
     }

@@ -18,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A route with a store in memory. A message's tag is its one-byte payload.
 struct Route {
     engine: Engine,
-    ends: Ends,
+    ends: RouteEnds,
     store: Arc<MemoryRouteStore>,
     source: SourceHandle,
     sink: SinkHandle,
@@ -107,8 +107,8 @@ impl Route {
         self.take_within(SECOND * 30).await
     }
 
-    /// Answers the next batch, and returns its numbers.
-    async fn answer(&mut self, outcome: Outcome) -> Vec<u8> {
+    /// Completes the next batch with `outcome`, and returns its numbers.
+    async fn complete_next(&mut self, outcome: Outcome) -> Vec<u8> {
         let deliveries = self.take().await;
         let results = deliveries
             .iter()
@@ -119,7 +119,7 @@ impl Route {
 
     async fn accept_all(&mut self) -> Vec<u8> {
         let mut all = Vec::new();
-        while let batch @ [_, ..] = &*self.answer(Outcome::Accepted).await {
+        while let batch @ [_, ..] = &*self.complete_next(Outcome::Accepted).await {
             all.extend(batch);
         }
         assert_eq!(self.engine.counters().difference(), 0);
@@ -130,16 +130,22 @@ impl Route {
         self.engine.status(Instant::now()).state
     }
 
-    fn letters(&self) -> Vec<(u8, DropCause)> {
-        let letters = self.store.dead_letters().into_iter();
-        letters
+    fn dead_letters(&self) -> Vec<(u8, DropCause)> {
+        let dead_letters = self.store.dead_letters().into_iter();
+        dead_letters
             .map(|letter| (letter.envelope.payload[0], letter.cause))
             .collect()
     }
 }
 
-fn holds_two(overflow: Overflow) -> Route {
-    Route::new(|s| (s.buffer_messages, s.max_in_flight, s.overflow) = (1, 1, overflow))
+fn route_with_capacity_two(overflow: Overflow) -> Route {
+    Route::new(|settings| {
+        (
+            settings.buffer_messages,
+            settings.max_in_flight,
+            settings.overflow,
+        ) = (1, 1, overflow)
+    })
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,7 +164,7 @@ async fn full_route_follows_its_overflow_policy() {
         (Overflow::DropNewest, vec![dropped(3)], vec![1, 2]),
         (Overflow::DropOldest, vec![dropped(1)], vec![2, 3]),
     ] {
-        let mut route = holds_two(overflow);
+        let mut route = route_with_capacity_two(overflow);
         route.send("a", 1..=3);
         assert_eq!(route.acks().await, acks, "{overflow:?}");
         assert_eq!(route.accept_all().await, delivered, "{overflow:?}");
@@ -166,8 +172,8 @@ async fn full_route_follows_its_overflow_policy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn blocked_sources_take_turns() {
-    let mut route = holds_two(Overflow::Block);
+async fn blocked_sources_are_admitted_round_robin() {
+    let mut route = route_with_capacity_two(Overflow::Block);
     route.send("a", 1..=5);
     let mut other = route.source.fork();
     (11..=12).for_each(|number| other.push(None, message("b", number)));
@@ -181,7 +187,7 @@ async fn blocked_sources_take_turns() {
 
 #[tokio::test(start_paused = true)]
 async fn buffer_is_limited_by_bytes_and_by_memory_pressure() {
-    let mut route = Route::new(|s| s.buffer_bytes = 1);
+    let mut route = Route::new(|settings| settings.buffer_bytes = 1);
     route.send("a", 1..=2);
     assert_eq!(route.source.backlog(), 1);
 
@@ -197,7 +203,7 @@ async fn buffer_is_limited_by_bytes_and_by_memory_pressure() {
 async fn unavailable_destination_is_retried_for_ever_and_blocks_no_other_key() {
     let mut route = Route::new(|_| {});
     route.send("full", 1..=2);
-    assert_eq!(route.answer(Outcome::Unavailable).await, [1, 2]);
+    assert_eq!(route.complete_next(Outcome::Unavailable).await, [1, 2]);
     for _ in 0..100 {
         let probe = route.take().await;
         assert_eq!((numbers(&probe), probe[0].attempt), (vec![1], 0));
@@ -210,31 +216,31 @@ async fn unavailable_destination_is_retried_for_ever_and_blocks_no_other_key() {
     assert!(status.since.unwrap().elapsed() > SECOND * 200);
     route.send("other", [3]);
     assert_eq!(route.accept_all().await, [3, 1, 2]);
-    assert_eq!(route.letters(), []);
+    assert_eq!(route.dead_letters(), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn poison_message_is_isolated_and_dead_lettered() {
     let mut route = Route::new(|_| {});
     route.send("a", 1..=3);
-    assert_eq!(route.answer(Outcome::Indeterminate).await, [1, 2, 3]);
-    assert_eq!(route.answer(Outcome::Indeterminate).await, [1, 2, 3]);
-    assert_eq!(route.answer(Outcome::Accepted).await, [1]);
-    assert_eq!(route.answer(Outcome::Indeterminate).await, [2]);
-    assert_eq!(route.answer(Outcome::Indeterminate).await, [2]);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1, 2, 3]);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1, 2, 3]);
+    assert_eq!(route.complete_next(Outcome::Accepted).await, [1]);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [2]);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [2]);
     assert_eq!(route.state(), RouteState::Failing);
     assert_eq!(route.accept_all().await, [3]);
-    assert_eq!(route.letters(), [(2, DropCause::AttemptsExhausted)]);
+    assert_eq!(route.dead_letters(), [(2, DropCause::AttemptsExhausted)]);
     sleep(SECOND * 60).await;
     assert_eq!(route.state(), RouteState::Idle);
 }
 
 #[tokio::test(start_paused = true)]
 async fn at_most_once_message_is_not_resent_after_it_may_have_arrived() {
-    let mut route = Route::new(|s| s.at_most_once = true);
+    let mut route = Route::new(|settings| settings.at_most_once = true);
     route.send("a", [1]);
-    assert_eq!(route.answer(Outcome::Unavailable).await, [1]);
-    assert_eq!(route.answer(Outcome::Indeterminate).await, [1]);
+    assert_eq!(route.complete_next(Outcome::Unavailable).await, [1]);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1]);
     assert_eq!(
         route.acks().await,
         [(1, AckAction::Acknowledge, Outcome::Indeterminate)]
@@ -250,18 +256,18 @@ async fn message_without_a_subscriber_follows_on_unroutable() {
         (Unroutable::Drop, [0, 0, 1, 0]),
         (Unroutable::DeadLetter, [0, 0, 0, 1]),
     ] {
-        let mut route = Route::new(|s| s.on_unroutable = policy);
+        let mut route = Route::new(|settings| settings.on_unroutable = policy);
         route.send("a", [1]);
         route
-            .answer(Outcome::Dropped(DropCause::NoSubscriber))
+            .complete_next(Outcome::Dropped(DropCause::NoSubscriber))
             .await;
         route.accept_all().await;
-        let c = route.engine.counters();
+        let counters = route.engine.counters();
         let counted = [
-            c.delivered,
-            c.filtered,
-            c.dropped.total(),
-            c.dead_lettered.total(),
+            counters.delivered,
+            counters.filtered,
+            counters.dropped.total(),
+            counters.dead_lettered.total(),
         ];
         assert_eq!(counted, expected, "{policy:?}");
     }
@@ -269,7 +275,7 @@ async fn message_without_a_subscriber_follows_on_unroutable() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_others() {
-    let mut route = holds_two(Overflow::Block);
+    let mut route = route_with_capacity_two(Overflow::Block);
     route.store.set_full(true);
     route.send("absent", 1..=2);
     route.send("present", [3]);
@@ -277,7 +283,7 @@ async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_othe
     for _ in 0..20 {
         assert_eq!(
             route
-                .answer(Outcome::Dropped(DropCause::NoSubscriber))
+                .complete_next(Outcome::Dropped(DropCause::NoSubscriber))
                 .await,
             [1]
         );
@@ -287,13 +293,13 @@ async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_othe
     sleep(SECOND).await;
     assert_eq!(route.engine.counters().queued, 2);
     route
-        .answer(Outcome::Dropped(DropCause::NoSubscriber))
+        .complete_next(Outcome::Dropped(DropCause::NoSubscriber))
         .await;
     sleep(SECOND).await;
     route.store.set_full(false);
     sleep(SECOND).await;
     assert_eq!(
-        route.letters(),
+        route.dead_letters(),
         [1, 2].map(|number| (number, DropCause::Unroutable))
     );
     assert_eq!(route.accept_all().await, [3]);
@@ -302,10 +308,12 @@ async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_othe
 #[tokio::test(start_paused = true)]
 async fn full_dead_letter_store_blocks_the_route_or_refuses_the_message() {
     for refuses in [false, true] {
-        let mut route = Route::new(|s| s.refuse_when_dead_letters_full = refuses);
+        let mut route = Route::new(|settings| settings.refuse_when_dead_letters_full = refuses);
         route.store.set_full(true);
         route.send("a", [1]);
-        route.answer(Outcome::Refused(Refusal::TooLarge)).await;
+        route
+            .complete_next(Outcome::Refused(Refusal::TooLarge))
+            .await;
         let refused = (1, AckAction::Reject, Outcome::Dropped(DropCause::StoreFull));
         assert_eq!(
             route.acks().await,
@@ -315,16 +323,22 @@ async fn full_dead_letter_store_blocks_the_route_or_refuses_the_message() {
         assert_eq!(route.source.backlog(), usize::from(!refuses));
         route.store.set_full(false);
         assert_eq!(route.accept_all().await, [2]);
-        assert_eq!(route.letters().len(), usize::from(!refuses));
+        assert_eq!(route.dead_letters().len(), usize::from(!refuses));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn stopped_route_retries_its_message_first_when_resumed() {
-    let mut route =
-        Route::new(|s| (s.dead_letter, s.ordering) = (DeadLetterTarget::Stop, Ordering::Total));
+    let mut route = Route::new(|settings| {
+        (settings.dead_letter, settings.ordering) = (DeadLetterTarget::Stop, Ordering::Total)
+    });
     route.send("a", 1..=2);
-    assert_eq!(route.answer(Outcome::Refused(Refusal::Rejected)).await, [1]);
+    assert_eq!(
+        route
+            .complete_next(Outcome::Refused(Refusal::Rejected))
+            .await,
+        [1]
+    );
     assert!(route.take().await.is_empty());
     assert_eq!(
         (route.state(), route.acks().await),
@@ -336,15 +350,19 @@ async fn stopped_route_retries_its_message_first_when_resumed() {
 
 #[tokio::test(start_paused = true)]
 async fn stopping_route_never_evicts_messages_without_a_subscriber() {
-    let mut route = Route::new(|s| {
-        (s.buffer_messages, s.max_in_flight, s.can_spool) = (1, 1, false);
-        s.dead_letter = DeadLetterTarget::Stop;
+    let mut route = Route::new(|settings| {
+        (
+            settings.buffer_messages,
+            settings.max_in_flight,
+            settings.can_spool,
+        ) = (1, 1, false);
+        settings.dead_letter = DeadLetterTarget::Stop;
     });
     route.sink.set_has_consumers(true);
     route.send("absent", 1..=3);
     for _ in 0..20 {
         route
-            .answer(Outcome::Dropped(DropCause::NoSubscriber))
+            .complete_next(Outcome::Dropped(DropCause::NoSubscriber))
             .await;
     }
     route.engine.resume();
@@ -353,7 +371,7 @@ async fn stopping_route_never_evicts_messages_without_a_subscriber() {
 
 #[tokio::test(start_paused = true)]
 async fn reload_dead_letters_the_message_that_stopped_the_route() {
-    let mut route = Route::new(|s| s.dead_letter = DeadLetterTarget::Stop);
+    let mut route = Route::new(|settings| settings.dead_letter = DeadLetterTarget::Stop);
     route
         .source
         .reject(Some(1), message("a", 1), DropCause::BadPayload, "");
@@ -364,22 +382,24 @@ async fn reload_dead_letters_the_message_that_stopped_the_route() {
     };
     route.engine.prepare(settings).activate();
     route.acks().await;
-    assert_eq!(route.letters(), [(1, DropCause::BadPayload)]);
+    assert_eq!(route.dead_letters(), [(1, DropCause::BadPayload)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_replay_is_stored_even_if_dead_letters_belong_to_the_source() {
-    let mut route = Route::new(|s| s.dead_letter = DeadLetterTarget::Source);
+    let mut route = Route::new(|settings| settings.dead_letter = DeadLetterTarget::Source);
     route.source = route.ends.replay_source();
     route.send("a", [1]);
-    route.answer(Outcome::Refused(Refusal::Rejected)).await;
+    route
+        .complete_next(Outcome::Refused(Refusal::Rejected))
+        .await;
     route.acks().await;
-    assert_eq!(route.letters(), [(1, DropCause::RefusedByDestination)]);
+    assert_eq!(route.dead_letters(), [(1, DropCause::RefusedByDestination)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_stands_still_during_an_outage_but_expiry_does_not() {
-    let mut route = Route::new(|s| s.timeout = Some(SECOND * 5));
+async fn outage_pauses_the_timeout_but_not_message_expiry() {
+    let mut route = Route::new(|settings| settings.timeout = Some(SECOND * 5));
     route.sink.set_state(down());
     route.send("a", [1]);
     route.push(Envelope {
@@ -393,10 +413,10 @@ async fn timeout_stands_still_during_an_outage_but_expiry_does_not() {
     );
     route.sink.set_state(ConnectionState::Connected);
     let started = Instant::now();
-    while !route.answer(Outcome::Unavailable).await.is_empty() {
+    while !route.complete_next(Outcome::Unavailable).await.is_empty() {
         assert!(started.elapsed() < SECOND * 6);
     }
-    assert_eq!(route.letters(), [(1, DropCause::Expired)]);
+    assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -415,7 +435,7 @@ async fn flapping_destination_suspends_its_source_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_route_spools_what_it_holds() {
+async fn stalled_route_spools_its_messages() {
     let mut route = Route::new(|_| {});
     route.send("a", 1..=3);
     sleep(SECOND * 16 * 60).await;
@@ -427,7 +447,7 @@ async fn stalled_route_spools_what_it_holds() {
 #[tokio::test(start_paused = true)]
 async fn long_stall_does_not_move_the_source_queue_into_the_spool() {
     for (fixed_destination, taken) in [(true, 10..=10), (false, 50..=70)] {
-        let mut route = Route::new(|s| s.fixed_destination = fixed_destination);
+        let mut route = Route::new(|settings| settings.fixed_destination = fixed_destination);
         let end = Instant::now() + SECOND * 3600;
         let mut queue = 1..=200;
         while Instant::now() < end {
@@ -435,7 +455,7 @@ async fn long_stall_does_not_move_the_source_queue_into_the_spool() {
                 let prefetch = 10 - route.source.outstanding();
                 route.send("a", queue.by_ref().take(prefetch));
             }
-            route.answer(Outcome::Unavailable).await;
+            route.complete_next(Outcome::Unavailable).await;
             route.acks().await;
         }
         let delivered = queue.start() - 1;
@@ -455,11 +475,11 @@ async fn route_looks_behind_messages_that_wait_for_one_of_several_consumers() {
         (false, Outcome::Unavailable, 0),
         (true, Outcome::Dropped(DropCause::NoSubscriber), 0),
     ] {
-        let mut route = Route::new(|s| s.fixed_destination = fixed_destination);
+        let mut route = Route::new(|settings| settings.fixed_destination = fixed_destination);
         let end = Instant::now() + SECOND * 20;
         route.send("absent", 1..=3);
         while Instant::now() < end {
-            route.answer(outcome.clone()).await;
+            route.complete_next(outcome.clone()).await;
         }
         assert_eq!(route.acks().await.len(), spooled);
         assert_eq!(route.accept_all().await, [1, 2, 3]);
@@ -468,10 +488,10 @@ async fn route_looks_behind_messages_that_wait_for_one_of_several_consumers() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_route_without_a_spool_returns_its_messages_and_keeps_a_probe() {
-    let mut route = Route::new(|s| s.can_spool = false);
+    let mut route = Route::new(|settings| settings.can_spool = false);
     route.send("a", 1..=3);
     while !route.source.is_suspended() {
-        route.answer(Outcome::Unavailable).await;
+        route.complete_next(Outcome::Unavailable).await;
         route.acks().await;
     }
     route.source.recall();
@@ -484,7 +504,7 @@ async fn stalled_route_without_a_spool_returns_its_messages_and_keeps_a_probe() 
 
 #[tokio::test(start_paused = true)]
 async fn spool_survives_a_restart_in_order() {
-    let mut route = holds_two(Overflow::Spill);
+    let mut route = route_with_capacity_two(Overflow::Spill);
     route.send("a", 1..=20);
     let stored = (1..=20).map(|tag| (tag, AckAction::Acknowledge, Outcome::Stored));
     assert_eq!(route.acks().await, stored.collect::<Vec<_>>());
@@ -498,7 +518,7 @@ async fn spool_survives_a_restart_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn spilling_route_with_a_full_store_blocks_and_still_delivers() {
-    let mut route = holds_two(Overflow::Spill);
+    let mut route = route_with_capacity_two(Overflow::Spill);
     route.store.set_full(true);
     route.send("a", 1..=6);
     assert_eq!(
@@ -510,7 +530,8 @@ async fn spilling_route_with_a_full_store_blocks_and_still_delivers() {
 
 #[tokio::test(start_paused = true)]
 async fn spooled_at_most_once_message_loses_its_row_before_it_is_sent() {
-    let mut route = Route::new(|s| (s.overflow, s.at_most_once) = (Overflow::Spill, true));
+    let mut route =
+        Route::new(|settings| (settings.overflow, settings.at_most_once) = (Overflow::Spill, true));
     route.sink.set_state(down());
     route.send("a", 1..=2);
     route.acks().await;
@@ -521,7 +542,7 @@ async fn spooled_at_most_once_message_loses_its_row_before_it_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_spools_what_its_source_would_not_redeliver() {
+async fn shutdown_spools_messages_that_are_not_redeliverable() {
     let mut route = Route::new(|_| {});
     route.sink.set_state(down());
     route.send("a", [1]);
@@ -581,7 +602,7 @@ async fn explicit_ordering_sends_one_at_a_time_to_a_sink_that_reorders() {
         (Ordering::None, vec![1, 2, 3]),
         (Ordering::PerKey, vec![1, 3]),
     ] {
-        let mut route = Route::new(|s| s.ordering = ordering);
+        let mut route = Route::new(|settings| settings.ordering = ordering);
         route.sink.set_preserves_order(false);
         route.send("a", 1..=2);
         route.send("b", [3]);
@@ -601,12 +622,12 @@ async fn routes_of_a_tenant_share_its_rate() {
         let mut route = Route::new(edit);
         route.send("a", 0..20);
         for _ in 0..20 {
-            assert_eq!(route.answer(Outcome::Accepted).await.len(), 1);
+            assert_eq!(route.complete_next(Outcome::Accepted).await.len(), 1);
         }
         (started.elapsed().as_millis() + 500) / 1000
     };
-    let own = |s: &mut RouteSettings| s.rate = Some(rate);
-    let tenant = |s: &mut RouteSettings| s.tenant_rate = Some(Arc::clone(&shared));
+    let own = |settings: &mut RouteSettings| settings.rate = Some(rate);
+    let tenant = |settings: &mut RouteSettings| settings.tenant_rate = Some(Arc::clone(&shared));
     assert_eq!(
         tokio::join!(run(&own), run(&tenant), run(&tenant)),
         (2, 4, 4)
@@ -615,8 +636,8 @@ async fn routes_of_a_tenant_share_its_rate() {
 
 #[tokio::test(start_paused = true)]
 async fn breaker_opens_after_failures_and_closes_after_probes() {
-    let mut route = Route::new(|s| {
-        s.breaker = Some(BreakerSettings {
+    let mut route = Route::new(|settings| {
+        settings.breaker = Some(BreakerSettings {
             failures: 3,
             open_for: SECOND * 10,
             probes: 2,
@@ -625,17 +646,17 @@ async fn breaker_opens_after_failures_and_closes_after_probes() {
     for number in 1..=3 {
         route.send(&number.to_string(), [number]);
     }
-    route.answer(Outcome::Unavailable).await;
+    route.complete_next(Outcome::Unavailable).await;
     assert_eq!(route.engine.breaker_state(), BreakerState::Open);
     assert!(route.take_within(SECOND * 9).await.is_empty());
-    assert_eq!(route.answer(Outcome::Accepted).await, [1, 2]);
+    assert_eq!(route.complete_next(Outcome::Accepted).await, [1, 2]);
     assert_eq!(route.engine.breaker_state(), BreakerState::Closed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn duplicate_is_suppressed_only_after_the_first_copy_was_delivered() {
-    let mut route = Route::new(|s| {
-        s.dedup = Some(DedupSettings {
+    let mut route = Route::new(|settings| {
+        settings.dedup = Some(DedupSettings {
             window: SECOND * 60,
             entries: 10,
             header: "id".into(),
@@ -643,11 +664,16 @@ async fn duplicate_is_suppressed_only_after_the_first_copy_was_delivered() {
     });
     let copy = |topic, number| {
         let mut envelope = message(topic, number);
-        envelope.meta.push("id", "same").unwrap();
+        envelope.headers.push("id", "same").unwrap();
         envelope
     };
     (1..=3).for_each(|number| route.push(copy("a", number)));
-    assert_eq!(route.answer(Outcome::Refused(Refusal::Rejected)).await, [1]);
+    assert_eq!(
+        route
+            .complete_next(Outcome::Refused(Refusal::Rejected))
+            .await,
+        [1]
+    );
     route.push(copy("other", 4));
     assert_eq!(route.accept_all().await, [2, 4]);
     assert_eq!(route.engine.counters().duplicates_suppressed, 1);
@@ -657,7 +683,7 @@ async fn duplicate_is_suppressed_only_after_the_first_copy_was_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_returns_the_messages_and_the_route_goes_on() {
+async fn route_returns_its_messages_and_restarts_after_a_panic() {
     let mut route = Route::new(|_| {});
     route.send("a", [1]);
     route.engine.update(|_, _| panic!("a planted bug"));
@@ -670,9 +696,9 @@ async fn panic_returns_the_messages_and_the_route_goes_on() {
 }
 
 fn requests(idempotent: bool) -> Route {
-    Route::new(|s| {
-        (s.max_in_flight, s.at_most_once) = (1, !idempotent);
-        s.requests = Some(RequestSettings {
+    Route::new(|settings| {
+        (settings.max_in_flight, settings.at_most_once) = (1, !idempotent);
+        settings.requests = Some(RequestSettings {
             timeout: SECOND * 10,
             idempotent,
             attempt_timeout: Some(SECOND),
@@ -706,14 +732,14 @@ async fn request_times_out_whether_it_was_sent_or_still_waiting() {
 async fn idempotent_request_is_retried_and_counted_once() {
     let mut route = requests(true);
     route.send("a", [1]);
-    let unanswered = route.take().await;
+    let first_attempt = route.take().await;
     for _ in 0..2 {
         sleep(SECOND).await;
         route.acks().await;
     }
-    assert!(!route.sink.is_pending(unanswered[0].id));
+    assert!(!route.sink.is_pending(first_attempt[0].id));
     let reply = Outcome::Reply(Box::default());
-    assert_eq!(route.answer(reply.clone()).await, [1]);
+    assert_eq!(route.complete_next(reply.clone()).await, [1]);
     assert_eq!(route.acks().await, [(1, AckAction::Acknowledge, reply)]);
     let counters = route.engine.counters();
     assert_eq!(

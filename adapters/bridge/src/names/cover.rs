@@ -1,52 +1,50 @@
-//! Filters across spaces, and what is left to check after them [gateway 2.4] [weida-runtime 22.4].
+//! Maps filters between syntaxes, widening them where the target cannot express them exactly.
 
-use super::{NameError, Space};
+use super::{NameError, TopicSyntax};
 
-/// A filter of the target space that matches at least everything the original matches.
+/// A filter in the target syntax that matches at least every name that the original matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cover {
-    /// The filter, in the target's spelling.
+pub struct MappedFilter {
+    /// The filter, in the target syntax.
     pub filter: String,
-    /// What the subscriber still has to do with each copy.
-    pub obligation: Obligation,
+    /// The check that the subscriber must apply to each received message.
+    pub post_filter: PostFilter,
 }
 
-/// What is left to do when a filter could only be widened.
-///
-/// Ordered by how much is left to do.
+/// The check that removes the extra matches of a widened filter. Variants are ordered by cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obligation {
-    /// Nothing: both match the same names.
+pub enum PostFilter {
+    /// No check is needed, because both filters match the same names.
     None,
-    /// Drop the name that ends where the rest wildcard begins.
+    /// Drop the name that ends where the multi-level wildcard begins.
     DropParent,
-    /// Match every copy again with the original.
+    /// Match every message against the original filter.
     Refilter,
 }
 
-impl Space {
-    /// Spells a filter in `target` and says whether it became wider.
+impl TopicSyntax {
+    /// Maps a filter to `target`, and reports whether it had to be widened.
     ///
     /// # Errors
-    /// As [`filter_to`](Self::filter_to).
-    pub fn cover(&self, target: &Self, filter: &str) -> Result<Cover, NameError> {
+    /// Fails like [`filter_to`](Self::filter_to).
+    pub fn cover(&self, target: &Self, filter: &str) -> Result<MappedFilter, NameError> {
         self.check_result(filter)?;
         if filter.is_empty() {
             return self.cover_empty(target, self.empty_filter_is_all);
         }
         let mut out = String::with_capacity(filter.len() + 8);
-        let mut obligation = Obligation::None;
+        let mut post_filter = PostFilter::None;
         let mut segments = self.split(filter).peekable();
         while let Some(segment) = segments.next() {
-            if self.one == Some(segment) {
-                out.push_str(target.one.ok_or(NameError::NoWildcard)?);
-            } else if self.rest == Some(segment) {
+            if self.single_level == Some(segment) {
+                out.push_str(target.single_level.ok_or(NameError::NoWildcard)?);
+            } else if self.multi_level == Some(segment) {
                 if segments.peek().is_some() {
-                    return Err(NameError::RestNotLast);
+                    return Err(NameError::MultiLevelNotLast);
                 }
-                obligation = obligation.max(self.cover_rest(target, &mut out)?);
+                post_filter = post_filter.max(self.cover_rest(target, &mut out)?);
             } else {
-                obligation = obligation.max(self.cover_literal(target, segment, &mut out)?);
+                post_filter = post_filter.max(self.cover_literal(target, segment, &mut out)?);
             }
             if segments.peek().is_some() {
                 out.push(target.separator());
@@ -56,47 +54,51 @@ impl Space {
             return self.cover_empty(target, false);
         }
         target.check_result(&out)?;
-        Ok(Cover {
+        Ok(MappedFilter {
             filter: out,
-            obligation,
+            post_filter,
         })
     }
 
-    /// Covers every name that starts with the bytes of `prefix`, for a source that subscribes by prefix.
+    /// Returns a filter that matches every name starting with `prefix`, for a source that
+    /// subscribes by prefix.
     ///
-    /// A prefix that ends at a separator covers exactly its children; any other one is widened to the enclosing
-    /// separator, and so is a segment that no filter of the target can hold.
+    /// A prefix that ends with a separator matches exactly its children. Any other prefix is
+    /// widened to the preceding separator. A segment that the target's filters cannot express is
+    /// replaced by a wildcard.
     ///
     /// # Errors
-    /// As [`filter_to`](Self::filter_to).
-    pub fn prefix_cover(&self, target: &Self, prefix: &str) -> Result<Cover, NameError> {
-        let rest = target.rest.ok_or(NameError::NoWildcard)?;
-        let border = prefix.rfind(self.separator()).map_or(0, |at| at + 1);
-        let mut obligation = match (prefix.len(), prefix.len() - border) {
-            (0, _) => Obligation::None,
-            (_, 0) => Obligation::DropParent,
-            _ => Obligation::Refilter,
+    /// Fails like [`filter_to`](Self::filter_to).
+    pub fn prefix_cover(&self, target: &Self, prefix: &str) -> Result<MappedFilter, NameError> {
+        let rest = target.multi_level.ok_or(NameError::NoWildcard)?;
+        let boundary = prefix.rfind(self.separator()).map_or(0, |at| at + 1);
+        let mut post_filter = match (prefix.len(), prefix.len() - boundary) {
+            (0, _) => PostFilter::None,
+            (_, 0) => PostFilter::DropParent,
+            _ => PostFilter::Refilter,
         };
         let mut out = String::with_capacity(prefix.len() + 8);
-        if border > 0 {
-            for segment in self.split(&prefix[..border - 1]) {
-                obligation = obligation.max(self.cover_literal(target, segment, &mut out)?);
+        if boundary > 0 {
+            for segment in self.split(&prefix[..boundary - 1]) {
+                post_filter = post_filter.max(self.cover_literal(target, segment, &mut out)?);
                 out.push(target.separator());
             }
         }
         out.push_str(rest);
         target.check_result(&out)?;
-        Ok(Cover {
+        Ok(MappedFilter {
             filter: out,
-            obligation,
+            post_filter,
         })
     }
 
-    fn cover_rest(&self, target: &Self, out: &mut String) -> Result<Obligation, NameError> {
-        let rest = target.rest.ok_or(NameError::NoWildcard)?;
-        let misses_parent = self.rest_takes_none && !target.rest_takes_none && !out.is_empty();
+    fn cover_rest(&self, target: &Self, out: &mut String) -> Result<PostFilter, NameError> {
+        let rest = target.multi_level.ok_or(NameError::NoWildcard)?;
+        let misses_parent = self.multi_level_matches_parent
+            && !target.multi_level_matches_parent
+            && !out.is_empty();
         if misses_parent {
-            // One level up, the target's wildcard takes the parent too, and its siblings with it.
+            // A wildcard one level up also matches the parent, as well as its siblings.
             let above = out[..out.len() - 1]
                 .rfind(target.separator())
                 .map_or(0, |at| at + 1);
@@ -106,11 +108,11 @@ impl Space {
         Ok(
             match (
                 misses_parent,
-                self.rest_takes_none || !target.rest_takes_none,
+                self.multi_level_matches_parent || !target.multi_level_matches_parent,
             ) {
-                (true, _) => Obligation::Refilter,
-                (false, true) => Obligation::None,
-                (false, false) => Obligation::DropParent,
+                (true, _) => PostFilter::Refilter,
+                (false, true) => PostFilter::None,
+                (false, false) => PostFilter::DropParent,
             },
         )
     }
@@ -120,49 +122,55 @@ impl Space {
         target: &Self,
         segment: &str,
         out: &mut String,
-    ) -> Result<Obligation, NameError> {
-        let wild = |space: &Self, text: &str| {
-            space.wildcards_alone
-                && [space.one, space.rest]
+    ) -> Result<PostFilter, NameError> {
+        let has_wildcard = |syntax: &Self, text: &str| {
+            syntax.wildcards_alone
+                && [syntax.single_level, syntax.multi_level]
                     .iter()
                     .flatten()
                     .any(|word| text.contains(word))
         };
-        if wild(self, segment) {
+        if has_wildcard(self, segment) {
             return Err(NameError::WildcardInSegment);
         }
         if let Some(byte) = segment.bytes().find(|byte| self.is_reserved(*byte)) {
             return Err(NameError::Reserved { byte });
         }
         let start = out.len();
-        self.cross(target, segment, out);
-        // A name may hold a wildcard's own spelling where a filter cannot: one level wider is the narrowest that has it.
-        let reads_as_wildcard = [target.one, target.rest].contains(&Some(&out[start..]));
-        if reads_as_wildcard || wild(target, &out[start..]) {
+        self.map_segment(target, segment, out);
+        // A name may contain wildcard characters that a filter cannot match literally. A
+        // single-level wildcard is the narrowest filter that includes it.
+        let reads_as_wildcard =
+            [target.single_level, target.multi_level].contains(&Some(&out[start..]));
+        if reads_as_wildcard || has_wildcard(target, &out[start..]) {
             out.truncate(start);
-            out.push_str(target.one.ok_or(NameError::NoWildcard)?);
-            return Ok(Obligation::Refilter);
+            out.push_str(target.single_level.ok_or(NameError::NoWildcard)?);
+            return Ok(PostFilter::Refilter);
         }
-        Ok(Obligation::None)
+        Ok(PostFilter::None)
     }
 
-    /// The empty filter, or one that comes out empty where that would mean every name.
-    fn cover_empty(&self, target: &Self, meaning_all: bool) -> Result<Cover, NameError> {
-        let (wildcard, obligation) = if meaning_all {
-            (target.rest, Obligation::None)
+    /// Maps the empty filter, or a filter whose mapped form would be empty and match every name.
+    fn cover_empty(&self, target: &Self, matches_all: bool) -> Result<MappedFilter, NameError> {
+        let (wildcard, post_filter) = if matches_all {
+            (target.multi_level, PostFilter::None)
         } else if target.empty_filter_is_all {
-            // The empty name alone cannot be asked for there; one segment is the narrowest filter that has it.
-            (target.one, Obligation::Refilter)
+            // The target cannot match only the empty name. A single-level wildcard is the narrowest
+            // filter that includes it.
+            (target.single_level, PostFilter::Refilter)
         } else {
             let mut filter = String::new();
             target.encode("", &mut filter);
             target.check_result(&filter)?;
-            return Ok(Cover {
+            return Ok(MappedFilter {
                 filter,
-                obligation: Obligation::None,
+                post_filter: PostFilter::None,
             });
         };
         let filter = wildcard.ok_or(NameError::NoWildcard)?.to_owned();
-        Ok(Cover { filter, obligation })
+        Ok(MappedFilter {
+            filter,
+            post_filter,
+        })
     }
 }

@@ -1,12 +1,12 @@
-//! Keeps names computed from messages out of a protocol's system and reply spaces.
+//! Keeps names computed from messages out of a protocol's system and reply namespaces.
 //!
 //! The gateway publishes with its own login, which often may administer the broker. A publisher
 //! must not be able to use that login by choosing a topic such as `$JS.API.STREAM.DELETE.ORDERS`.
 
-/// The system and reply spaces of a destination.
+/// The system and reply namespaces of a destination.
 ///
-/// A space is identified by the leading segments of its names, such as `$JS` or `_INBOX`. A route
-/// may publish into a space only if its configuration spells out those segments in full.
+/// A namespace is identified by the leading segments of its names, such as `$JS` or `_INBOX`. A
+/// route may publish into one only if its configuration contains those segments literally.
 ///
 /// ```
 /// use weida_bridge::{Captures, ReservedNames, Template, WEIDA};
@@ -24,7 +24,7 @@
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReservedNames {
     separators: &'static [char],
-    spaces: &'static [&'static str],
+    namespaces: &'static [&'static str],
     configured: Option<Box<str>>,
 }
 
@@ -32,78 +32,79 @@ impl ReservedNames {
     /// No reserved names, for a destination where every name is data.
     pub const NONE: Self = Self::new(&[], &[]);
 
-    /// Reserves `spaces`, whose segments end at any of `separators`.
+    /// Reserves `namespaces`, whose segments end at any of `separators`.
     ///
-    /// An entry that ends in `*` matches any rest of that segment, and each match is a space of
-    /// its own: `$*` reserves `$JS` and `$KV` separately.
+    /// An entry that ends in `*` matches any rest of that segment, and each match is a separate
+    /// namespace: `$*` reserves `$JS` and `$KV` separately.
     #[must_use]
-    pub const fn new(separators: &'static [char], spaces: &'static [&'static str]) -> Self {
+    pub const fn new(separators: &'static [char], namespaces: &'static [&'static str]) -> Self {
         Self {
             separators,
-            spaces,
+            namespaces,
             configured: None,
         }
     }
 
-    /// Also reserves the one space that the configuration chooses, such as a NATS inbox prefix.
+    /// Also reserves one configured namespace, such as a NATS inbox prefix.
     #[must_use]
-    pub fn with_configured(mut self, space: &str) -> Self {
-        self.configured = Some(space.into());
+    pub fn with_configured(mut self, namespace: &str) -> Self {
+        self.configured = Some(namespace.into());
         self
     }
 
-    /// Returns the leading segments of `name` that identify its reserved space, if it is in one.
-    /// Of nested spaces, the innermost is returned.
+    /// Returns the leading segments of `name` that identify its reserved namespace, if it is in
+    /// one. Of nested namespaces, the innermost is returned.
     #[must_use]
-    pub fn space_of<'n>(&self, name: &'n str) -> Option<&'n str> {
-        let spaces = self.spaces.iter().copied();
-        let ends = spaces
+    pub fn namespace_of<'n>(&self, name: &'n str) -> Option<&'n str> {
+        let namespaces = self.namespaces.iter().copied();
+        let ends = namespaces
             .chain(self.configured.as_deref())
-            .filter_map(|space| {
-                let prefix = space.trim_end_matches('*');
+            .filter_map(|namespace| {
+                let prefix = namespace.trim_end_matches('*');
                 let rest = name.strip_prefix(prefix)?;
                 let rest_of_segment = rest.find(self.separators).unwrap_or(rest.len());
-                (rest_of_segment == 0 || space.ends_with('*'))
+                (rest_of_segment == 0 || namespace.ends_with('*'))
                     .then_some(prefix.len() + rest_of_segment)
             });
         ends.max().map(|end| &name[..end])
     }
 
-    /// Checks that `name` is outside all reserved spaces, or in one that the route spells out.
+    /// Checks that `name` is outside all reserved namespaces, or in one that the route names
+    /// literally.
     ///
     /// `literal_prefix` returns the start of the name that no message can influence; see
     /// [`Template::literal_prefix`](super::Template::literal_prefix). It is called only for a name
-    /// in a reserved space.
+    /// in a reserved namespace.
     ///
     /// # Errors
-    /// [`ReservedNameError`] if the message had a say in which space the name is in.
+    /// Returns [`ReservedNameError`] if the message influenced which namespace the name is in.
     pub fn check(
         &self,
         name: &str,
         literal_prefix: impl FnOnce() -> String,
     ) -> Result<(), ReservedNameError> {
-        let Some(space) = self.space_of(name) else {
+        let Some(namespace) = self.namespace_of(name) else {
             return Ok(());
         };
-        match literal_prefix().strip_prefix(space) {
+        match literal_prefix().strip_prefix(namespace) {
             Some(rest) if rest.starts_with(self.separators) => Ok(()),
             _ => Err(ReservedNameError {
                 name: name.into(),
-                space: space.into(),
+                namespace: namespace.into(),
             }),
         }
     }
 }
 
-/// A name computed from a message is in a reserved space that the route does not name.
+/// The error for a computed name in a reserved namespace that the route does not name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} is in the reserved space {space:?}, which the route does not name; see \"Reserved \
+    "{name:?} is in the reserved space {namespace:?}, which the route does not name; see \"Reserved \
      names\" in docs/security.md"
 )]
 pub struct ReservedNameError {
     name: Box<str>,
-    space: Box<str>,
+    namespace: Box<str>,
 }
 
 #[cfg(test)]
@@ -112,15 +113,15 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
-    use crate::{Captures, Meta, Template, WEIDA};
+    use crate::{Captures, Headers, Template, WEIDA};
 
     /// Returns the rendered name if it is allowed. The message has the header `h` = `JS`.
     fn allowed(filter: &str, template: &str, topic: &str) -> Option<String> {
         let reserved = ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_"]);
         let reserved = reserved.with_configured("app.inbox");
-        let mut meta = Meta::new();
-        meta.push("h", "JS").unwrap();
-        let captures = Captures::new(&WEIDA, filter, topic).meta(&meta);
+        let mut headers = Headers::new();
+        headers.push("h", "JS").unwrap();
+        let captures = Captures::new(&WEIDA, filter, topic).headers(&headers);
         let template = Template::parse(template, &WEIDA).unwrap();
         let name = template.render(&captures).unwrap();
         let checked = reserved.check(&name, || template.literal_prefix(&captures));
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_cannot_choose_a_reserved_space() {
+    fn message_cannot_choose_a_reserved_namespace() {
         for (filter, template, topic) in [
             ("#", "{topic}", "$JS.API.INFO"),
             ("", "{topic}", "$JS"),
@@ -144,7 +145,7 @@ mod tests {
             ("#", "${meta.h}.API", "x"),
             ("up.#", "{rest}.$JS.API", "up"),
             ("#", "app.{topic}", "inbox.1"),
-            // The filter names a space, but the template does not carry it over.
+            // The filter names a namespace, but the template does not carry it over.
             ("$KV.#", "{rest}", "$KV.$JS.API"),
             ("$KV.#", "{rest}", "$KV.$KV.other"),
             // A spooled message can be older than the filter, and a queue has other bindings.
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_can_name_a_reserved_space() {
+    fn route_can_name_a_reserved_namespace() {
         for (filter, template, topic, name) in [
             ("#", "$JS.API.INFO", "x", "$JS.API.INFO"),
             ("#", "$x", "x", "$x"),

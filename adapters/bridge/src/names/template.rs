@@ -1,55 +1,55 @@
-//! Templates: how a route builds the destination's name [gateway 2.3].
+//! Templates that build the destination's name for a message.
 //!
-//! A template is a segment list of the destination space. Its literal text is native spelling; what placeholders put in is
-//! one segment each (`{topic}` and `{rest}`: several), spelled once, so no value can bring a separator or a wildcard.
+//! A template is a list of segments in the destination's syntax. Literal text is written in that
+//! syntax. Placeholder values are escaped, so they cannot introduce a separator or a wildcard. Only
+//! `{topic}` and `{rest}` expand to several segments.
 
 use std::fmt;
 
-use super::{NameError, Space, WEIDA};
-use crate::envelope::Meta;
+use super::{NameError, TopicSyntax, WEIDA};
+use crate::envelope::Headers;
 
-/// A parsed name template of one destination space.
+/// A parsed name template in the destination's syntax.
 ///
-/// | Placeholder | Stands for |
+/// | Placeholder | Value |
 /// | --- | --- |
-/// | `{topic}` | every segment of the source name |
-/// | `{1}`, `{2}` … | what the first, second … one-segment wildcard matched |
-/// | `{rest}` | the segments that the rest wildcard matched, maybe none |
+/// | `{topic}` | all segments of the source name |
+/// | `{1}`, `{2}` … | the segment that the first, second … single-level wildcard matched |
+/// | `{rest}` | the zero or more segments that the multi-level wildcard matched |
 /// | `{meta.NAME}` | the first header of that name |
-/// | `{user}` | the authenticated login |
+/// | `{user}` | the authenticated user name |
 /// | `{tenant}` | the tenant of the session |
 ///
 /// `{{` and `}}` are literal braces.
 ///
 /// ```
-/// use weida_bridge::names::{Captures, Space, Template, WEIDA};
+/// use weida_bridge::names::syntax::MQTT;
+/// use weida_bridge::names::{Captures, Template, WEIDA};
 ///
-/// let slashes = Space::new('/').one("+").rest("#").reserve("+#\0").refuse_empty();
 /// let template = Template::parse("site.{1}.{rest}", &WEIDA)?;
-/// let name = template.render(&Captures::new(&slashes, "plant/+/#", "plant/7.1/temp/a"))?;
+/// let name = template.render(&Captures::new(&MQTT, "plant/+/#", "plant/7.1/temp/a"))?;
 /// assert_eq!(name, "site.7%2E1.temp.a");
 /// assert!(Template::parse("site.*", &WEIDA).is_err());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Template {
-    space: Space,
+    syntax: TopicSyntax,
     text: Box<str>,
     segments: Vec<Segment>,
 }
 
 impl Template {
-    /// Most segments of a template.
+    /// The maximum number of segments in a template.
     pub const MAX_SEGMENTS: usize = 64;
 
-    /// Parses a template of the destination space `space` and checks what can be checked without a message.
+    /// Parses a template in the destination's `syntax`.
     ///
     /// # Errors
-    /// [`TemplateError`] for a malformed template, and for one whose literal text alone makes a name that the space
-    /// refuses.
-    pub fn parse(text: &str, space: &Space) -> Result<Self, TemplateError> {
+    /// Fails if the template is malformed, or if its literal text alone makes the name invalid.
+    pub fn parse(text: &str, syntax: &TopicSyntax) -> Result<Self, TemplateError> {
         let mut parser = Parser {
-            space,
+            syntax,
             segments: Vec::new(),
             parts: Vec::new(),
             literal: String::new(),
@@ -57,7 +57,7 @@ impl Template {
         parser.run(text)?;
         let segments = parser.segments;
         let template = Self {
-            space: *space,
+            syntax: *syntax,
             text: text.into(),
             segments,
         };
@@ -65,47 +65,47 @@ impl Template {
         Ok(template)
     }
 
-    /// The template `{topic}`: the name of the source, respelled.
+    /// Returns the template `{topic}`, which maps the source name to `syntax`.
     #[must_use]
-    pub fn identity(space: &Space) -> Self {
+    pub fn identity(syntax: &TopicSyntax) -> Self {
         Self {
-            space: *space,
+            syntax: *syntax,
             text: "{topic}".into(),
             segments: vec![Segment::Topic],
         }
     }
 
-    /// True for the template `{topic}`.
+    /// Returns whether this is the template `{topic}`.
     #[must_use]
     pub fn is_identity(&self) -> bool {
         matches!(*self.segments, [Segment::Topic])
     }
 
-    /// The template as it was written.
+    /// Returns the template as it was written.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The space whose names it builds.
+    /// Returns the syntax of the names that the template builds.
     #[must_use]
-    pub const fn space(&self) -> &Space {
-        &self.space
+    pub const fn syntax(&self) -> &TopicSyntax {
+        &self.syntax
     }
 
-    /// The highest `{n}` it uses; 0 without any.
+    /// Returns the highest `{n}` in the template, or 0 if it has none.
     #[must_use]
     pub fn highest_capture(&self) -> usize {
         self.parts()
             .map(|part| match part {
-                Part::One(index) => *index,
-                Part::Literal(_) | Part::Meta(_) | Part::User | Part::Tenant => 0,
+                Part::Capture(index) => *index,
+                Part::Literal(_) | Part::Header(_) | Part::User | Part::Tenant => 0,
             })
             .max()
             .unwrap_or(0)
     }
 
-    /// True when it uses `{rest}`.
+    /// Returns whether the template uses `{rest}`.
     #[must_use]
     pub fn uses_rest(&self) -> bool {
         self.segments
@@ -113,7 +113,7 @@ impl Template {
             .any(|segment| matches!(segment, Segment::Rest))
     }
 
-    /// True when it uses `{user}`, so that the route needs an authenticated login.
+    /// Returns whether the template uses `{user}`, which requires an authenticated client.
     #[must_use]
     pub fn uses_user(&self) -> bool {
         self.parts().any(|part| matches!(part, Part::User))
@@ -122,16 +122,16 @@ impl Template {
     /// Returns whether the template reads a header.
     #[must_use]
     pub fn uses_headers(&self) -> bool {
-        self.parts().any(|part| matches!(part, Part::Meta(_)))
+        self.parts().any(|part| matches!(part, Part::Header(_)))
     }
 
-    /// True when it uses `{tenant}`.
+    /// Returns whether the template uses `{tenant}`.
     #[must_use]
     pub fn uses_tenant(&self) -> bool {
         self.parts().any(|part| matches!(part, Part::Tenant))
     }
 
-    /// True when every message gets the same name.
+    /// Returns whether every message gets the same name.
     #[must_use]
     pub fn is_static(&self) -> bool {
         self.segments.iter().all(Segment::is_literal)
@@ -140,16 +140,17 @@ impl Template {
     /// Checks the placeholders against the filter of the route's source.
     ///
     /// # Errors
-    /// [`TemplateError::NoSuchCapture`] or [`TemplateError::NoRest`] when the filter captures too little.
-    pub fn check_source(&self, source: &Space, filter: &str) -> Result<(), TemplateError> {
+    /// Returns [`TemplateError::NoSuchCapture`] or [`TemplateError::NoRest`] if the filter lacks a
+    /// wildcard that the template uses.
+    pub fn check_source(&self, source: &TopicSyntax, filter: &str) -> Result<(), TemplateError> {
         let wildcards = source
             .split(filter)
-            .filter(|segment| source.one == Some(*segment))
+            .filter(|segment| source.single_level == Some(*segment))
             .count();
         let has_rest = source
             .split(filter)
             .next_back()
-            .is_some_and(|last| source.rest == Some(last))
+            .is_some_and(|last| source.multi_level == Some(last))
             || (filter.is_empty() && source.empty_filter_is_all);
         let highest = self.highest_capture();
         if highest > wildcards {
@@ -167,30 +168,34 @@ impl Template {
     /// Builds the name for one message.
     ///
     /// # Errors
-    /// As [`Space::name_to`]; [`NameError::Missing`] for a placeholder this message has nothing for, and
-    /// [`NameError::Empty`] when no segment is left.
+    /// Fails like [`TopicSyntax::name_to`]. Also returns [`NameError::Missing`] if the message has
+    /// no value for a placeholder, and [`NameError::Empty`] if the result has no segments.
     pub fn render(&self, captures: &Captures<'_>) -> Result<String, NameError> {
-        self.render_within(&self.space, captures)
+        self.render_within(&self.syntax, captures)
     }
 
-    /// Like [`render`](Self::render), but without the length limit of weida topics, which binds
-    /// only the hop to a plain weida peer.
+    /// Like [`render`](Self::render), but without the length limit of weida topics, which applies
+    /// only to the hop to a plain weida peer.
     pub(crate) fn render_unbounded(&self, captures: &Captures<'_>) -> Result<String, NameError> {
-        if self.space == WEIDA {
+        if self.syntax == WEIDA {
             self.render_within(&WEIDA.max_bytes(u16::MAX.into()), captures)
         } else {
             self.render(captures)
         }
     }
 
-    fn render_within(&self, limits: &Space, captures: &Captures<'_>) -> Result<String, NameError> {
+    fn render_within(
+        &self,
+        limits: &TopicSyntax,
+        captures: &Captures<'_>,
+    ) -> Result<String, NameError> {
         if self.is_identity() {
             return captures.source.name_to(limits, captures.name);
         }
         captures.source.check_name(captures.name)?;
         let mut out = String::with_capacity(self.text.len() + captures.name.len());
         let mut segments = 0usize;
-        let mut meaning = String::new();
+        let mut decoded = String::new();
         for segment in &self.segments {
             match segment {
                 Segment::Topic => self.push_all(captures, captures.name, &mut out, &mut segments),
@@ -200,12 +205,12 @@ impl Template {
                     }
                 }
                 Segment::Parts(parts) => {
-                    meaning.clear();
+                    decoded.clear();
                     for part in parts {
-                        part.append(captures, &mut meaning)?;
+                        part.append(captures, &mut decoded)?;
                     }
                     self.separate(&mut out, &mut segments);
-                    self.space.encode(&meaning, &mut out);
+                    self.syntax.encode(&decoded, &mut out);
                 }
             }
         }
@@ -233,22 +238,23 @@ impl Template {
         for segment in &self.segments {
             match segment {
                 Segment::Parts(parts) => match &**parts {
-                    [] => self.space.encode("", &mut prefix),
-                    [Part::Literal(text)] => self.space.encode(text, &mut prefix),
+                    [] => self.syntax.encode("", &mut prefix),
+                    [Part::Literal(text)] => self.syntax.encode(text, &mut prefix),
                     _ => break,
                 },
                 Segment::Topic if !filter.is_empty() && source.matches(filter, name) => {
-                    let is_literal =
-                        |text: &&str| source.one != Some(*text) && source.rest != Some(*text);
+                    let is_literal = |text: &&str| {
+                        source.single_level != Some(*text) && source.multi_level != Some(*text)
+                    };
                     for text in source.split(filter).take_while(is_literal) {
-                        source.cross(&self.space, text, &mut prefix);
-                        prefix.push(self.space.separator());
+                        source.map_segment(&self.syntax, text, &mut prefix);
+                        prefix.push(self.syntax.separator());
                     }
                     break;
                 }
                 Segment::Topic | Segment::Rest => break,
             }
-            prefix.push(self.space.separator());
+            prefix.push(self.syntax.separator());
         }
         prefix
     }
@@ -262,13 +268,13 @@ impl Template {
     ) {
         for segment in captures.source.split(name) {
             self.separate(out, segments);
-            captures.source.cross(&self.space, segment, out);
+            captures.source.map_segment(&self.syntax, segment, out);
         }
     }
 
     fn separate(&self, out: &mut String, segments: &mut usize) {
         if *segments > 0 {
-            out.push(self.space.separator());
+            out.push(self.syntax.separator());
         }
         *segments += 1;
     }
@@ -281,24 +287,24 @@ impl Template {
     }
 
     fn check_literals(&self) -> Result<(), TemplateError> {
-        let mut spelled = String::new();
+        let mut encoded = String::new();
         for (at, segment) in self.segments.iter().enumerate() {
             if at > 0 {
-                spelled.push(self.space.separator());
+                encoded.push(self.syntax.separator());
             }
             if let Segment::Parts(parts) = segment {
-                let mut meaning = String::new();
+                let mut decoded = String::new();
                 for part in parts {
                     if let Part::Literal(text) = part {
-                        meaning.push_str(text);
+                        decoded.push_str(text);
                     }
                 }
-                self.space.encode(&meaning, &mut spelled);
+                self.syntax.encode(&decoded, &mut encoded);
             }
         }
-        if self.is_static() || spelled.len() > self.space.max_bytes {
-            self.space
-                .check_result(&spelled)
+        if self.is_static() || encoded.len() > self.syntax.max_bytes {
+            self.syntax
+                .check_result(&encoded)
                 .map_err(TemplateError::Name)?;
         }
         Ok(())
@@ -311,26 +317,27 @@ impl fmt::Display for Template {
     }
 }
 
-/// What one message offers to a template: its name, the filter it matched, and who sent it.
+/// The values for a template's placeholders: a message's name, the filter that it matched, its
+/// headers and its sender.
 #[derive(Debug, Clone, Copy)]
 pub struct Captures<'a> {
-    source: &'a Space,
+    source: &'a TopicSyntax,
     filter: &'a str,
     name: &'a str,
-    meta: Option<&'a Meta>,
+    headers: Option<&'a Headers>,
     user: Option<&'a str>,
     tenant: Option<&'a str>,
 }
 
 impl<'a> Captures<'a> {
-    /// A name of `source` and the filter that matched it; nothing is copied.
+    /// Creates captures for a `name` in the `source` syntax and the `filter` that matched it.
     #[must_use]
-    pub const fn new(source: &'a Space, filter: &'a str, name: &'a str) -> Self {
+    pub const fn new(source: &'a TopicSyntax, filter: &'a str, name: &'a str) -> Self {
         Self {
             source,
             filter,
             name,
-            meta: None,
+            headers: None,
             user: None,
             tenant: None,
         }
@@ -338,12 +345,12 @@ impl<'a> Captures<'a> {
 
     /// Adds the headers that `{meta.NAME}` reads.
     #[must_use]
-    pub const fn meta(mut self, meta: &'a Meta) -> Self {
-        self.meta = Some(meta);
+    pub const fn headers(mut self, headers: &'a Headers) -> Self {
+        self.headers = Some(headers);
         self
     }
 
-    /// Adds the authenticated login. Never a foreign id.
+    /// Adds the authenticated user name. Never pass a client ID, which is not authenticated.
     #[must_use]
     pub const fn user(mut self, user: Option<&'a str>) -> Self {
         self.user = user;
@@ -357,16 +364,20 @@ impl<'a> Captures<'a> {
         self
     }
 
-    /// Appends the meaning of what the `index`-th one-segment wildcard matched, counted from 1.
-    fn one(&self, index: usize, out: &mut String) -> Result<(), NameError> {
-        let wanted = self.source.one.ok_or(NameError::Missing { what: "n" })?;
+    /// Appends the decoded segment that the `index`-th single-level wildcard matched, counted
+    /// from 1.
+    fn single_level_match(&self, index: usize, out: &mut String) -> Result<(), NameError> {
+        let wildcard = self
+            .source
+            .single_level
+            .ok_or(NameError::Missing { placeholder: "n" })?;
         let mut seen = 0;
         for (pattern, segment) in self
             .source
             .split(self.filter)
             .zip(self.source.split(self.name))
         {
-            if pattern == wanted {
+            if pattern == wildcard {
                 seen += 1;
                 if seen == index {
                     self.source.decode(segment, out);
@@ -374,33 +385,39 @@ impl<'a> Captures<'a> {
                 }
             }
         }
-        Err(NameError::Missing { what: "n" })
+        Err(NameError::Missing { placeholder: "n" })
     }
 
-    /// What the rest wildcard matched: `None` for no segment at all.
+    /// Returns the text that the multi-level wildcard matched, or `None` if it matched no segment.
     fn rest(&self) -> Result<Option<&'a str>, NameError> {
         if self.filter.is_empty() && self.source.empty_filter_is_all {
             return Ok(Some(self.name));
         }
         let before = self.source.split(self.filter).count() - 1;
-        if self.source.rest.is_none()
-            || self.source.split(self.filter).next_back() != self.source.rest
+        if self.source.multi_level.is_none()
+            || self.source.split(self.filter).next_back() != self.source.multi_level
         {
-            return Err(NameError::Missing { what: "rest" });
+            return Err(NameError::Missing {
+                placeholder: "rest",
+            });
         }
         let mut left = self.name;
         for at in 0..before {
             match left.find(self.source.separator()) {
                 Some(end) => left = &left[end + 1..],
                 None if at + 1 == before => return Ok(None),
-                None => return Err(NameError::Missing { what: "rest" }),
+                None => {
+                    return Err(NameError::Missing {
+                        placeholder: "rest",
+                    });
+                }
             }
         }
         Ok(Some(left))
     }
 }
 
-/// A template that cannot be used.
+/// The error for an invalid template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TemplateError {
@@ -410,13 +427,13 @@ pub enum TemplateError {
         /// Byte offset in the template.
         at: usize,
     },
-    /// A word in braces that means nothing.
+    /// An unknown placeholder.
     #[error("unknown placeholder {{{word}}}")]
     Unknown {
-        /// What stands in the braces.
+        /// The text between the braces.
         word: String,
     },
-    /// `{topic}` or `{rest}` with text beside it in one segment.
+    /// `{topic}` or `{rest}` shares a segment with other text.
     #[error(
         "{{{word}}} can expand to several segments, so it cannot share a segment with other text"
     )]
@@ -424,7 +441,7 @@ pub enum TemplateError {
         /// The placeholder.
         word: &'static str,
     },
-    /// Literal text with a wildcard or with a byte that no name can hold.
+    /// Literal text contains a wildcard or a reserved byte.
     #[error("segment {segment:?} contains a wildcard or a character that is not allowed in a name")]
     Literal {
         /// The segment as written.
@@ -433,23 +450,23 @@ pub enum TemplateError {
     /// More segments than [`Template::MAX_SEGMENTS`].
     #[error("the template has more than {max} segments")]
     TooManySegments {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// The literal text alone makes no name of the space.
+    /// The literal text alone makes the name invalid.
     #[error("the template does not produce a valid name")]
     Name(#[source] NameError),
-    /// `{n}` with a larger n than the source filter has wildcards.
+    /// The source filter has too few single-level wildcards for `{n}`.
     #[error(
         "the template uses {{{index}}}, but the source filter has {wildcards} single-level wildcard(s)"
     )]
     NoSuchCapture {
         /// The placeholder's number.
         index: usize,
-        /// How many the filter has.
+        /// The number of single-level wildcards in the filter.
         wildcards: usize,
     },
-    /// `{rest}` without a rest wildcard in the source filter.
+    /// The template uses `{rest}`, but the source filter has no multi-level wildcard.
     #[error(
         "the template uses {{rest}}, but the source filter does not end in a multi-level wildcard"
     )]
@@ -474,22 +491,22 @@ impl Segment {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
-    /// What the literal text means, not how it is spelled.
+    /// Literal text in decoded form.
     Literal(Box<str>),
-    One(usize),
-    Meta(Box<str>),
+    Capture(usize),
+    Header(Box<str>),
     User,
     Tenant,
 }
 
 impl Part {
     fn append(&self, captures: &Captures<'_>, out: &mut String) -> Result<(), NameError> {
-        let missing = |what| move || NameError::Missing { what };
+        let missing = |placeholder| move || NameError::Missing { placeholder };
         match self {
             Self::Literal(text) => out.push_str(text),
-            Self::One(index) => captures.one(*index, out)?,
-            Self::Meta(name) => {
-                let value = captures.meta.and_then(|meta| meta.get(name));
+            Self::Capture(index) => captures.single_level_match(*index, out)?,
+            Self::Header(name) => {
+                let value = captures.headers.and_then(|headers| headers.get(name));
                 out.push_str(value.ok_or_else(missing("meta"))?);
             }
             Self::User => out.push_str(captures.user.ok_or_else(missing("user"))?),
@@ -499,9 +516,9 @@ impl Part {
     }
 }
 
-/// Cuts the text into segments; `parts` and `literal` are the segment in the making.
+/// Splits a template into segments. `parts` and `literal` hold the current segment.
 struct Parser<'s> {
-    space: &'s Space,
+    syntax: &'s TopicSyntax,
     segments: Vec<Segment>,
     parts: Vec<RawPart>,
     literal: String,
@@ -510,7 +527,7 @@ struct Parser<'s> {
 enum RawPart {
     Literal(String),
     Value(Part),
-    Several(&'static str, Segment),
+    MultiSegment(&'static str, Segment),
 }
 
 impl Parser<'_> {
@@ -528,7 +545,7 @@ impl Parser<'_> {
                     while chars.next_if(|(next, _)| *next <= end).is_some() {}
                 }
                 '}' => return Err(TemplateError::Brace { at }),
-                char if char == self.space.separator() => self.end_segment()?,
+                char if char == self.syntax.separator() => self.end_segment()?,
                 char => self.literal.push(char),
             }
         }
@@ -541,13 +558,13 @@ impl Parser<'_> {
             word: word.to_owned(),
         };
         let part = match word {
-            "topic" => RawPart::Several("topic", Segment::Topic),
-            "rest" => RawPart::Several("rest", Segment::Rest),
+            "topic" => RawPart::MultiSegment("topic", Segment::Topic),
+            "rest" => RawPart::MultiSegment("rest", Segment::Rest),
             "user" => RawPart::Value(Part::User),
             "tenant" => RawPart::Value(Part::Tenant),
             _ => match word.strip_prefix("meta.") {
                 Some(name) if !name.is_empty() && !name.contains('{') => {
-                    RawPart::Value(Part::Meta(name.into()))
+                    RawPart::Value(Part::Header(name.into()))
                 }
                 Some(_) => return Err(unknown()),
                 None => {
@@ -558,7 +575,7 @@ impl Parser<'_> {
                         .ok()
                         .filter(|_| plain)
                         .ok_or_else(unknown)?;
-                    RawPart::Value(Part::One(index))
+                    RawPart::Value(Part::Capture(index))
                 }
             },
         };
@@ -585,14 +602,14 @@ impl Parser<'_> {
         let mut parts = Vec::with_capacity(raw.len());
         for part in raw {
             match part {
-                RawPart::Several(_, segment) if alone => {
+                RawPart::MultiSegment(_, segment) if alone => {
                     self.segments.push(segment);
                     return Ok(());
                 }
-                RawPart::Several(word, _) => return Err(TemplateError::NotAlone { word }),
+                RawPart::MultiSegment(word, _) => return Err(TemplateError::NotAlone { word }),
                 RawPart::Value(part) => parts.push(part),
                 RawPart::Literal(text) => {
-                    parts.push(Part::Literal(self.literal_meaning(text, alone)?))
+                    parts.push(Part::Literal(self.decode_literal(text, alone)?))
                 }
             }
         }
@@ -600,19 +617,20 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn literal_meaning(&self, text: String, whole: bool) -> Result<Box<str>, TemplateError> {
-        let space = self.space;
-        let wildcard =
-            whole && (space.one == Some(text.as_str()) || space.rest == Some(text.as_str()));
-        if wildcard || text.bytes().any(|byte| space.is_reserved(byte)) {
+    fn decode_literal(&self, text: String, whole: bool) -> Result<Box<str>, TemplateError> {
+        let syntax = self.syntax;
+        let wildcard = whole
+            && (syntax.single_level == Some(text.as_str())
+                || syntax.multi_level == Some(text.as_str()));
+        if wildcard || text.bytes().any(|byte| syntax.is_reserved(byte)) {
             return Err(TemplateError::Literal { segment: text });
         }
-        let mut meaning = String::with_capacity(text.len());
+        let mut decoded = String::with_capacity(text.len());
         if whole {
-            space.decode(&text, &mut meaning);
+            syntax.decode(&text, &mut decoded);
         } else {
-            space.decode_part(&text, false, &mut meaning);
+            syntax.decode_part(&text, false, &mut decoded);
         }
-        Ok(meaning.into())
+        Ok(decoded.into())
     }
 }

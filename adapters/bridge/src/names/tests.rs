@@ -1,51 +1,54 @@
-//! Golden vectors and laws. The foreign spaces are data of these tests alone; each adapter brings its own.
+//! Test vectors and property tests for topic mapping and templates.
 
 use proptest::prelude::*;
 
 use super::*;
 
-const MQTT: Space = Space::new('/')
-    .one("+")
-    .rest("#")
+const MQTT: TopicSyntax = TopicSyntax::new('/')
+    .single_level("+")
+    .multi_level("#")
     .reserve("+#\0")
     .refuse_empty()
     .max_bytes(65_535);
-const NATS: Space = Space::new('.')
-    .one("*")
-    .rest(">")
-    .rest_needs_one()
+const NATS: TopicSyntax = TopicSyntax::new('.')
+    .single_level("*")
+    .multi_level(">")
+    .multi_level_needs_segment()
     .reserve(
         "\0\x01\x02\x03\x04\x05\x06\x07\x08\t\n\x0b\x0c\r\x0e\x0f\x10\x11\x12\x13\x14\x15\x16\x17\
          \x18\x19\x1a\x1b\x1c\x1d\x1e\x1f \x7f",
     )
     .reserve_whole(&["*", ">"])
     .refuse_empty()
-    .spell_empty();
-const AMQP: Space = Space::new('.').one("*").rest("#").max_bytes(255);
-const ZMQ: Space = Space::new('.');
+    .escape_empty();
+const AMQP: TopicSyntax = TopicSyntax::new('.')
+    .single_level("*")
+    .multi_level("#")
+    .max_bytes(255);
+const ZMQ: TopicSyntax = TopicSyntax::new('.');
 
-const SPACES: [&Space; 5] = [&WEIDA, &MQTT, &NATS, &AMQP, &ZMQ];
+const SYNTAXES: [&TopicSyntax; 5] = [&WEIDA, &MQTT, &NATS, &AMQP, &ZMQ];
 
-/// Checks `name` of `source` against its spelling in `target`, and the way back.
-fn check(source: &Space, name: &str, target: &Space, spelled: &str) {
+/// Checks that `name` in `source` maps to `mapped` in `target`, and back.
+fn check(source: &TopicSyntax, name: &str, target: &TopicSyntax, encoded: &str) {
     assert_eq!(
         source.name_to(target, name).as_deref(),
-        Ok(spelled),
+        Ok(encoded),
         "mapping {name:?}"
     );
     assert_eq!(
-        target.name_to(source, spelled).as_deref(),
+        target.name_to(source, encoded).as_deref(),
         Ok(name),
-        "mapping {spelled:?} back"
+        "mapping {encoded:?} back"
     );
     assert!(
-        source.is_canonical(name) && target.is_canonical(spelled),
-        "{name:?} {spelled:?}"
+        source.is_canonical(name) && target.is_canonical(encoded),
+        "{name:?} {encoded:?}"
     );
 }
 
 #[test]
-fn mqtt_10_golden_vectors() {
+fn mqtt_vectors() {
     let rows = [
         ("a/b/c", "a.b.c"),
         ("/a//b/", ".a..b."),
@@ -68,34 +71,34 @@ fn mqtt_10_golden_vectors() {
 }
 
 #[test]
-fn mqtt_10_a_raw_wildcard_segment_is_the_single_respelling() {
-    for (raw, spelled, mqtt) in [
+fn unescaped_wildcard_segment_does_not_round_trip() {
+    for (raw, encoded, mqtt) in [
         ("a.*", "a.%2A", "a/*"),
         ("#", "%23", "%23"),
         ("*.b", "%2A.b", "*/b"),
     ] {
         assert_eq!(WEIDA.name_to(&MQTT, raw).as_deref(), Ok(mqtt));
-        assert_eq!(MQTT.name_to(&WEIDA, mqtt).as_deref(), Ok(spelled));
+        assert_eq!(MQTT.name_to(&WEIDA, mqtt).as_deref(), Ok(encoded));
         assert!(!WEIDA.is_canonical(raw));
-        assert!(WEIDA.is_canonical(spelled));
+        assert!(WEIDA.is_canonical(encoded));
     }
     assert!(WEIDA.is_canonical("a.x*y") && WEIDA.is_canonical("a.b"));
 }
 
-/// Checks a row of three names, each with the other two.
-fn check_row(source: &Space, name: &str, others: [(&Space, &str); 3]) {
-    for (target, spelled) in others {
-        if spelled == "bad_name" {
-            let refused = source.name_to(target, name).unwrap_err();
-            assert_eq!(refused.cause(), DropCause::BadName, "{name:?}");
+/// Checks the mapping of `name` to each of three other syntaxes.
+fn check_row(source: &TopicSyntax, name: &str, others: [(&TopicSyntax, &str); 3]) {
+    for (target, encoded) in others {
+        if encoded == "bad_name" {
+            let error = source.name_to(target, name).unwrap_err();
+            assert_eq!(error.cause(), DropCause::BadName, "{name:?}");
         } else {
-            check(source, name, target, spelled);
+            check(source, name, target, encoded);
         }
     }
 }
 
 #[test]
-fn reconciled_2_golden_vectors_of_amqp_keys() {
+fn amqp_routing_key_vectors() {
     let rows = [
         (
             "orders.eu.new",
@@ -123,7 +126,7 @@ fn reconciled_2_golden_vectors_of_amqp_keys() {
 }
 
 #[test]
-fn reconciled_2_golden_vectors_of_nats_subjects() {
+fn nats_subject_vectors() {
     let rows = [
         ("a.b.c", "a.b.c", "a/b/c", "a.b.c"),
         ("a.b*c", "a.b*c", "a/b*c", "a.b*c"),
@@ -148,7 +151,7 @@ fn reconciled_2_golden_vectors_of_nats_subjects() {
 }
 
 #[test]
-fn reconciled_2_golden_vectors_of_zeromq_topics() {
+fn zeromq_topic_vectors() {
     let rows = [
         (
             "ticks.EUR/USD",
@@ -172,24 +175,24 @@ fn reconciled_2_golden_vectors_of_zeromq_topics() {
 }
 
 #[test]
-fn reconciled_2_lengths_are_bounded_on_both_sides() {
+fn lengths_are_bounded_on_both_sides() {
     let fits = "x".repeat(256);
     assert!(MQTT.name_to(&WEIDA, &fits).is_ok());
-    // One dot costs two more bytes in its spelling.
+    // Escaping the dot adds two bytes.
     let long = format!("{}.", "x".repeat(255));
-    let refused = MQTT.name_to(&WEIDA, &long).unwrap_err();
+    let error = MQTT.name_to(&WEIDA, &long).unwrap_err();
     assert_eq!(
-        refused,
+        error,
         NameError::TooLong {
             got_bytes: 258,
             max_bytes: 256
         }
     );
-    assert_eq!(refused.cause(), DropCause::NameTooLong);
+    assert_eq!(error.cause(), DropCause::NameTooLong);
     assert!(AMQP.name_to(&WEIDA, &"x".repeat(255)).is_ok());
-    let refused = WEIDA.name_to(&AMQP, &fits).unwrap_err();
+    let error = WEIDA.name_to(&AMQP, &fits).unwrap_err();
     assert_eq!(
-        refused,
+        error,
         NameError::TooLong {
             got_bytes: 256,
             max_bytes: 255
@@ -198,7 +201,7 @@ fn reconciled_2_lengths_are_bounded_on_both_sides() {
 }
 
 #[test]
-fn names_with_bytes_their_space_cannot_hold_are_bad_names() {
+fn names_with_reserved_bytes_are_rejected() {
     assert!(MQTT.name_to(&WEIDA, "a/b").is_ok());
     for bad in ["a/+", "a/b#", "a\0b", ""] {
         assert_eq!(
@@ -214,61 +217,61 @@ fn names_with_bytes_their_space_cannot_hold_are_bad_names() {
 }
 
 #[test]
-fn reconciled_2_prefixes_become_filters() {
+fn prefixes_become_filters() {
     let rows = [
-        ("", "#", Obligation::None),
-        ("ticks.", "ticks.#", Obligation::DropParent),
-        ("ticks.E", "ticks.#", Obligation::Refilter),
-        ("tic", "#", Obligation::Refilter),
-        ("a.*.", "a.%2A.#", Obligation::DropParent),
+        ("", "#", PostFilter::None),
+        ("ticks.", "ticks.#", PostFilter::DropParent),
+        ("ticks.E", "ticks.#", PostFilter::Refilter),
+        ("tic", "#", PostFilter::Refilter),
+        ("a.*.", "a.%2A.#", PostFilter::DropParent),
     ];
-    for (prefix, filter, obligation) in rows {
+    for (prefix, filter, post_filter) in rows {
         let cover = ZMQ.prefix_cover(&WEIDA, prefix).unwrap();
         assert_eq!(
-            (&*cover.filter, cover.obligation),
-            (filter, obligation),
+            (&*cover.filter, cover.post_filter),
+            (filter, post_filter),
             "{prefix:?}"
         );
     }
     assert_eq!(WEIDA.prefix_cover(&ZMQ, "a."), Err(NameError::NoWildcard));
 }
 
-/// The table of filter translations. [weida-runtime 22.4]
 #[test]
-fn weida_runtime_22_4_filters_and_their_obligations() {
-    let rows: &[(&Space, &str, &Space, &str, Obligation)] = &[
-        (&MQTT, "+/temp", &WEIDA, "*.temp", Obligation::None),
-        (&MQTT, "plant/#", &WEIDA, "plant.#", Obligation::None),
-        (&MQTT, "#", &WEIDA, "#", Obligation::None),
-        (&MQTT, "a/*/b", &WEIDA, "a.%2A.b", Obligation::None),
-        (&MQTT, "v1.0/+", &WEIDA, "v1%2E0.*", Obligation::None),
-        // weida names hold `x*y`, its filters cannot: one level wider, matched again here.
-        (&MQTT, "a/x*y/b", &WEIDA, "a.*.b", Obligation::Refilter),
-        (&NATS, "a.*", &WEIDA, "a.*", Obligation::None),
-        (&NATS, "a.>", &WEIDA, "a.#", Obligation::DropParent),
-        (&NATS, ">", &WEIDA, "#", Obligation::DropParent),
-        (&AMQP, "a.*.#", &WEIDA, "a.*.#", Obligation::None),
-        (&AMQP, "", &WEIDA, "*", Obligation::Refilter),
-        (&AMQP, "", &NATS, "%%", Obligation::None),
-        // The empty name has a spelling here; as a weida filter that spelling would mean every name.
-        (&NATS, "%%", &WEIDA, "*", Obligation::Refilter),
-        (&NATS, "%%", &AMQP, "", Obligation::None),
-        (&WEIDA, "", &MQTT, "#", Obligation::None),
-        (&WEIDA, "a.*.b", &MQTT, "a/+/b", Obligation::None),
-        (&WEIDA, "a.%2A", &MQTT, "a/*", Obligation::None),
-        (&WEIDA, "a.+", &MQTT, "a/%2B", Obligation::None),
-        // Names of the target hold a lone `*` or `#`, its filters would take them for wildcards.
-        (&WEIDA, "a.%2A.b", &AMQP, "a.*.b", Obligation::Refilter),
-        (&WEIDA, "a.%23", &AMQP, "a.*", Obligation::Refilter),
-        (&WEIDA, "x.a.#", &NATS, "x.>", Obligation::Refilter),
-        (&WEIDA, "a.#", &NATS, ">", Obligation::Refilter),
-        (&WEIDA, "#", &NATS, ">", Obligation::None),
+fn filter_mapping_vectors() {
+    let rows: &[(&TopicSyntax, &str, &TopicSyntax, &str, PostFilter)] = &[
+        (&MQTT, "+/temp", &WEIDA, "*.temp", PostFilter::None),
+        (&MQTT, "plant/#", &WEIDA, "plant.#", PostFilter::None),
+        (&MQTT, "#", &WEIDA, "#", PostFilter::None),
+        (&MQTT, "a/*/b", &WEIDA, "a.%2A.b", PostFilter::None),
+        (&MQTT, "v1.0/+", &WEIDA, "v1%2E0.*", PostFilter::None),
+        // A weida name may contain `x*y`, but a filter may not, so the filter is widened.
+        (&MQTT, "a/x*y/b", &WEIDA, "a.*.b", PostFilter::Refilter),
+        (&NATS, "a.*", &WEIDA, "a.*", PostFilter::None),
+        (&NATS, "a.>", &WEIDA, "a.#", PostFilter::DropParent),
+        (&NATS, ">", &WEIDA, "#", PostFilter::DropParent),
+        (&AMQP, "a.*.#", &WEIDA, "a.*.#", PostFilter::None),
+        (&AMQP, "", &WEIDA, "*", PostFilter::Refilter),
+        (&AMQP, "", &NATS, "%%", PostFilter::None),
+        // NATS encodes the empty name as `%%`. An empty weida filter would match every name.
+        (&NATS, "%%", &WEIDA, "*", PostFilter::Refilter),
+        (&NATS, "%%", &AMQP, "", PostFilter::None),
+        (&WEIDA, "", &MQTT, "#", PostFilter::None),
+        (&WEIDA, "a.*.b", &MQTT, "a/+/b", PostFilter::None),
+        (&WEIDA, "a.%2A", &MQTT, "a/*", PostFilter::None),
+        (&WEIDA, "a.+", &MQTT, "a/%2B", PostFilter::None),
+        // The target's names may contain a lone `*` or `#`, but its filters would treat them as
+        // wildcards.
+        (&WEIDA, "a.%2A.b", &AMQP, "a.*.b", PostFilter::Refilter),
+        (&WEIDA, "a.%23", &AMQP, "a.*", PostFilter::Refilter),
+        (&WEIDA, "x.a.#", &NATS, "x.>", PostFilter::Refilter),
+        (&WEIDA, "a.#", &NATS, ">", PostFilter::Refilter),
+        (&WEIDA, "#", &NATS, ">", PostFilter::None),
     ];
-    for (source, filter, target, expected, obligation) in rows {
+    for (source, filter, target, expected, post_filter) in rows {
         let cover = source.cover(target, filter).unwrap();
         assert_eq!(
-            (&*cover.filter, cover.obligation),
-            (*expected, *obligation),
+            (&*cover.filter, cover.post_filter),
+            (*expected, *post_filter),
             "{filter:?}"
         );
         assert_eq!(source.filter_to(target, filter).as_deref(), Ok(*expected));
@@ -276,9 +279,12 @@ fn weida_runtime_22_4_filters_and_their_obligations() {
 }
 
 #[test]
-fn filters_that_cannot_cross_are_refused() {
+fn unmappable_filters_are_rejected() {
     assert!(AMQP.filter_to(&WEIDA, "a.#").is_ok());
-    assert_eq!(AMQP.filter_to(&WEIDA, "a.#.b"), Err(NameError::RestNotLast));
+    assert_eq!(
+        AMQP.filter_to(&WEIDA, "a.#.b"),
+        Err(NameError::MultiLevelNotLast)
+    );
     assert_eq!(
         MQTT.filter_to(&WEIDA, "a/b+"),
         Err(NameError::Reserved { byte: b'+' })
@@ -289,9 +295,9 @@ fn filters_that_cannot_cross_are_refused() {
         Err(NameError::WildcardInSegment)
     );
     assert_eq!(WEIDA.filter_to(&ZMQ, "a.*"), Err(NameError::NoWildcard));
-    let refused = MQTT.filter_to(&WEIDA, &"x/".repeat(200)).unwrap_err();
+    let error = MQTT.filter_to(&WEIDA, &"x/".repeat(200)).unwrap_err();
     assert_eq!(
-        refused,
+        error,
         NameError::TooLong {
             got_bytes: 400,
             max_bytes: 256
@@ -299,9 +305,9 @@ fn filters_that_cannot_cross_are_refused() {
     );
 }
 
-/// The matcher against the table of the wire. [wire 12]
+/// The examples of `docs/wire-protocol.md#topics-and-filters`.
 #[test]
-fn wire_12_matches_table() {
+fn weida_filters_match_as_specified() {
     let rows: &[(&str, &[&str], &[&str])] = &[
         ("px.*", &["px.eur", "px.", "px.*"], &["px", "px.eur.x"]),
         ("px.#", &["px", "px.", "px.eur", "px.a.b"], &["pxx"]),
@@ -324,30 +330,33 @@ fn wire_12_matches_table() {
     assert!(NATS.matches("a.>", "a.b") && !NATS.matches("a.>", "a"));
 }
 
-/// Text made mostly of what the rules are about.
+/// Generates text that consists mostly of escapes, separators and wildcards.
 fn tricky_text(separator: char) -> impl Strategy<Value = String> {
-    let pieces: Vec<String> = [
+    let fragments: Vec<String> = [
         "%", "2", "5", "25", "%25", "2E", "2F", "2A", "23", "3E", "20", "00", "2B", "2e", "%2E",
         "%252E", "%2A", "*", "#", "+", ">", "/", " ", "\0", "\x7f", "%%", "a", "é", "💡", "$",
     ]
     .iter()
-    .map(|piece| (*piece).to_owned())
+    .map(|fragment| (*fragment).to_owned())
     .chain([separator.to_string(), separator.to_string()])
     .collect();
     prop_oneof![
-        4 => prop::collection::vec(prop::sample::select(pieces), 0..9).prop_map(|parts| parts.concat()),
+        4 => prop::collection::vec(prop::sample::select(fragments), 0..9).prop_map(|parts| parts.concat()),
         1 => any::<String>(),
     ]
 }
 
-/// A segment of a space: tricky text without its raw reserved bytes.
-fn segment_of(space: &'static Space) -> impl Strategy<Value = String> {
-    tricky_text('.')
-        .prop_map(move |text| text.chars().filter(|char| !space.holds_no(*char)).collect())
+/// Generates a segment without unescaped reserved bytes.
+fn segment_of(syntax: &'static TopicSyntax) -> impl Strategy<Value = String> {
+    tricky_text('.').prop_map(move |text| {
+        text.chars()
+            .filter(|char| !syntax.is_reserved_char(*char))
+            .collect()
+    })
 }
 
-impl Space {
-    fn holds_no(&self, char: char) -> bool {
+impl TopicSyntax {
+    fn is_reserved_char(&self, char: char) -> bool {
         u8::try_from(char).is_ok_and(|byte| self.is_reserved(byte))
     }
 
@@ -367,56 +376,57 @@ impl Space {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 20_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// decode(encode(x)) = x for any text, in every space, and what is spelled holds no raw reserved byte.
+    /// `decode(encode(x)) == x` in every syntax, and the encoded form has no unescaped reserved
+    /// byte.
     #[test]
-    fn d17b_reading_undoes_spelling(text in tricky_text('.')) {
-        for space in SPACES {
-            let spelled = space.encoded(&text);
-            prop_assert_eq!(space.decoded(&spelled), &*text, "{:?} as {}", space, spelled);
-            prop_assert!(space.is_canonical(&spelled));
-            prop_assert!(!spelled.contains(space.separator()));
+    fn decode_inverts_encode(text in tricky_text('.')) {
+        for syntax in SYNTAXES {
+            let encoded = syntax.encoded(&text);
+            prop_assert_eq!(syntax.decoded(&encoded), &*text, "{:?} as {}", syntax, encoded);
+            prop_assert!(syntax.is_canonical(&encoded));
+            prop_assert!(!encoded.contains(syntax.separator()));
         }
     }
 
-    /// encode(decode(y)) = y for every segment that is spelled as its space spells.
+    /// `encode(decode(y)) == y` for every segment in encoded form.
     #[test]
-    fn d17b_spelling_undoes_reading(at in 0..SPACES.len(), text in tricky_text('.')) {
-        let space = SPACES[at];
-        let segment: String = text.chars().filter(|char| !space.holds_no(*char)).collect();
-        if space.is_canonical(&segment) {
-            prop_assert_eq!(space.encoded(&space.decoded(&segment)), segment);
+    fn encode_inverts_decode(at in 0..SYNTAXES.len(), text in tricky_text('.')) {
+        let syntax = SYNTAXES[at];
+        let segment: String = text.chars().filter(|char| !syntax.is_reserved_char(*char)).collect();
+        if syntax.is_canonical(&segment) {
+            prop_assert_eq!(syntax.encoded(&syntax.decoded(&segment)), segment);
         }
     }
 
-    /// Two names that differ stay different on every other side, and each comes back as it was.
     #[test]
-    fn d17b_names_cross_and_come_back(
-        (from, to) in (0..SPACES.len(), 0..SPACES.len()),
+    fn names_round_trip_between_syntaxes(
+        (from, to) in (0..SYNTAXES.len(), 0..SYNTAXES.len()),
         parts in prop::collection::vec(tricky_text('.'), 1..5),
     ) {
-        let (source, target) = (SPACES[from].unbounded(), SPACES[to].unbounded());
+        let (source, target) = (SYNTAXES[from].unbounded(), SYNTAXES[to].unbounded());
         let name = parts.iter().map(|part| source.encoded(part)).collect::<Vec<_>>()
             .join(&source.separator().to_string());
-        if let Ok(there) = source.name_to(&target, &name) {
-            prop_assert_eq!(target.name_to(&source, &there), Ok(name), "{}", there);
-            prop_assert_eq!(target.split(&there).count(), parts.len());
+        if let Ok(mapped) = source.name_to(&target, &name) {
+            prop_assert_eq!(target.name_to(&source, &mapped), Ok(name), "{}", mapped);
+            prop_assert_eq!(target.split(&mapped).count(), parts.len());
         } else {
             prop_assert!(name.is_empty() || parts == [""]);
         }
     }
 
-    /// The foreign matcher says what the weida matcher on the mapped pair says, after what the cover left to do.
+    /// The mapped filter matches the mapped name whenever the original filter matches the original
+    /// name, and otherwise only as its post-filter predicts.
     #[test]
-    fn mqtt_10_matchers_agree(
-        (from, to) in (0..SPACES.len(), 0..SPACES.len()),
+    fn mapped_filters_match_mapped_names(
+        (from, to) in (0..SYNTAXES.len(), 0..SYNTAXES.len()),
         filter in prop::collection::vec(prop_oneof![
             Just(None), segment_of(&MQTT).prop_map(Some), "[ab*]{0,2}".prop_map(Some)], 1..4),
         ends_in_rest in any::<bool>(),
         name in prop::collection::vec("[ab*]{0,2}", 1..5),
         name_follows_filter in any::<bool>(),
     ) {
-        let (source, target) = (SPACES[from].unbounded(), SPACES[to].unbounded());
-        let (Some(one), Some(rest)) = (source.one, source.rest) else { return Ok(()) };
+        let (source, target) = (SYNTAXES[from].unbounded(), SYNTAXES[to].unbounded());
+        let (Some(one), Some(rest)) = (source.single_level, source.multi_level) else { return Ok(()) };
         let separator = source.separator().to_string();
         let mut levels: Vec<_> = filter.iter().map(|level| match level {
             None => one.to_owned(),
@@ -435,30 +445,29 @@ proptest! {
         let (Ok(cover), Ok(mapped)) = (source.cover(&target, &filter), source.name_to(&target, &name)) else {
             return Ok(());
         };
-        let here = source.matches(&filter, &name);
-        let there = target.matches(&cover.filter, &mapped);
-        match cover.obligation {
-            Obligation::None => prop_assert_eq!(here, there, "{} {} -> {} {}", filter, name, cover.filter, mapped),
-            Obligation::DropParent | Obligation::Refilter => {
-                prop_assert!(!here || there, "{} {} -> {} {}", filter, name, cover.filter, mapped);
+        let source_matches = source.matches(&filter, &name);
+        let target_matches = target.matches(&cover.filter, &mapped);
+        match cover.post_filter {
+            PostFilter::None => prop_assert_eq!(source_matches, target_matches, "{} {} -> {} {}", filter, name, cover.filter, mapped),
+            PostFilter::DropParent | PostFilter::Refilter => {
+                prop_assert!(!source_matches || target_matches, "{} {} -> {} {}", filter, name, cover.filter, mapped);
             }
         }
-        if cover.obligation == Obligation::DropParent && there && !here {
-            // The one name too many is the parent itself: the filter without its rest.
+        if cover.post_filter == PostFilter::DropParent && target_matches && !source_matches {
+            // The only extra match is the parent: the filter without its multi-level wildcard.
             let parent: Vec<_> = levels[..levels.len() - 1].to_vec();
             prop_assert!(!parent.is_empty() && source.matches(&parent.join(&separator), &name));
         }
     }
 
-    /// Nothing a stranger writes as a name or filter panics.
     #[test]
     fn arbitrary_text_never_panics(text in tricky_text('/'), filter in tricky_text('.')) {
-        for source in SPACES {
+        for source in SYNTAXES {
             let _: bool = source.matches(&filter, &text);
-            for target in SPACES {
+            for target in SYNTAXES {
                 let _: Result<String, NameError> = source.name_to(target, &text);
-                let _: Result<Cover, NameError> = source.cover(target, &filter);
-                let _: Result<Cover, NameError> = source.prefix_cover(target, &text);
+                let _: Result<MappedFilter, NameError> = source.cover(target, &filter);
+                let _: Result<MappedFilter, NameError> = source.prefix_cover(target, &text);
             }
             if let Ok(template) = Template::parse(&text, source) {
                 let _: Result<String, NameError> = template.render(&Captures::new(&MQTT, &filter, &text));
@@ -467,12 +476,10 @@ proptest! {
     }
 }
 
-// === templates ===
-
 fn render(
     template: &str,
-    to: &Space,
-    from: &Space,
+    to: &TopicSyntax,
+    from: &TopicSyntax,
     filter: &str,
     name: &str,
 ) -> Result<String, NameError> {
@@ -483,7 +490,7 @@ fn render(
 }
 
 #[test]
-fn gateway_2_3_templates_render() {
+fn templates_render() {
     let rows = [
         ("{topic}", "plant/#", "plant/7.1/t", "plant.7%2E1.t"),
         ("{rest}", "plant/#", "plant/7/t", "7.t"),
@@ -508,12 +515,12 @@ fn gateway_2_3_templates_render() {
 }
 
 #[test]
-fn gateway_2_3_a_value_cannot_bring_a_separator_or_a_wildcard() {
-    let mut meta = crate::Meta::new();
-    meta.push("site", "a.b/c").unwrap();
-    meta.push("star", "#").unwrap();
+fn placeholder_values_are_escaped() {
+    let mut headers = crate::Headers::new();
+    headers.push("site", "a.b/c").unwrap();
+    headers.push("star", "#").unwrap();
     let captures = Captures::new(&WEIDA, "#", "x")
-        .meta(&meta)
+        .headers(&headers)
         .user(Some("ann/+"));
     let render = |template: &str| Template::parse(template, &MQTT).unwrap().render(&captures);
     assert_eq!(render("p/{meta.site}").as_deref(), Ok("p/a.b%2Fc"));
@@ -521,20 +528,27 @@ fn gateway_2_3_a_value_cannot_bring_a_separator_or_a_wildcard() {
     assert_eq!(render("p/{user}").as_deref(), Ok("p/ann%2F%2B"));
     assert_eq!(
         render("p/{tenant}"),
-        Err(NameError::Missing { what: "tenant" })
+        Err(NameError::Missing {
+            placeholder: "tenant"
+        })
     );
     assert_eq!(
         render("p/{meta.none}"),
-        Err(NameError::Missing { what: "meta" })
+        Err(NameError::Missing {
+            placeholder: "meta"
+        })
     );
     assert_eq!(
-        NameError::Missing { what: "meta" }.cause(),
+        NameError::Missing {
+            placeholder: "meta"
+        }
+        .cause(),
         DropCause::BadName
     );
 }
 
 #[test]
-fn gateway_2_3_a_template_without_a_segment_left_is_a_bad_name() {
+fn template_that_renders_no_segment_is_an_error() {
     assert_eq!(
         render("{rest}", &WEIDA, &MQTT, "plant/#", "plant"),
         Err(NameError::Empty)
@@ -551,7 +565,7 @@ fn gateway_2_3_a_template_without_a_segment_left_is_a_bad_name() {
 }
 
 #[test]
-fn gateway_2_3_static_checks() {
+fn invalid_templates_are_rejected() {
     let error = |text: &str| Template::parse(text, &MQTT).unwrap_err().to_string();
     assert!(Template::parse("a/b", &MQTT).unwrap().is_static());
     assert_eq!(error("a/{1"), "unmatched brace at byte 2");
@@ -583,8 +597,8 @@ fn gateway_2_3_static_checks() {
         error(&"a/".repeat(64)),
         "the template has more than 64 segments"
     );
-    let refused = Template::parse("a.*", &WEIDA).unwrap_err();
-    assert!(matches!(refused, TemplateError::Literal { segment } if segment == "*"));
+    let error = Template::parse("a.*", &WEIDA).unwrap_err();
+    assert!(matches!(error, TemplateError::Literal { segment } if segment == "*"));
     let long = Template::parse(&"x".repeat(257), &WEIDA).unwrap_err();
     assert_eq!(
         long,
@@ -596,7 +610,7 @@ fn gateway_2_3_static_checks() {
 }
 
 #[test]
-fn gateway_2_3_placeholders_are_checked_against_the_source_filter() {
+fn placeholders_are_checked_against_the_source_filter() {
     let check = |template: &str, filter: &str| {
         Template::parse(template, &WEIDA)
             .unwrap()
@@ -616,7 +630,7 @@ fn gateway_2_3_placeholders_are_checked_against_the_source_filter() {
 }
 
 #[test]
-fn the_identity_template_is_known() {
+fn template_reports_its_placeholders() {
     assert!(Template::parse("{topic}", &WEIDA).unwrap().is_identity());
     assert_eq!(
         Template::parse("{topic}", &WEIDA).unwrap(),

@@ -1,3 +1,5 @@
+//! Tests of acknowledgement levels and drop causes.
+
 use super::*;
 
 fn reply(achieved: Option<Level>) -> Outcome {
@@ -7,15 +9,15 @@ fn reply(achieved: Option<Level>) -> Outcome {
     }))
 }
 
-/// The whole table: rows are outcomes, columns sent, receipt, accepted, stored, processed, reply.
+/// The columns are sent, receipt, accepted, stored, processed and reply.
 #[test]
-fn reconciled_r5_satisfies_table() {
-    let fanned = |copies, dropped| Outcome::Fanned { copies, dropped };
+fn outcomes_satisfy_the_expected_ack_levels() {
+    let published = |copies, dropped| Outcome::Published { copies, dropped };
     let rows: &[(Outcome, &str)] = &[
-        (fanned(1, 0), "y....."),
-        (fanned(3, 9), "y....."),
-        (fanned(0, 0), "......"),
-        (fanned(0, 4), "......"),
+        (published(1, 0), "y....."),
+        (published(3, 9), "y....."),
+        (published(0, 0), "......"),
+        (published(0, 4), "......"),
         (Outcome::Receipt, "yy...."),
         (Outcome::Accepted, "yyy..."),
         (Outcome::Stored, "yyyy.."),
@@ -55,16 +57,15 @@ fn levels_are_ordered() {
         Level::Accepted,
     ];
     levels.sort();
-    let words: Vec<_> = levels.iter().map(|level| level.as_str()).collect();
+    let names: Vec<_> = levels.iter().map(|level| level.as_str()).collect();
     assert_eq!(
-        words,
+        names,
         ["sent", "receipt", "accepted", "stored", "processed"]
     );
 }
 
-/// The closed enum, letter for letter. [gateway 6]
 #[test]
-fn gateway_6_drop_causes_are_the_closed_list() {
+fn drop_cause_labels_are_stable() {
     let labels: Vec<_> = DropCause::ALL.iter().map(|cause| cause.as_str()).collect();
     assert_eq!(
         labels.join(" "),
@@ -72,13 +73,13 @@ fn gateway_6_drop_causes_are_the_closed_list() {
          refused_by_destination not_authorized expired attempts_exhausted loop no_subscriber \
          qos0_disconnected meta_too_large store_full shutdown internal"
     );
-    for (at, cause) in DropCause::ALL.iter().enumerate() {
-        assert_eq!(cause.index(), at);
+    for (index, cause) in DropCause::ALL.iter().enumerate() {
+        assert_eq!(cause.index(), index);
     }
 }
 
 #[test]
-fn reconciled_3_refusals_have_one_cause() {
+fn refusals_have_one_cause() {
     let rows = [
         (Refusal::Rejected, "refused_by_destination"),
         (
@@ -99,27 +100,27 @@ fn reconciled_3_refusals_have_one_cause() {
 }
 
 #[test]
-fn nobody_is_told_apart_from_dropped_copies() {
+fn no_subscribers_differs_from_dropped_copies() {
     assert!(
-        Outcome::Fanned {
+        Outcome::Published {
             copies: 0,
             dropped: 0
         }
-        .reached_nobody()
+        .had_no_subscribers()
     );
-    assert!(Outcome::Dropped(DropCause::NoSubscriber).reached_nobody());
+    assert!(Outcome::Dropped(DropCause::NoSubscriber).had_no_subscribers());
     assert!(
-        !Outcome::Fanned {
+        !Outcome::Published {
             copies: 0,
             dropped: 1
         }
-        .reached_nobody()
+        .had_no_subscribers()
     );
     assert!(
-        !Outcome::Fanned {
+        !Outcome::Published {
             copies: 1,
             dropped: 0
         }
-        .reached_nobody()
+        .had_no_subscribers()
     );
 }

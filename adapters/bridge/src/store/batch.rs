@@ -2,10 +2,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// What a row may have more than the one whose place it takes, in a full store.
+/// The number of bytes by which a row may exceed the one that it replaces in a full store.
 const GRACE_BYTES: u64 = 1024;
 
-/// Writes that happen together or not at all.
+/// A list of writes that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     writes: Vec<Write>,
@@ -23,7 +23,7 @@ pub enum Write {
 }
 
 impl Batch {
-    /// An empty batch; writing it does nothing.
+    /// Creates an empty batch.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -33,21 +33,21 @@ impl Batch {
         }
     }
 
-    /// Lets it use a part of the disk space that a store leaves free otherwise, and pass a bound by a sixteenth: for what is rare, bounded, and holds others up while it
-    /// waits.
+    /// Lets the batch use part of the store's free-space reserve, and exceed its size limit by one
+    /// sixteenth. This is for rare, bounded writes that would block other work while they wait.
     #[must_use]
     pub const fn with_reserve(mut self) -> Self {
         self.may_use_reserve = true;
         self
     }
 
-    /// Whether it may use a part of what a store leaves free otherwise.
+    /// Returns whether the batch may use the store's reserve.
     #[must_use]
     pub const fn may_use_reserve(&self) -> bool {
         self.may_use_reserve
     }
 
-    /// What a bound in bytes is for this batch.
+    /// Returns the size limit that applies to this batch in a store of `max_bytes`.
     #[must_use]
     pub const fn bound(&self, max_bytes: u64) -> u64 {
         match self.may_use_reserve {
@@ -56,32 +56,36 @@ impl Batch {
         }
     }
 
-    /// Bytes by which a full store may become larger with this batch: what takes the place of something, for instance a dead letter
-    /// that of its message, is written though it says a little more. Zero for a batch that removes nothing, or may use no reserve.
+    /// Returns the number of bytes by which this batch may grow a full store. This lets a dead
+    /// letter replace its slightly smaller spooled message. It is zero unless the batch removes a
+    /// row and may use the reserve.
     #[must_use]
     pub fn grace(&self) -> u64 {
-        let removes = self.writes.iter().any(|it| matches!(it, Write::Delete(_)));
+        let removes = self
+            .writes
+            .iter()
+            .any(|write| matches!(write, Write::Delete(_)));
         match self.may_use_reserve && removes {
             true => GRACE_BYTES,
             false => 0,
         }
     }
 
-    /// Adds the write of a value.
+    /// Adds a write.
     #[must_use]
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.push(Write::Put(key.into(), value.into()));
         self
     }
 
-    /// Adds the removal of a key.
+    /// Adds a removal.
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.push(Write::Delete(key.into()));
         self
     }
 
-    /// Adds a write to a batch that is filled in a loop.
+    /// Adds a write or removal in place.
     pub fn push(&mut self, write: Write) {
         self.bytes += match &write {
             Write::Put(key, value) => key.len() + value.len(),
@@ -90,48 +94,48 @@ impl Batch {
         self.writes.push(write);
     }
 
-    /// The writes in order.
+    /// Returns the writes in order.
     #[must_use]
     pub fn writes(&self) -> &[Write] {
         &self.writes
     }
 
-    /// The writes, taken out.
+    /// Consumes the batch and returns its writes.
     #[must_use]
     pub fn into_writes(self) -> Vec<Write> {
         self.writes
     }
 
-    /// How many writes there are.
+    /// Returns the number of writes.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.writes.len()
     }
 
-    /// True without a write.
+    /// Returns whether the batch has no writes.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// Keys from `start` (included) to `end` (excluded); without an end, to the last key.
+/// A half-open range of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
-    /// First key.
+    /// The inclusive start.
     pub start: Bytes,
-    /// First key that is not in the range any more.
+    /// The exclusive end, or `None` for no upper bound.
     pub end: Option<Bytes>,
 }
 
 impl KeyRange {
-    /// Every key.
+    /// Returns the range of all keys.
     #[must_use]
     pub const fn all() -> Self {
         Self {
@@ -140,13 +144,14 @@ impl KeyRange {
         }
     }
 
-    /// Every key that starts with these bytes.
+    /// Returns the range of keys that start with `prefix`.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
-        // The next prefix in byte order: drop trailing 0xff, add one to the last byte left.
-        let kept = start.iter().rposition(|byte| *byte != 0xff);
-        let end = kept.map(|last| {
+        // To get the next prefix in byte order, drop trailing 0xff bytes and increment the last
+        // byte.
+        let last_index = start.iter().rposition(|byte| *byte != 0xff);
+        let end = last_index.map(|last| {
             let mut end = start[..=last].to_vec();
             end[last] += 1;
             Bytes::from(end)
@@ -154,7 +159,7 @@ impl KeyRange {
         Self { start, end }
     }
 
-    /// The rest of this range after `key`, to go on with a scan.
+    /// Returns the part of this range after `key`, to continue a scan.
     #[must_use]
     pub fn after(&self, key: &[u8]) -> Self {
         let mut start = BytesMut::with_capacity(key.len() + 1);
@@ -166,7 +171,7 @@ impl KeyRange {
         }
     }
 
-    /// True when the key is in the range.
+    /// Returns whether `key` is in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         *key >= *self.start && self.end.as_ref().is_none_or(|end| *key < **end)

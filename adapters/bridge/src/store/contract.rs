@@ -1,28 +1,28 @@
-//! The test suite that every engine of [`Store`] passes.
+//! Tests that every implementation of [`Store`] must pass.
 //!
-//! Each check takes a fresh, empty store. They panic with what is wrong, as tests do. [`check`] is for every engine, the
-//! functions of [`faults`] for those that outlive the process.
+//! [`check`] applies to all stores, and the tests in [`faults`] to durable ones. They panic on
+//! failure.
 
 use bytes::Bytes;
 
-use super::{Batch, KeyRange, Store, StoreError, Swap};
+use super::{Batch, KeyRange, Store, StoreError, SwapResult};
 
 pub mod faults;
 
-/// Runs every check, each on a store of its own from `fresh`.
+/// Runs every check, each on a new empty store from `fresh`.
 ///
 /// # Panics
-/// When the engine breaks the contract; the message says where.
+/// Panics if the store violates the contract.
 pub async fn check<S: Store>(mut fresh: impl FnMut() -> S) {
     reads_its_writes(&fresh()).await;
     deletes(&fresh()).await;
     compares_and_sets(&fresh()).await;
     scans_in_byte_order(&fresh()).await;
-    scans_on_from_a_key(&fresh()).await;
-    a_batch_is_ordered_and_whole(&fresh()).await;
-    commits_cover_what_was_written(&fresh()).await;
-    takes_any_bytes(&fresh()).await;
-    counts_what_it_holds(&fresh()).await;
+    scan_resumes_after_a_key(&fresh()).await;
+    batch_is_ordered_and_atomic(&fresh()).await;
+    commit_covers_earlier_writes(&fresh()).await;
+    accepts_arbitrary_bytes(&fresh()).await;
+    stats_match_contents(&fresh()).await;
     one_of_many_swaps_wins(&fresh()).await;
 }
 
@@ -58,13 +58,13 @@ async fn compares_and_sets(store: &dyn Store) {
     let swap = |expected: Option<&'static str>, new: Option<&'static str>| {
         store.compare_and_set(bytes("k"), expected.map(bytes), new.map(bytes))
     };
-    done(swap(None, Some("1")).await, "absent was expected and found").await;
+    expect_swapped(swap(None, Some("1")).await, "absent was expected and found").await;
     assert_eq!(
-        differs(swap(None, Some("2")).await).as_deref(),
+        expect_mismatch(swap(None, Some("2")).await).as_deref(),
         Some(&b"1"[..])
     );
     assert_eq!(
-        differs(swap(Some("2"), Some("3")).await).as_deref(),
+        expect_mismatch(swap(Some("2"), Some("3")).await).as_deref(),
         Some(&b"1"[..])
     );
     assert_eq!(
@@ -72,22 +72,22 @@ async fn compares_and_sets(store: &dyn Store) {
         Some(&b"1"[..]),
         "a failed swap writes nothing"
     );
-    done(
+    expect_swapped(
         swap(Some("1"), Some("2")).await,
         "the value was expected and found",
     )
     .await;
     assert_eq!(get(store, "k").await.as_deref(), Some(&b"2"[..]));
-    done(swap(Some("2"), None).await, "a swap removes").await;
+    expect_swapped(swap(Some("2"), None).await, "a swap removes").await;
     assert_eq!(get(store, "k").await, None);
     assert_eq!(
-        differs(swap(Some("2"), None).await),
+        expect_mismatch(swap(Some("2"), None).await),
         None,
         "a missing key is reported as None"
     );
-    done(swap(None, Some("")).await, "an empty value is a value").await;
+    expect_swapped(swap(None, Some("")).await, "an empty value is a value").await;
     assert_eq!(
-        differs(swap(None, Some("x")).await).as_deref(),
+        expect_mismatch(swap(None, Some("x")).await).as_deref(),
         Some(&b""[..])
     );
 }
@@ -127,7 +127,7 @@ async fn scans_in_byte_order(store: &dyn Store) {
     assert_eq!(keys(KeyRange::all(), 0).await, [""; 0]);
 }
 
-async fn scans_on_from_a_key(store: &dyn Store) {
+async fn scan_resumes_after_a_key(store: &dyn Store) {
     let mut batch = Batch::new();
     for number in 0u16..500 {
         batch = batch.put(number.to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
@@ -147,7 +147,7 @@ async fn scans_on_from_a_key(store: &dyn Store) {
     assert_eq!(seen, expected, "pages of a scan neither skip nor repeat");
 }
 
-async fn a_batch_is_ordered_and_whole(store: &dyn Store) {
+async fn batch_is_ordered_and_atomic(store: &dyn Store) {
     put(store, "gone", "x").await;
     let batch = Batch::new()
         .put("a", "1")
@@ -166,7 +166,7 @@ async fn a_batch_is_ordered_and_whole(store: &dyn Store) {
     sync(store.batch(Batch::new()).await).await;
 }
 
-async fn commits_cover_what_was_written(store: &dyn Store) {
+async fn commit_covers_earlier_writes(store: &dyn Store) {
     let unawaited = store
         .put(bytes("k"), bytes("1"))
         .await
@@ -180,7 +180,7 @@ async fn commits_cover_what_was_written(store: &dyn Store) {
     );
 }
 
-async fn takes_any_bytes(store: &dyn Store) {
+async fn accepts_arbitrary_bytes(store: &dyn Store) {
     let every: Vec<u8> = (0..=255).collect();
     sync(store.put(every.clone().into(), every.clone().into()).await).await;
     let found = store
@@ -206,7 +206,7 @@ async fn takes_any_bytes(store: &dyn Store) {
     );
 }
 
-async fn counts_what_it_holds(store: &dyn Store) {
+async fn stats_match_contents(store: &dyn Store) {
     put(store, "a", "12").await;
     put(store, "b", "345").await;
     put(store, "a", "1").await;
@@ -218,22 +218,30 @@ async fn counts_what_it_holds(store: &dyn Store) {
 }
 
 async fn one_of_many_swaps_wins(store: &dyn Store) {
-    // All futures are made before one is awaited: an engine may start its work in either place.
+    // Create all futures before awaiting any, because a store may start the work at either point.
     let swaps: Vec<_> = (0u8..16)
-        .map(|who| {
-            store.compare_and_set(bytes("owner"), None, Some(Bytes::copy_from_slice(&[who])))
+        .map(|contender| {
+            store.compare_and_set(
+                bytes("owner"),
+                None,
+                Some(Bytes::copy_from_slice(&[contender])),
+            )
         })
         .collect();
-    let mut won = Vec::new();
-    for (who, swap) in (0u8..).zip(swaps) {
-        if let Swap::Done(token) = swap.await.expect("the store swaps") {
+    let mut winners = Vec::new();
+    for (contender, swap) in (0u8..).zip(swaps) {
+        if let SwapResult::Done(token) = swap.await.expect("the store swaps") {
             token.await.expect("the store syncs");
-            won.push(who);
+            winners.push(contender);
         }
     }
-    assert_eq!(won.len(), 1, "exactly one concurrent swap succeeds");
+    assert_eq!(winners.len(), 1, "exactly one concurrent swap succeeds");
     let owner = get(store, "owner").await;
-    assert_eq!(owner.as_deref(), Some(&won[..]), "the winner's value stays");
+    assert_eq!(
+        owner.as_deref(),
+        Some(&winners[..]),
+        "the winner's value stays"
+    );
 }
 
 fn bytes(text: &'static str) -> Bytes {
@@ -255,17 +263,17 @@ async fn sync(written: Result<super::CommitToken, StoreError>) {
         .expect("the store syncs");
 }
 
-async fn done(swap: Result<Swap, StoreError>, why: &str) {
+async fn expect_swapped(swap: Result<SwapResult, StoreError>, context: &str) {
     match swap.expect("the store swaps") {
-        Swap::Done(token) => token.await.expect("the store syncs"),
-        Swap::Differs(found) => panic!("{why}, but the swap found {found:?}"),
+        SwapResult::Done(token) => token.await.expect("the store syncs"),
+        SwapResult::Mismatch(found) => panic!("{context}, but the swap found {found:?}"),
     }
 }
 
-fn differs(swap: Result<Swap, StoreError>) -> Option<Bytes> {
+fn expect_mismatch(swap: Result<SwapResult, StoreError>) -> Option<Bytes> {
     match swap.expect("the store swaps") {
-        Swap::Differs(found) => found,
-        Swap::Done(_) => panic!("another value was there, but the swap was done"),
+        SwapResult::Mismatch(found) => found,
+        SwapResult::Done(_) => panic!("another value was there, but the swap was done"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! A store in memory: for edges without state to keep, and for tests.
+//! An in-memory store, for gateways without persistent state and for tests.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -8,15 +8,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::{
-    Batch, CommitPromise, CommitToken, KeyRange, Store, StoreError, StoreStats, Swap, Write,
+    Batch, CommitPromise, CommitToken, KeyRange, Store, StoreError, StoreStats, SwapResult, Write,
 };
-use crate::fabric::BoxFuture;
+use crate::route_table::BoxFuture;
 
-/// A bounded store in memory. Its tokens resolve at once: nothing here survives the process, and nothing says it does.
+/// A bounded in-memory store. It is not durable, and its tokens resolve immediately.
 ///
-/// # Limits
-/// Entries and bytes as given; a write that would pass one is refused whole with [`StoreError::Full`]. Keys of at most
-/// [`MemoryStore::MAX_KEY_BYTES`].
+/// A batch that would exceed the entry or byte limit fails with [`StoreError::Full`]. Keys are
+/// limited to [`MemoryStore::MAX_KEY_BYTES`].
 #[derive(Debug)]
 pub struct MemoryStore {
     state: Mutex<State>,
@@ -28,15 +27,16 @@ pub struct MemoryStore {
 struct State {
     rows: BTreeMap<Bytes, Bytes>,
     bytes: u64,
-    /// `Some`: tokens wait here until a test lets them go.
+    /// The unresolved tokens, while a test holds commits back.
     held: Option<Vec<CommitPromise>>,
 }
 
 impl MemoryStore {
-    /// Longest key, in bytes.
+    /// The maximum key length in bytes.
     pub const MAX_KEY_BYTES: usize = 1024;
 
-    /// A store of at most so many keys, and bytes of keys and values.
+    /// Creates a store with limits on the number of entries and on the total size of keys and
+    /// values.
     #[must_use]
     pub fn new(max_entries: u64, max_bytes: u64) -> Self {
         Self {
@@ -46,13 +46,14 @@ impl MemoryStore {
         }
     }
 
-    /// From now on tokens wait for [`release_commits`](Self::release_commits), as a slow disk would make them.
+    /// Makes later tokens wait for [`release_commits`](Self::release_commits), to simulate a slow
+    /// disk.
     #[cfg(feature = "test-util")]
     pub fn hold_commits(&self) {
         self.lock().held.get_or_insert_default();
     }
 
-    /// Lets every waiting token go, with success; later ones resolve at once again.
+    /// Resolves all waiting tokens successfully, and stops holding new ones.
     #[cfg(feature = "test-util")]
     pub fn release_commits(&self) {
         let held = self.lock().held.take();
@@ -61,7 +62,7 @@ impl MemoryStore {
         }
     }
 
-    /// How many tokens wait.
+    /// Returns the number of waiting tokens.
     #[cfg(feature = "test-util")]
     #[must_use]
     pub fn held_commits(&self) -> usize {
@@ -69,7 +70,7 @@ impl MemoryStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change below is complete before anything can panic, so a poisoned state is still whole.
+        // No update can panic halfway, so the state is consistent even if the lock is poisoned.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -92,7 +93,7 @@ impl MemoryStore {
         Ok(state.token())
     }
 
-    /// Works out what the batch would make of the store, without changing it.
+    /// Checks that the store stays within its limits if `batch` is applied.
     fn check(&self, state: &State, batch: &Batch) -> Result<(), StoreError> {
         let mut after: BTreeMap<&Bytes, Option<&Bytes>> = BTreeMap::new();
         for write in batch.writes() {
@@ -102,7 +103,7 @@ impl MemoryStore {
             };
             if key.len() > Self::MAX_KEY_BYTES {
                 return Err(StoreError::TooLarge {
-                    what: "key",
+                    part: "key",
                     got_bytes: key.len(),
                     max_bytes: Self::MAX_KEY_BYTES,
                 });
@@ -166,7 +167,7 @@ impl Store for MemoryStore {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<Swap, StoreError>> {
+    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
         let mut state = self.lock();
         let found = state.rows.get(&key).cloned();
         let swap = if found == expected {
@@ -174,9 +175,9 @@ impl Store for MemoryStore {
                 Some(value) => Batch::new().put(key, value),
                 None => Batch::new().delete(key),
             };
-            self.write(&mut state, batch).map(Swap::Done)
+            self.write(&mut state, batch).map(SwapResult::Done)
         } else {
-            Ok(Swap::Differs(found))
+            Ok(SwapResult::Mismatch(found))
         };
         drop(state);
         Box::pin(ready(swap))

@@ -1,4 +1,4 @@
-//! Values of rows: a version byte, CBOR, and a CRC32C over both and the key [reconciled 5].
+//! The encoding of stored values: a version byte, CBOR, and a CRC32C over the key and both.
 //!
 //! ```text
 //! +---------+------------------+-----------------+
@@ -6,7 +6,7 @@
 //! +---------+------------------+-----------------+
 //! ```
 //!
-//! The key is part of the checksum, so a row that damage moved below another key is no row of that key.
+//! The checksum includes the key, so a value that corruption moved to another key is detected.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -16,10 +16,10 @@ use super::StoreError;
 
 const CRC_BYTES: usize = 4;
 
-/// Encodes a value that will be written at `key`.
+/// Encodes a value that will be stored at `key`.
 ///
 /// # Panics
-/// When the type's own `Serialize` fails, which a derived one never does: it writes into memory.
+/// Panics if the value's `Serialize` implementation fails. Derived implementations do not.
 #[must_use]
 pub fn seal<T: Serialize + ?Sized>(key: &[u8], version: u8, value: &T) -> Bytes {
     let mut record = vec![version];
@@ -29,10 +29,10 @@ pub fn seal<T: Serialize + ?Sized>(key: &[u8], version: u8, value: &T) -> Bytes 
     record.into()
 }
 
-/// Checks the row of `key` and gives its version and its value, still encoded.
+/// Verifies the record of `key`, and returns its version and its encoded value.
 ///
 /// # Errors
-/// [`StoreError::Corrupt`] when a bit is not what it was.
+/// Returns [`StoreError::Corrupt`] if the checksum does not match.
 pub fn check<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), StoreError> {
     let corrupt = || StoreError::Corrupt {
         key: Bytes::copy_from_slice(key),
@@ -46,17 +46,18 @@ pub fn check<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), StoreEr
     Ok((*version, value))
 }
 
-/// Decodes the row of `key`, which has to be of this version.
+/// Decodes the record of `key`, which must have this `version`.
 ///
 /// # Errors
-/// [`StoreError::Corrupt`] when the row is damaged, [`StoreError::Version`] when another release wrote it.
+/// Returns [`StoreError::Corrupt`] if the record is damaged, and [`StoreError::Version`] if it has
+/// another version.
 pub fn open<T: DeserializeOwned>(key: &[u8], version: u8, record: &[u8]) -> Result<T, StoreError> {
     let (got, value) = check(key, record)?;
     if got != version {
         return Err(StoreError::Version {
             key: Bytes::copy_from_slice(key),
             got,
-            known: version,
+            supported: version,
         });
     }
     ciborium::from_reader(value).map_err(|_| StoreError::Corrupt {
@@ -74,12 +75,12 @@ mod tests {
 
     use super::*;
 
-    /// Vector of ours; the checksum is CRC32C's (its check value over "123456789" is e3069283).
+    /// The standard check value of CRC32C over "123456789" is e3069283.
     #[test]
-    fn reconciled_5_a_record_is_version_cbor_checksum() {
+    fn a_record_is_version_cbor_checksum() {
         assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283);
         let record = seal(b"k", 1, &(7u8, "a"));
-        // Array of two, 7, text of one byte.
+        // An array of two items: 7 and a one-byte text.
         assert_eq!(&record[..5], [0x01, 0x82, 0x07, 0x61, b'a']);
         let sum = crc32c::crc32c(b"k\x01\x82\x07\x61a").to_be_bytes();
         assert_eq!(record[5..], sum);
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_of_another_key_or_version_is_told() {
+    fn wrong_key_or_version_is_detected() {
         let record = seal(b"k", 1, &7u8);
         assert!(matches!(
             open::<u8>(b"l", 1, &record),
@@ -100,7 +101,7 @@ mod tests {
             open::<u8>(b"k", 2, &record),
             Err(StoreError::Version {
                 got: 1,
-                known: 2,
+                supported: 2,
                 ..
             })
         ));
@@ -111,9 +112,8 @@ mod tests {
     }
 
     proptest! {
-        /// No changed bit and no lost end passes.
         #[test]
-        fn damage_is_seen(value in prop::collection::vec(any::<u8>(), 0..64), bit in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>()) {
+        fn bit_flips_and_truncation_are_detected(value in prop::collection::vec(any::<u8>(), 0..64), bit in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>()) {
             let record = seal(b"key", 1, &value);
             let mut flipped = record.to_vec();
             let bit = bit.index(flipped.len() * 8);

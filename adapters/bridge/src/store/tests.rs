@@ -1,24 +1,26 @@
+//! Tests of the in-memory store and the store helpers.
+
 use std::sync::Arc;
 
 use proptest::prelude::*;
 
 use super::*;
 
-fn roomy() -> MemoryStore {
+fn large_store() -> MemoryStore {
     MemoryStore::new(10_000, 1 << 20)
 }
 
 #[cfg(feature = "test-util")]
 #[tokio::test]
-async fn the_memory_store_keeps_the_contract() {
-    contract::check(roomy).await;
+async fn memory_store_passes_the_contract() {
+    contract::check(large_store).await;
 }
 
-/// An engine that breaks the contract fails the suite: the suite is a test, not a formality.
+/// The contract tests must be able to fail.
 #[cfg(feature = "test-util")]
 #[tokio::test]
 #[should_panic(expected = "absent was expected and found")]
-async fn the_contract_catches_an_engine_that_never_swaps() {
+async fn contract_catches_a_store_that_never_swaps() {
     #[derive(Debug)]
     struct NeverSwaps(MemoryStore);
     impl Store for NeverSwaps {
@@ -30,8 +32,8 @@ async fn the_contract_catches_an_engine_that_never_swaps() {
             _: Bytes,
             _: Option<Bytes>,
             _: Option<Bytes>,
-        ) -> BoxFuture<'_, Result<Swap, StoreError>> {
-            Box::pin(std::future::ready(Ok(Swap::Differs(None))))
+        ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
+            Box::pin(std::future::ready(Ok(SwapResult::Mismatch(None))))
         }
         fn scan(
             &self,
@@ -50,17 +52,17 @@ async fn the_contract_catches_an_engine_that_never_swaps() {
             self.0.stats()
         }
     }
-    contract::check(|| NeverSwaps(roomy())).await;
+    contract::check(|| NeverSwaps(large_store())).await;
 }
 
 #[test]
 fn the_store_is_object_safe() {
-    let store: Arc<dyn Store> = Arc::new(roomy());
+    let store: Arc<dyn Store> = Arc::new(large_store());
     assert!(format!("{store:?}").starts_with("MemoryStore"));
 }
 
 #[tokio::test]
-async fn a_full_store_refuses_whole_batches_and_takes_removals() {
+async fn full_store_rejects_whole_batches_and_accepts_removals() {
     let store = MemoryStore::new(2, 10);
     store
         .batch(Batch::new().put("a", "1").put("b", "2"))
@@ -68,12 +70,12 @@ async fn a_full_store_refuses_whole_batches_and_takes_removals() {
         .unwrap()
         .await
         .unwrap();
-    let refused = store
+    let error = store
         .batch(Batch::new().delete("x").put("a", "9").put("c", "3"))
         .await
         .unwrap_err();
     assert!(matches!(
-        refused,
+        error,
         StoreError::Full {
             needed: 3,
             bound: 2,
@@ -85,20 +87,20 @@ async fn a_full_store_refuses_whole_batches_and_takes_removals() {
         "1",
         "a rejected batch writes nothing"
     );
-    let refused = store
+    let error = store
         .put("a".into(), "1234567890".into())
         .await
         .unwrap_err();
     assert!(matches!(
-        refused,
+        error,
         StoreError::Full {
             needed: 13,
             bound: 10,
             unit: "bytes"
         }
     ));
-    assert_eq!(refused.kind(), "full");
-    // One goes and one comes: a full store is not a stuck one.
+    assert_eq!(error.kind(), "full");
+    // A full store still accepts a batch that replaces one entry with another.
     store
         .batch(Batch::new().put("c", "3").delete("a"))
         .await
@@ -120,11 +122,11 @@ async fn keys_are_bounded() {
     let longest = Bytes::from(vec![b'k'; MemoryStore::MAX_KEY_BYTES]);
     assert!(store.put(longest.clone(), Bytes::new()).await.is_ok());
     let over = Bytes::from(vec![b'k'; MemoryStore::MAX_KEY_BYTES + 1]);
-    let refused = store.put(over, Bytes::new()).await.unwrap_err();
+    let error = store.put(over, Bytes::new()).await.unwrap_err();
     assert!(matches!(
-        refused,
+        error,
         StoreError::TooLarge {
-            what: "key",
+            part: "key",
             got_bytes: 1025,
             max_bytes: 1024
         }
@@ -134,7 +136,7 @@ async fn keys_are_bounded() {
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
 async fn held_commits_resolve_when_released_though_reads_see_the_write() {
-    let store = roomy();
+    let store = large_store();
     store.hold_commits();
     let mut token = store.put("k".into(), "v".into()).await.unwrap();
     assert_eq!(store.get("k".into()).await.unwrap().unwrap(), "v");
@@ -152,7 +154,7 @@ async fn held_commits_resolve_when_released_though_reads_see_the_write() {
 }
 
 #[tokio::test]
-async fn a_token_whose_store_ended_is_an_error_not_a_success() {
+async fn token_fails_if_its_promise_is_dropped() {
     let (promise, token) = CommitToken::pending();
     drop(promise);
     assert!(matches!(token.await, Err(StoreError::Closed)));
@@ -161,9 +163,9 @@ async fn a_token_whose_store_ended_is_an_error_not_a_success() {
     assert!(token.await.is_ok());
 }
 
-/// The layout's hash keeps field borders apart, and is what it was. Vector of ours, checked with `sha256sum`.
+/// The expected value was computed with `sha256sum`.
 #[test]
-fn reconciled_5_key_hash_separates_fields() {
+fn key_hash_separates_fields() {
     assert_ne!(key_hash(&[b"ab", b"c"]), key_hash(&[b"a", b"bc"]));
     assert_ne!(key_hash(&[b"ab"]), key_hash(&[b"ab", b""]));
     let hex: String = key_hash(&[b"ab", b"c"])
@@ -212,7 +214,7 @@ fn op() -> impl Strategy<Value = Op> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Any sequence of operations leaves what a plain map would hold, and counts its bytes right.
+    /// After any sequence of operations, the contents and the size match those of a plain map.
     #[test]
     fn the_memory_store_is_a_map_with_a_bound(ops in prop::collection::vec(op(), 0..120)) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -238,14 +240,14 @@ proptest! {
                         let found = model.get(&key).copied();
                         let fits = new.is_none() || found.is_some() || model.len() < 8;
                         match store.compare_and_set(one(key), expected.map(one), new.map(one)).await {
-                            Ok(Swap::Done(_)) => {
+                            Ok(SwapResult::Done(_)) => {
                                 prop_assert!(found == expected && fits);
                                 match new {
                                     Some(value) => model.insert(key, value),
                                     None => model.remove(&key),
                                 };
                             }
-                            Ok(Swap::Differs(seen)) => {
+                            Ok(SwapResult::Mismatch(seen)) => {
                                 prop_assert!(found != expected);
                                 prop_assert_eq!(seen, found.map(one));
                             }

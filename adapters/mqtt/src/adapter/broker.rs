@@ -1,4 +1,4 @@
-//! The adapter for existing MQTT brokers. Each has its own [`MqttClient`].
+//! The adapter for external MQTT brokers. Each has its own [`MqttClient`].
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl Adapter for MqttBroker {
         if let Some(Err(_)) = common.username.as_deref().map(UserName::parse) {
             reject("username", "use at most 65535 bytes, without NUL");
         }
-        // The number of a connection must still fit behind the client ID.
+        // Leave space for the connection number that is appended to the client ID.
         if let Some(id) = &mqtt.client_id
             && (!(1..=65_530).contains(&id.len()) || ClientId::parse(id).is_err())
         {
@@ -126,7 +126,7 @@ impl Adapter for MqttBroker {
         }
         let mqtt = &cx.instance().options.mqtt;
         if mqtt.version != VersionChoice::V5 && mqtt.connections.get() > 1 {
-            // A connection restores the marks only of the messages that it published itself.
+            // A connection restores the loop markers only of the messages that it published itself.
             caps.loop_marks = Support::No(
                 "MQTT 3.1.1 cannot mark messages across several `mqtt.connections`; set \
                  `mqtt.version = \"5\"`",
@@ -193,8 +193,8 @@ impl Component<MqttBroker> for MqttClient {
             return Ok(None);
         }
         let routes = plan.current.routes();
-        let kept = routes.filter(|route| !plan.renewed.contains(route));
-        let apply = self.prepare(&config(plan.next), &cx, kept.cloned().collect())?;
+        let unchanged = routes.filter(|route| !plan.renewed.contains(route));
+        let apply = self.prepare(&config(plan.next), &cx, unchanged.cloned().collect())?;
         Ok(Some(Box::new(apply)))
     }
 

@@ -14,8 +14,9 @@ use weida_bridge::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
 use super::validate;
 use crate::config::{
-    AuthMethod, Bind, Config, DEFAULT_MAX_SESSIONS, EgressRoute, FixedLimits, Grant, GrantFilter,
-    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, SinkConfig, filter,
+    AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_SESSIONS, EgressRoute, FixedLimits,
+    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, ParsedAclRule, SinkConfig,
+    filter,
 };
 use crate::{MqttServer, PreparedConfig, metrics};
 
@@ -86,7 +87,7 @@ impl Adapter for MqttListener {
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
-        GrantFilter::parse(pattern).map(drop).map_err(|error| {
+        AclFilter::parse(pattern).map(drop).map_err(|error| {
             ComponentError::new(format!("{pattern:?} is not a valid MQTT filter: {error}"))
                 .with_help(filter::help_for_invalid(pattern))
         })
@@ -214,7 +215,7 @@ impl Component<MqttListener> for MqttServer {
     }
 
     fn is_persisting(&self) -> bool {
-        self.session_table().journal().condition() != crate::session::Condition::Failing
+        self.session_table().journal().health() != crate::session::StoreHealth::Failing
     }
 
     fn incidents(&self) -> Vec<Incident> {
@@ -266,7 +267,7 @@ fn config(spec: &ComponentSpec<MqttListener>) -> Config {
         listeners: listeners.collect(),
         ingress: ingress.collect(),
         egress: egress.collect(),
-        grants: spec.acl.iter().map(Grant::from).collect(),
+        acl: spec.acl.iter().map(ParsedAclRule::from).collect(),
         credentials: spec.settings.credentials.clone(),
         limits: spec.settings.limits.clone(),
         fixed: FixedLimits::default(),

@@ -63,8 +63,10 @@ fn websocket(rules: &WebSocket, section: &Section, out: &mut Diagnostics) {
         }
     }
     for (index, origin) in rules.origins.iter().enumerate() {
-        let host = origin.split_once("://").map_or("", |(_, host)| host);
-        if &**origin != "*" && (host.is_empty() || host.contains('/')) {
+        let hostname = origin
+            .split_once("://")
+            .map_or("", |(_, hostname)| hostname);
+        if &**origin != "*" && (hostname.is_empty() || hostname.contains('/')) {
             report!(out, error "E020" at section.item("origins", index),
                 "{origin:?} is not an origin, so no browser would match it";
                 help: "write the scheme and host without a path, as in \"https://ui.example\"");
@@ -227,7 +229,7 @@ pub(super) fn acl(rules: &[AclRule], out: &mut Diagnostics) {
             for (index, pattern) in patterns.iter().enumerate() {
                 if TopicFilter::parse(pattern).is_ok() {
                     let location = rule.section.item(key, index);
-                    filter::warn_of_foreign_wildcards(pattern, patterns, &location, out);
+                    filter::warn_of_non_mqtt_wildcards(pattern, patterns, &location, out);
                 }
             }
         }
@@ -236,14 +238,14 @@ pub(super) fn acl(rules: &[AclRule], out: &mut Diagnostics) {
 
 /// Warns of a listener whose largest message does not fit into the memory for all clients.
 pub(super) fn message_sizes(spec: &ComponentSpec<MqttListener>, out: &mut Diagnostics) {
-    let held = spec.settings.limits.max_held_bytes.as_u64();
+    let limit = spec.settings.limits.max_held_bytes.as_u64();
     for listener in &spec.instances {
         let size = listener.common.max_message_bytes;
-        if let Some(size) = size.map(|size| size.as_u64()).filter(|size| *size > held) {
-            let (name, size, held) = (&listener.name, format_size(size), format_size(held));
+        if let Some(size) = size.map(|size| size.as_u64()).filter(|size| *size > limit) {
+            let (name, size, limit) = (&listener.name, format_size(size), format_size(limit));
             report!(out, warning "W015" at listener.section.key("max_message_bytes"),
                 "listener `{name}` accepts messages of {size}, but `limits.max_held_bytes` is \
-                 {held}";
+                 {limit}";
                 help: "set `max_held_bytes` in `[limits]` to more than \"{size}\"");
         }
     }

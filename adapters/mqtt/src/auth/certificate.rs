@@ -1,11 +1,11 @@
-//! What a verified client certificate says: its key and its subject. [mqtt 9.1]
+//! Extracts the public key hash and the subject names from a client certificate.
 //!
-//! The certificate was verified by the TLS handshake before it comes here; this file only finds
-//! two fields in it. Everything is bounds-checked: an odd encoding gives no subject, never a panic.
+//! The TLS handshake has already verified the certificate. All parsing is bounds-checked, so an
+//! unusual encoding yields no subject instead of a panic.
 
 use sha2::{Digest, Sha256};
 
-/// Key and names of the certificate a client proved possession of.
+/// The key hash and names of a verified client certificate.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientCertificate {
     spki_sha256: [u8; 32],
@@ -14,7 +14,7 @@ pub(crate) struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// Reads a DER certificate; `None` when it has no recognisable shape.
+    /// Parses a DER certificate. Returns `None` if its structure is not recognized.
     pub(crate) fn parse(der: &[u8]) -> Option<Self> {
         let (certificate, _) = element(der, SEQUENCE)?;
         let (tbs, _) = element(certificate, SEQUENCE)?;
@@ -37,23 +37,23 @@ impl ClientCertificate {
         &self.spki_sha256
     }
 
-    /// Common name, else the first alternative name.
+    /// Returns the common name, or else the first alternative name.
     pub(crate) fn subject(&self) -> Option<&str> {
         self.common_name
             .as_deref()
             .or(self.alternative_name.as_deref())
     }
 
-    /// How grants may call the holder besides `cert:`.
-    pub(crate) fn spellings(&self) -> Vec<Box<str>> {
-        let mut spellings = Vec::new();
+    /// Returns the `cert-subject:` names that ACL rules can match.
+    pub(crate) fn aliases(&self) -> Vec<Box<str>> {
+        let mut aliases = Vec::new();
         if let Some(name) = &self.common_name {
-            spellings.push(format!("cert-subject:CN={name}").into());
+            aliases.push(format!("cert-subject:CN={name}").into());
         }
         if let Some(name) = &self.alternative_name {
-            spellings.push(format!("cert-subject:SAN={name}").into());
+            aliases.push(format!("cert-subject:SAN={name}").into());
         }
-        spellings
+        aliases
     }
 }
 
@@ -70,7 +70,7 @@ const URI: u8 = 0x86;
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
 
-/// Content of the element at the front, and what follows it.
+/// Returns the content of the first element, which must have `tag`, and the remaining bytes.
 fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (found, content, rest) = any_element(bytes)?;
     (found == tag).then_some((content, rest))
@@ -96,7 +96,7 @@ fn skip_if(bytes: &[u8], tag: u8) -> &[u8] {
     element(bytes, tag).map_or(bytes, |(_, rest)| rest)
 }
 
-/// A name as grants may spell it: text without anything that could be taken for structure.
+/// Returns a name if it is UTF-8 of 1 to 256 bytes without control characters.
 fn text(bytes: &[u8]) -> Option<Box<str>> {
     let text = std::str::from_utf8(bytes).ok()?;
     let clean = !text.is_empty() && text.len() <= 256 && !text.contains(char::is_control);
@@ -109,7 +109,7 @@ fn common_name(mut subject: &[u8]) -> Option<Box<str>> {
         while let Some((attribute, more)) = element(set, SEQUENCE) {
             if let Some((COMMON_NAME, value)) = element(attribute, OBJECT_IDENTIFIER) {
                 let (_, name, _) = any_element(value)?;
-                // The most specific one stands last.
+                // The last common name is the most specific.
                 found = text(name);
             }
             set = more;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn mqtt_9_1_key_and_subject_are_found() {
+    fn key_and_subject_are_found() {
         let (der, spki) = certificate("press-7", &["press-7.plant.example"]);
         let parsed = ClientCertificate::parse(&der).unwrap();
         assert_eq!(
@@ -174,7 +174,7 @@ mod tests {
         );
         assert_eq!(parsed.subject(), Some("press-7"));
         assert_eq!(
-            parsed.spellings(),
+            parsed.aliases(),
             [
                 Box::from("cert-subject:CN=press-7"),
                 Box::from("cert-subject:SAN=press-7.plant.example")
@@ -182,17 +182,16 @@ mod tests {
         );
     }
 
-    /// Every prefix and every single flipped byte of a certificate is survived.
     #[test]
-    fn odd_encodings_never_panic() {
+    fn truncated_or_corrupt_certificates_never_panic() {
         let (der, _) = certificate("press-7", &["a.example"]);
         for end in 0..der.len() {
             let _: Option<ClientCertificate> = ClientCertificate::parse(&der[..end]);
         }
-        for at in 0..der.len() {
-            let mut odd = der.clone();
-            odd[at] ^= 0xff;
-            let _: Option<ClientCertificate> = ClientCertificate::parse(&odd);
+        for index in 0..der.len() {
+            let mut corrupt = der.clone();
+            corrupt[index] ^= 0xff;
+            let _: Option<ClientCertificate> = ClientCertificate::parse(&corrupt);
         }
     }
 }

@@ -1,123 +1,128 @@
-//! Who a client is: the proofs a listener accepts, tried in its order. [mqtt 9.1]
+//! Client authentication.
 //!
-//! What comes out is a [`Principal`], real for this adapter and nothing to weida. A failed proof
-//! is never followed by a weaker one.
+//! A listener's methods are tried in the configured order, and a failed method never falls back to
+//! a weaker one. The resulting [`Principal`] is local to this adapter and is not a weida peer
+//! identity.
 
-mod caller;
+mod argon2_pool;
 mod certificate;
+mod client_addr;
+mod fair_semaphore;
 mod password;
 #[cfg(feature = "scram")]
 pub(crate) mod scram;
-mod turns;
-mod workspace;
 
 use std::sync::Arc;
 
 use weida_bridge::Principal;
 
-pub(crate) use caller::Caller;
 pub(crate) use certificate::ClientCertificate;
-pub(crate) use password::{PasswordFile, Passwords};
+pub(crate) use client_addr::ClientAddr;
+pub(crate) use password::{PasswordFile, PasswordVerifier};
 
 use crate::config::AuthMethod;
 
-/// What a CONNECT and its transport offer as proof.
+/// The credentials from a CONNECT and its transport.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Login<'a> {
+pub(crate) struct Credentials<'a> {
     pub(crate) user_name: Option<&'a str>,
     pub(crate) password: Option<&'a [u8]>,
     pub(crate) certificate: Option<&'a ClientCertificate>,
-    /// An address only says whose turn it is to be checked, never who it is; the kernel's word for a process does.
-    pub(crate) from: Caller,
+    /// The client's address. An IP address only affects scheduling; a Unix peer's UID can
+    /// authenticate it.
+    pub(crate) from: ClientAddr,
 }
 
-/// Who was accepted, with the further spellings that grants may use.
+/// An authenticated client.
 #[derive(Debug, Clone)]
-pub(crate) struct Accepted {
+pub(crate) struct ClientIdentity {
     pub(crate) principal: Principal,
-    /// `cert-subject:` spellings.
-    pub(crate) also: Vec<Box<str>>,
-    /// The authenticated login for `{user}`.
+    /// Further names that ACL rules can match (`cert-subject:...`).
+    pub(crate) aliases: Vec<Box<str>>,
+    /// The value of `{user}` in ACL rules.
     pub(crate) user: Option<Box<str>>,
 }
 
-impl Accepted {
-    /// Somebody who proved a password.
+impl ClientIdentity {
+    /// Returns the identity of a user who logged in with a password.
     pub(crate) fn user(name: &str) -> Self {
         Self {
             principal: Principal::user(name),
-            also: Vec::new(),
+            aliases: Vec::new(),
             user: Some(name.into()),
         }
     }
 }
 
-/// Why nobody was accepted.
+/// An authentication failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Denied {
-    /// The proof is wrong or missing: 0x86.
+pub(crate) enum AuthError {
+    /// The credentials are wrong or missing (0x86).
     NotAuthenticated,
-    /// Too many checks wait for a core: 0x89.
+    /// Too many password checks are queued (0x89).
     Busy,
 }
 
-/// Tries the methods in order; the first one the client offers a proof for decides.
+/// Authenticates with the first method for which the client has credentials.
 pub(crate) async fn authenticate(
     methods: &[AuthMethod],
-    login: Login<'_>,
-    passwords: Option<&Arc<Passwords>>,
-) -> Result<Accepted, Denied> {
+    credentials: Credentials<'_>,
+    passwords: Option<&Arc<PasswordVerifier>>,
+) -> Result<ClientIdentity, AuthError> {
     for method in methods {
         match method {
             AuthMethod::UnixPeer => {
-                if let Caller::Local { uid } = login.from {
-                    return Ok(Accepted {
+                if let ClientAddr::Local { uid } = credentials.from {
+                    return Ok(ClientIdentity {
                         principal: Principal::uid(uid),
-                        also: Vec::new(),
-                        // A number is no login: `{user}` must not let it into the place of a user of that name.
+                        aliases: Vec::new(),
+                        // A UID must not expand `{user}`, or it could impersonate a user with that
+                        // name.
                         user: None,
                     });
                 }
             }
             AuthMethod::ClientCert => {
-                if let Some(certificate) = login.certificate {
-                    return by_certificate(certificate, login.user_name);
+                if let Some(certificate) = credentials.certificate {
+                    return by_certificate(certificate, credentials.user_name);
                 }
             }
-            AuthMethod::Password => match (login.user_name, login.password) {
+            AuthMethod::Password => match (credentials.user_name, credentials.password) {
                 (None, None) => {}
                 (Some(user), Some(password)) if !user.is_empty() => {
-                    let passwords = passwords.ok_or(Denied::NotAuthenticated)?;
-                    passwords.verify(user, password, login.from.ip()).await?;
-                    return Ok(Accepted::user(user));
+                    let passwords = passwords.ok_or(AuthError::NotAuthenticated)?;
+                    passwords
+                        .verify(user, password, credentials.from.ip())
+                        .await?;
+                    return Ok(ClientIdentity::user(user));
                 }
-                _ => return Err(Denied::NotAuthenticated),
+                _ => return Err(AuthError::NotAuthenticated),
             },
-            // Who wants it names it in CONNECT and never comes here.
+            // SCRAM clients name the method in CONNECT and are handled elsewhere.
             AuthMethod::Scram => {}
             AuthMethod::Anonymous => {
-                return Ok(Accepted {
+                return Ok(ClientIdentity {
                     principal: Principal::anonymous(),
-                    also: Vec::new(),
+                    aliases: Vec::new(),
                     user: None,
                 });
             }
         }
     }
-    Err(Denied::NotAuthenticated)
+    Err(AuthError::NotAuthenticated)
 }
 
 fn by_certificate(
     certificate: &ClientCertificate,
     user_name: Option<&str>,
-) -> Result<Accepted, Denied> {
+) -> Result<ClientIdentity, AuthError> {
     let subject = certificate.subject();
     if user_name.is_some_and(|user| !user.is_empty() && Some(user) != subject) {
-        return Err(Denied::NotAuthenticated);
+        return Err(AuthError::NotAuthenticated);
     }
-    Ok(Accepted {
+    Ok(ClientIdentity {
         principal: Principal::certificate(certificate.spki_sha256()),
-        also: certificate.spellings(),
+        aliases: certificate.aliases(),
         user: subject.map(Into::into),
     })
 }
@@ -126,42 +131,41 @@ fn by_certificate(
 mod tests {
     use super::*;
 
-    fn login<'a>(user_name: Option<&'a str>, password: Option<&'a [u8]>) -> Login<'a> {
-        Login {
+    fn credentials<'a>(user_name: Option<&'a str>, password: Option<&'a [u8]>) -> Credentials<'a> {
+        Credentials {
             user_name,
             password,
             certificate: None,
-            from: Caller::Net("192.0.2.1:5000".parse().unwrap()),
+            from: ClientAddr::Net("192.0.2.1:5000".parse().unwrap()),
         }
     }
 
-    /// A wrong password never falls back to anonymous. [mqtt 9.1]
     #[tokio::test]
-    async fn mqtt_9_1_a_failed_login_is_not_anonymous() {
+    async fn failed_login_does_not_fall_back_to_anonymous() {
         let methods = [AuthMethod::Password, AuthMethod::Anonymous];
-        let accepted = authenticate(&methods, login(None, None), None)
+        let identity = authenticate(&methods, credentials(None, None), None)
             .await
             .unwrap();
-        assert!(accepted.principal.is_anonymous());
+        assert!(identity.principal.is_anonymous());
         for wrong in [
-            login(Some("a"), Some(b"x")),
-            login(Some("a"), None),
-            login(None, Some(b"x")),
+            credentials(Some("a"), Some(b"x")),
+            credentials(Some("a"), None),
+            credentials(None, Some(b"x")),
         ] {
-            let denied = authenticate(&methods, wrong, None).await.unwrap_err();
-            assert_eq!(denied, Denied::NotAuthenticated);
+            let error = authenticate(&methods, wrong, None).await.unwrap_err();
+            assert_eq!(error, AuthError::NotAuthenticated);
         }
     }
 
     #[tokio::test]
-    async fn nobody_without_a_method() {
-        let denied = authenticate(&[], login(None, None), None)
+    async fn client_without_a_matching_method_is_denied() {
+        let error = authenticate(&[], credentials(None, None), None)
             .await
             .unwrap_err();
-        assert_eq!(denied, Denied::NotAuthenticated);
+        assert_eq!(error, AuthError::NotAuthenticated);
         let certificate_only = [AuthMethod::ClientCert];
         assert!(
-            authenticate(&certificate_only, login(None, None), None)
+            authenticate(&certificate_only, credentials(None, None), None)
                 .await
                 .is_err()
         );

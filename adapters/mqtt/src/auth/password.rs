@@ -1,4 +1,4 @@
-//! Password files of argon2id strings and the bounded pool that checks against them. [mqtt 9.1]
+//! Password files with argon2id hashes, and bounded concurrent verification against them.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,57 +11,57 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::Denied;
+use super::AuthError;
+use super::argon2_pool::Argon2Pool;
+use super::fair_semaphore::FairSemaphore;
 #[cfg(feature = "scram")]
 use super::scram::{Challenge, Verifier};
-use super::turns::Turns;
-use super::workspace::Workspaces;
 
-/// A password file that cannot be trusted; nothing of it is used.
+/// An invalid password file. No entry of it is used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PasswordFileError {
     /// The file cannot be read.
     #[error("cannot be read")]
     Read(#[from] std::io::Error),
-    /// Others may read it: whoever can guess at leisure will.
+    /// The file is world-readable, which allows offline guessing.
     #[error("is readable by others (mode {mode:04o}); run chmod o-rwx on it")]
     WorldReadable {
         /// Permission bits found.
         mode: u32,
     },
-    /// A line without user or hash; also an empty line.
+    /// A line that is empty or lacks a user name or hash.
     #[error("line {line} is not in the form NAME:HASH")]
     Malformed {
-        /// Counted from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// Only argon2id, version 19.
+    /// A hash that is not argon2id, version 19.
     #[error("line {line} is not an argon2id hash of version 19")]
     Algorithm {
-        /// Counted from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// Parameters that would let one login take the machine.
+    /// Hash parameters with which a single login could exhaust the machine.
     #[error(
         "the hash on line {line} needs {memory_kib} KiB and {passes} passes; the limits are 1048576 KiB and 64 passes"
     )]
     TooCostly {
-        /// Counted from 1.
+        /// Line number, starting at 1.
         line: usize,
         /// `m` of the hash.
         memory_kib: u32,
         /// `t` of the hash.
         passes: u32,
     },
-    /// One user, one line.
+    /// A user name appears twice.
     #[error("line {line} repeats a user name")]
     Duplicate {
-        /// Counted from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
 }
 
-/// Users and their hashes, checked whole.
+/// A validated map of user names to password hashes.
 #[derive(Default)]
 pub(crate) struct PasswordFile {
     users: HashMap<Box<str>, Arc<str>>,
@@ -90,8 +90,8 @@ impl PasswordFile {
 
     fn parse(text: &str) -> Result<Self, PasswordFileError> {
         let mut users = HashMap::new();
-        for (at, content) in text.lines().enumerate() {
-            let line = at + 1;
+        for (index, content) in text.lines().enumerate() {
+            let line = index + 1;
             let (name, hash) = content
                 .split_once(':')
                 .ok_or(PasswordFileError::Malformed { line })?;
@@ -107,13 +107,13 @@ impl PasswordFile {
         Ok(Self { users })
     }
 
-    /// What SCRAM knows of a user.
+    /// Returns the SCRAM verifier of a user.
     #[cfg(feature = "scram")]
     fn verifier(&self, user: &str) -> Option<Verifier> {
         Verifier::parse(self.users.get(user)?)
     }
 
-    /// Takes the users of another file of the same tenant; its own names win.
+    /// Adds the users of another file. Existing names take precedence.
     pub(crate) fn merge(&mut self, other: Self) {
         for (name, hash) in other.users {
             self.users.entry(name).or_insert(hash);
@@ -150,32 +150,33 @@ fn check_hash(hash: &str, line: usize) -> Result<(), PasswordFileError> {
     }
 }
 
-/// Checks passwords: a bounded blocking pool behind a positive cache.
+/// Verifies passwords on the blocking pool and caches successful checks.
 ///
 /// # Limits
 ///
-/// Two checks per core at once, [`crate::config::Limits::auth_queue`] waiting, source addresses in
-/// turn; the cache holds at most one entry per user of the file. Memory for as many hashes as ran at once is kept.
-pub(crate) struct Passwords {
+/// Two checks per core run at once. A bounded number wait, and source addresses are served
+/// round-robin. The cache holds at most one entry per user.
+pub(crate) struct PasswordVerifier {
     file: PasswordFile,
-    /// What users that do not exist are checked against, so that their refusal takes as long as that of those who do: all hashes of the
-    /// file, which need not cost the same.
-    like: Vec<Arc<str>>,
-    /// Which of them one is checked against, and what SCRAM shows of it: the same as long as the file is the same, whatever restarts.
-    mask: [u8; 32],
-    turns: Arc<Turns>,
-    workspaces: Arc<Workspaces>,
-    cache: Mutex<HashMap<Box<str>, Remembered>>,
-    cache_for: Duration,
+    /// All hashes of the file. An unknown user is checked against one of them, so that timing does
+    /// not reveal which users exist.
+    decoys: Vec<Arc<str>>,
+    /// Key that selects an unknown user's decoy hash and SCRAM salt. Derived from the file, so it
+    /// is stable across restarts.
+    decoy_key: [u8; 32],
+    permits: Arc<FairSemaphore>,
+    memory_pool: Arc<Argon2Pool>,
+    cache: Mutex<HashMap<Box<str>, CacheEntry>>,
+    cache_ttl: Duration,
     key: [u8; 32],
 }
 
-struct Remembered {
+struct CacheEntry {
     mac: [u8; 32],
-    until: Instant,
+    expires_at: Instant,
 }
 
-impl std::fmt::Debug for Passwords {
+impl std::fmt::Debug for PasswordVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Passwords")
             .field("file", &self.file)
@@ -183,78 +184,81 @@ impl std::fmt::Debug for Passwords {
     }
 }
 
-impl Passwords {
-    pub(crate) fn new(file: PasswordFile, max_waiting: usize, cache_for: Duration) -> Self {
+impl PasswordVerifier {
+    pub(crate) fn new(file: PasswordFile, max_waiting: usize, cache_ttl: Duration) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let mut like: Vec<_> = file.users.values().cloned().collect();
-        like.sort_unstable();
-        let mut mask = Sha256::new();
-        like.iter().for_each(|hash| mask.update(hash.as_bytes()));
-        if like.is_empty() {
-            like.push(dummy_hash());
+        let mut decoys: Vec<_> = file.users.values().cloned().collect();
+        decoys.sort_unstable();
+        let mut decoy_key = Sha256::new();
+        decoys
+            .iter()
+            .for_each(|hash| decoy_key.update(hash.as_bytes()));
+        if decoys.is_empty() {
+            decoys.push(dummy_hash());
         }
         Self {
             file,
-            like,
-            mask: mask.finalize().into(),
-            turns: Turns::new(cores * 2, max_waiting),
-            workspaces: Arc::default(),
+            decoys,
+            decoy_key: decoy_key.finalize().into(),
+            permits: FairSemaphore::new(cores * 2, max_waiting),
+            memory_pool: Arc::default(),
             cache: Mutex::default(),
-            cache_for,
+            cache_ttl,
             key: rand::random(),
         }
     }
 
-    /// Whether it checks against the same users with the same passwords.
-    pub(crate) fn knows(&self, users: &PasswordFile) -> bool {
+    /// Returns whether `users` has the same users and hashes as this verifier.
+    pub(crate) fn has_same_users(&self, users: &PasswordFile) -> bool {
         self.file.users == users.users
     }
 
-    /// Whether `password` is that user's.
+    /// Verifies a user's password.
     ///
     /// # Errors
     ///
-    /// [`Denied::Busy`] when the queue is full, else [`Denied::NotAuthenticated`].
+    /// Returns [`AuthError::Busy`] if the queue is full, and [`AuthError::NotAuthenticated`] for
+    /// wrong credentials.
     ///
     /// # Cancel safety
     ///
-    /// A dropped check still finishes in the pool and keeps its place until then.
+    /// A check that has started runs to completion and holds its permit until then.
     pub(crate) async fn verify(
         &self,
         user: &str,
         password: &[u8],
         from: IpAddr,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AuthError> {
         let known = self.file.users.get_key_value(user);
         let mac = hmac_sha256(&self.key, &[user.as_bytes(), b"\0", password]);
-        if known.is_some() && self.remembered(user, &mac) {
+        if known.is_some() && self.is_cached(user, &mac) {
             return Ok(());
         }
-        let hash = Arc::clone(known.map_or_else(|| self.one_like(user), |(_, hash)| hash));
+        let hash = Arc::clone(known.map_or_else(|| self.decoy_for(user), |(_, hash)| hash));
         let matches = self.hash_in_pool(hash, password, from).await?;
         if known.is_some() && matches {
-            self.remember(user, mac);
+            self.add_to_cache(user, mac);
             return Ok(());
         }
-        Err(Denied::NotAuthenticated)
+        Err(AuthError::NotAuthenticated)
     }
 
-    /// The hash that stands in for one of a user that does not exist.
-    fn one_like(&self, user: &str) -> &Arc<str> {
-        let [.., a, b, c, d] = hmac_sha256(&self.mask, &[user.as_bytes()]);
-        let at = u32::from_be_bytes([a, b, c, d]) as usize % self.like.len();
-        &self.like[at]
+    /// Returns the decoy hash for an unknown user.
+    fn decoy_for(&self, user: &str) -> &Arc<str> {
+        let [.., a, b, c, d] = hmac_sha256(&self.decoy_key, &[user.as_bytes()]);
+        let index = u32::from_be_bytes([a, b, c, d]) as usize % self.decoys.len();
+        &self.decoys[index]
     }
 
-    /// Begins a SCRAM exchange; `None` when the client's text is none.
+    /// Starts a SCRAM exchange. Returns `None` if the client-first message is malformed.
     #[cfg(feature = "scram")]
     pub(crate) fn challenge(&self, first: &[u8]) -> Option<(Challenge, String)> {
         let nonce = data_encoding::BASE64.encode(&rand::random::<[u8; 18]>());
         Challenge::begin(first, &nonce, |user| {
             let known = self.file.verifier(user);
             known.unwrap_or_else(|| {
-                let like = Verifier::parse(self.one_like(user));
-                Verifier::decoy(&self.mask, user, like.as_ref())
+                let decoy = Verifier::parse(self.decoy_for(user));
+                Verifier::decoy(&self.decoy_key, user, decoy.as_ref())
             })
         })
     }
@@ -264,38 +268,38 @@ impl Passwords {
         hash: Arc<str>,
         password: &[u8],
         from: IpAddr,
-    ) -> Result<bool, Denied> {
-        let turn = self.turns.take(from).await.ok_or(Denied::Busy)?;
+    ) -> Result<bool, AuthError> {
+        let permit = self.permits.acquire(from).await.ok_or(AuthError::Busy)?;
         let password = zeroize::Zeroizing::new(password.to_vec());
-        let workspaces = Arc::clone(&self.workspaces);
+        let memory_pool = Arc::clone(&self.memory_pool);
         let check = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             #[cfg(feature = "scram")]
             if let Some(verifier) = Verifier::parse(&hash) {
                 return verifier.matches(&password);
             }
-            workspaces.matches(&hash, &password)
+            memory_pool.matches(&hash, &password)
         });
-        check.await.map_err(|_| Denied::Busy)
+        check.await.map_err(|_| AuthError::Busy)
     }
 
-    fn remembered(&self, user: &str, mac: &[u8; 32]) -> bool {
+    fn is_cached(&self, user: &str, mac: &[u8; 32]) -> bool {
         let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        cache
-            .get(user)
-            .is_some_and(|r| r.until > Instant::now() && same(&r.mac, mac))
+        cache.get(user).is_some_and(|entry| {
+            entry.expires_at > Instant::now() && constant_time_eq(&entry.mac, mac)
+        })
     }
 
-    fn remember(&self, user: &str, mac: [u8; 32]) {
-        if !self.cache_for.is_zero() {
-            let until = Instant::now() + self.cache_for;
+    fn add_to_cache(&self, user: &str, mac: [u8; 32]) {
+        if !self.cache_ttl.is_zero() {
+            let expires_at = Instant::now() + self.cache_ttl;
             let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-            cache.insert(user.into(), Remembered { mac, until });
+            cache.insert(user.into(), CacheEntry { mac, expires_at });
         }
     }
 }
 
-/// A hash of nobody's password at the recommended cost.
+/// Returns the hash of a random password at the recommended cost.
 fn dummy_hash() -> Arc<str> {
     let salt = SaltString::encode_b64(&rand::random::<[u8; 16]>());
     let secret: [u8; 32] = rand::random();
@@ -304,7 +308,7 @@ fn dummy_hash() -> Arc<str> {
     hashed.unwrap_or_default().into()
 }
 
-/// [RFC 2104] over SHA-256; the key is 32 bytes, shorter than a block.
+/// Computes HMAC-SHA-256 (RFC 2104) with a 32-byte key.
 fn hmac_sha256(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
     let pad = |byte: u8| {
         let mut block = [byte; 64];
@@ -324,8 +328,8 @@ fn hmac_sha256(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
         .into()
 }
 
-/// Takes as long wherever they differ.
-pub(super) fn same(a: &[u8; 32], b: &[u8; 32]) -> bool {
+/// Compares in constant time.
+pub(super) fn constant_time_eq(a: &[u8; 32], b: &[u8; 32]) -> bool {
     a.iter()
         .zip(b)
         .fold(0, |difference, (x, y)| difference | (x ^ y))
@@ -336,7 +340,7 @@ pub(super) fn same(a: &[u8; 32], b: &[u8; 32]) -> bool {
 mod tests {
     use super::*;
 
-    /// Cheap parameters: the tests are about rules, not about cost.
+    /// Hashes with minimal cost parameters.
     fn hash(password: &str) -> String {
         let salt = SaltString::encode_b64(&[7; 16]).unwrap();
         let params = Params::new(8, 1, 1, None).unwrap();
@@ -349,13 +353,13 @@ mod tests {
 
     const FROM: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
-    fn passwords(text: &str, queue: usize) -> Passwords {
+    fn passwords(text: &str, queue: usize) -> PasswordVerifier {
         let file = PasswordFile::parse(text).unwrap();
-        Passwords::new(file, queue, Duration::from_secs(600))
+        PasswordVerifier::new(file, queue, Duration::from_secs(600))
     }
 
     #[tokio::test]
-    async fn mqtt_9_1_right_and_wrong_password() {
+    async fn right_and_wrong_password() {
         let passwords = passwords(&format!("ann:{}\n", hash("s3cret")), 256);
         assert_eq!(passwords.verify("ann", b"s3cret", FROM).await, Ok(()));
         assert_eq!(
@@ -365,11 +369,11 @@ mod tests {
         );
         assert_eq!(
             passwords.verify("ann", b"wrong", FROM).await,
-            Err(Denied::NotAuthenticated)
+            Err(AuthError::NotAuthenticated)
         );
         assert_eq!(
             passwords.verify("bob", b"s3cret", FROM).await,
-            Err(Denied::NotAuthenticated)
+            Err(AuthError::NotAuthenticated)
         );
         assert_eq!(
             passwords.cache.lock().unwrap().len(),
@@ -378,86 +382,91 @@ mod tests {
         );
     }
 
-    /// A refusal costs what it would cost if the user existed, and a restart changes nothing about it.
     #[test]
-    fn mqtt_9_1_nobody_looks_like_somebody() {
+    fn unknown_users_get_a_stable_decoy_hash() {
         let cheap = hash("x");
-        let dear = cheap.replace("m=8,t=1", "m=16,t=3");
-        let file = format!("ann:{cheap}\nbob:{dear}\n");
+        let expensive = cheap.replace("m=8,t=1", "m=16,t=3");
+        let file = format!("ann:{cheap}\nbob:{expensive}\n");
         let (one, next) = (passwords(&file, 1), passwords(&file, 1));
         let names: Vec<_> = (0..400).map(|n| format!("unknown {n}")).collect();
-        let like = |passwords: &Passwords| -> Vec<Arc<str>> {
+        let decoys_for = |passwords: &PasswordVerifier| -> Vec<Arc<str>> {
             names
                 .iter()
-                .map(|name| Arc::clone(passwords.one_like(name)))
+                .map(|name| Arc::clone(passwords.decoy_for(name)))
                 .collect()
         };
-        let found = like(&one);
-        assert_eq!(found, like(&next), "after a restart");
-        let dear = found.iter().filter(|hash| ***hash == *dear).count();
+        let found = decoys_for(&one);
+        assert_eq!(found, decoys_for(&next), "after a restart");
+        let expensive = found.iter().filter(|hash| ***hash == *expensive).count();
         assert!(
-            (100..300).contains(&dear),
-            "{dear} of 400 got the expensive hash"
+            (100..300).contains(&expensive),
+            "{expensive} of 400 got the expensive hash"
         );
         assert_eq!(
-            passwords("", 1).like.len(),
+            passwords("", 1).decoys.len(),
             1,
             "an empty file still has a decoy"
         );
     }
 
-    /// What SCRAM shows of a user that does not exist does not change with a restart either.
     #[cfg(feature = "scram")]
     #[test]
-    fn mqtt_9_3_nobody_has_the_same_salt_after_a_restart() {
+    fn unknown_user_has_a_stable_scram_salt() {
         let file = format!("ann:{}\n", weida_bridge::auth::scram::hash("x").unwrap());
-        let shown = || {
-            let (_, answer) = passwords(&file, 1).challenge(b"n,,n=bob,r=abc").unwrap();
-            let (_nonce, rest) = answer.split_once(',').unwrap();
+        let salt_and_iterations = || {
+            let (_, server_first) = passwords(&file, 1).challenge(b"n,,n=bob,r=abc").unwrap();
+            let (_nonce, rest) = server_first.split_once(',').unwrap();
             rest.to_owned()
         };
-        assert_eq!(shown(), shown());
-        assert!(shown().ends_with(",i=15000"), "{}", shown());
+        assert_eq!(salt_and_iterations(), salt_and_iterations());
+        assert!(
+            salt_and_iterations().ends_with(",i=15000"),
+            "{}",
+            salt_and_iterations()
+        );
     }
 
     #[tokio::test]
-    async fn mqtt_9_1_a_full_queue_is_busy() {
+    async fn a_full_queue_is_busy() {
         let passwords = passwords(&format!("ann:{}\n", hash("x")), 0);
-        let at_once = std::thread::available_parallelism().unwrap().get() * 2;
+        let max_running = std::thread::available_parallelism().unwrap().get() * 2;
         let mut held = Vec::new();
-        for _ in 0..at_once {
-            held.push(passwords.turns.take(FROM).await.unwrap());
+        for _ in 0..max_running {
+            held.push(passwords.permits.acquire(FROM).await.unwrap());
         }
-        let verdict = passwords.verify("ann", b"x", FROM).await;
-        assert_eq!(verdict, Err(Denied::Busy));
+        let result = passwords.verify("ann", b"x", FROM).await;
+        assert_eq!(result, Err(AuthError::Busy));
         drop(held);
         assert_eq!(passwords.verify("ann", b"x", FROM).await, Ok(()));
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn mqtt_9_1_a_storm_of_logins_keeps_memory_for_those_that_run_at_once() {
+    async fn concurrent_logins_bound_the_pooled_hash_memory() {
         let passwords = Arc::new(passwords(&format!("ann:{}\n", hash("x")), 256));
-        let mut storm = tokio::task::JoinSet::new();
-        for at in 0..64 {
+        let mut logins = tokio::task::JoinSet::new();
+        for index in 0..64 {
             let passwords = Arc::clone(&passwords);
-            let wrong = format!("wrong {at}");
-            storm.spawn(async move { passwords.verify("ann", wrong.as_bytes(), FROM).await });
+            let wrong = format!("wrong {index}");
+            logins.spawn(async move { passwords.verify("ann", wrong.as_bytes(), FROM).await });
         }
-        while let Some(ended) = storm.join_next().await {
-            assert_eq!(ended.unwrap(), Err(Denied::NotAuthenticated));
+        while let Some(ended) = logins.join_next().await {
+            assert_eq!(ended.unwrap(), Err(AuthError::NotAuthenticated));
         }
-        let at_once = std::thread::available_parallelism().unwrap().get() * 2;
-        let kept = passwords.workspaces.kept();
-        assert!((1..=at_once).contains(&kept), "{kept} of {at_once}");
+        let max_running = std::thread::available_parallelism().unwrap().get() * 2;
+        let pooled = passwords.memory_pool.idle_count();
+        assert!(
+            (1..=max_running).contains(&pooled),
+            "{pooled} of {max_running}"
+        );
     }
 
-    /// CVE-2017-7652 class: a line that is not understood is never a login.
+    /// Guards against bugs like CVE-2017-7652.
     #[test]
-    fn mqtt_18_47_a_bad_line_refuses_the_whole_file() {
+    fn invalid_line_rejects_the_whole_file() {
         let good = hash("x");
         assert!(PasswordFile::parse(&format!("ann:{good}\nbob:{good}\n")).is_ok());
-        type Want = fn(&PasswordFileError) -> bool;
-        let bad: [(String, Want); 9] = [
+        type ErrorCheck = fn(&PasswordFileError) -> bool;
+        let bad: [(String, ErrorCheck); 9] = [
             (format!("ann:{good}\n\n"), |e| {
                 matches!(e, PasswordFileError::Malformed { line: 2 })
             }),
@@ -496,15 +505,15 @@ mod tests {
                 },
             ),
         ];
-        for (text, want) in bad {
+        for (text, is_expected) in bad {
             let error = PasswordFile::parse(&text).unwrap_err();
-            assert!(want(&error), "{text:?} gave {error:?}");
+            assert!(is_expected(&error), "{text:?} gave {error:?}");
         }
     }
 
     #[cfg(unix)]
     #[test]
-    fn mqtt_9_1_a_world_readable_file_is_refused() {
+    fn world_readable_file_is_rejected() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("passwd");

@@ -1,47 +1,49 @@
-//! SCRAM-SHA-256: a password that is proved without being said. [RFC 5802] [RFC 7677] [mqtt 9.3]
+//! The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), independent of MQTT packets.
 //!
-//! Texts of the method and the mathematics, no packets. Of a password only a [`Verifier`] is stored: whoever reads it cannot log in.
+//! The server stores only a [`Verifier`], which is not sufficient to log in.
 
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 pub(crate) use weida_bridge::auth::scram::Verifier;
 use weida_bridge::auth::scram::{Key, sign};
 
-use super::password::same;
+use super::password::constant_time_eq;
 
-/// How CONNECT and AUTH call it.
+/// The Authentication Method name.
 pub(crate) const METHOD: &str = "SCRAM-SHA-256";
-/// Longest text of a client that is looked at.
+/// Maximum size of a client message.
 const MAX_TEXT_BYTES: usize = 1024;
 
 /// An exchange that waits for the client's proof.
 pub(crate) struct Challenge {
     user: String,
     verifier: Verifier,
-    /// The client's channel binding, which it repeats under its proof.
+    /// The encoded GS2 header, which the client must repeat.
     binding: String,
     nonce: String,
-    /// What both sides have said so far, as the proof covers it.
-    said: String,
+    /// The `AuthMessage` so far.
+    auth_message: String,
 }
 
-/// A client that proved its password.
+/// The result of a successful exchange.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Proved {
+pub(crate) struct ScramSuccess {
     pub(crate) user: String,
-    /// Our own proof, for the client.
-    pub(crate) answer: String,
+    /// The server-final message.
+    pub(crate) server_final: String,
 }
 
 impl Challenge {
-    /// Reads the client's first text and answers it. `find` knows the verifier of a user, or one of nobody.
+    /// Parses the client-first message and returns the server-first message. `find` returns the
+    /// user's verifier or a decoy.
     pub(crate) fn begin(
         first: &[u8],
-        own_nonce: &str,
+        server_nonce: &str,
         find: impl FnOnce(&str) -> Verifier,
     ) -> Option<(Self, String)> {
         let first = text(first)?;
-        // `n`: no channel binding. `y`: the client could, and believes that we cannot, which is so.
+        // `n`: no channel binding. `y`: the client supports it and correctly assumes that the
+        // server does not.
         let (header, bare) = match first.split_at_checked(2)? {
             ("n," | "y,", rest) => {
                 let end = 2 + rest.find(',')? + 1;
@@ -49,50 +51,50 @@ impl Challenge {
             }
             _ => return None,
         };
-        // Acting for another user is not offered.
+        // An authorization identity is not supported.
         (header.len() == 3).then_some(())?;
         let mut fields = bare.split(',');
-        let user = name(fields.next()?.strip_prefix("n=")?)?;
+        let user = decode_user_name(fields.next()?.strip_prefix("n=")?)?;
         let nonce = fields.next()?.strip_prefix("r=")?;
         (!nonce.is_empty()).then_some(())?;
         let verifier = find(&user);
-        let nonce = format!("{nonce}{own_nonce}");
+        let nonce = format!("{nonce}{server_nonce}");
         let salt = BASE64.encode(&verifier.salt);
-        let answer = format!("r={nonce},s={salt},i={}", verifier.iterations);
+        let server_first = format!("r={nonce},s={salt},i={}", verifier.iterations);
         let challenge = Self {
             user,
             verifier,
             binding: BASE64.encode(header.as_bytes()),
             nonce,
-            said: format!("{bare},{answer}"),
+            auth_message: format!("{bare},{server_first}"),
         };
-        Some((challenge, answer))
+        Some((challenge, server_first))
     }
 
-    /// Who the client says it is.
+    /// Returns the unverified user name.
     pub(crate) fn user(&self) -> &str {
         &self.user
     }
 
-    /// Checks the client's last text.
-    pub(crate) fn finish(self, last: &[u8]) -> Option<Proved> {
-        let (unproved, proof) = text(last)?.rsplit_once(",p=")?;
-        let mut fields = unproved.split(',');
+    /// Verifies the client-final message.
+    pub(crate) fn finish(self, last: &[u8]) -> Option<ScramSuccess> {
+        let (without_proof, proof) = text(last)?.rsplit_once(",p=")?;
+        let mut fields = without_proof.split(',');
         let binding = fields.next()?.strip_prefix("c=")?;
         let nonce = fields.next()?.strip_prefix("r=")?;
         (binding == self.binding && nonce == self.nonce).then_some(())?;
         let proof: Key = BASE64.decode(proof.as_bytes()).ok()?.try_into().ok()?;
-        let said = format!("{},{unproved}", self.said);
-        let mut client_key = sign(&self.verifier.stored_key, said.as_bytes());
+        let auth_message = format!("{},{without_proof}", self.auth_message);
+        let mut client_key = sign(&self.verifier.stored_key, auth_message.as_bytes());
         for (byte, proof) in client_key.iter_mut().zip(proof) {
             *byte ^= proof;
         }
-        let shown: Key = Sha256::digest(client_key).into();
-        same(&shown, &self.verifier.stored_key).then_some(())?;
-        let signature = sign(&self.verifier.server_key, said.as_bytes());
-        Some(Proved {
+        let stored_key: Key = Sha256::digest(client_key).into();
+        constant_time_eq(&stored_key, &self.verifier.stored_key).then_some(())?;
+        let signature = sign(&self.verifier.server_key, auth_message.as_bytes());
+        Some(ScramSuccess {
             user: self.user,
-            answer: format!("v={}", BASE64.encode(&signature)),
+            server_final: format!("v={}", BASE64.encode(&signature)),
         })
     }
 }
@@ -102,9 +104,10 @@ fn text(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok().filter(|_| short)
 }
 
-/// A user name as it is stored: `=2C` is a comma, `=3D` an equals sign, and no other `=` may stand.
-fn name(spelled: &str) -> Option<String> {
-    let mut parts = spelled.split('=');
+/// Decodes and normalizes a user name. `=2C` is a comma, `=3D` an equals sign, and any other `=` is
+/// invalid.
+fn decode_user_name(encoded: &str) -> Option<String> {
+    let mut parts = encoded.split('=');
     let mut name = parts.next()?.to_owned();
     for part in parts {
         let (code, rest) = part.split_at_checked(2)?;
@@ -124,8 +127,8 @@ mod tests {
     use super::*;
 
     const SALT: &str = "W22ZaJ0SNY7soEsUEjb6gQ==";
-    const OWN: &str = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-    const LAST: &str = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
+    const SERVER_NONCE: &str = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
+    const CLIENT_FINAL: &str = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
                         p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
 
     fn pencil(_: &str) -> Verifier {
@@ -134,33 +137,31 @@ mod tests {
     }
 
     fn begin(first: &str) -> Option<(Challenge, String)> {
-        Challenge::begin(first.as_bytes(), OWN, pencil)
+        Challenge::begin(first.as_bytes(), SERVER_NONCE, pencil)
     }
 
-    /// The exchange of RFC 7677 section 3, byte for byte.
     #[test]
-    fn mqtt_9_3_the_example_of_the_standard() {
-        let (challenge, answer) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
-        let expected = format!("r=rOprNGfwEbeRWgbNEkqO{OWN},s={SALT},i=4096");
-        assert_eq!(answer, expected);
-        let proved = challenge.finish(LAST.as_bytes()).unwrap();
-        assert_eq!(proved.user, "user");
+    fn matches_the_rfc_7677_example() {
+        let (challenge, server_first) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
+        let expected = format!("r=rOprNGfwEbeRWgbNEkqO{SERVER_NONCE},s={SALT},i=4096");
+        assert_eq!(server_first, expected);
+        let success = challenge.finish(CLIENT_FINAL.as_bytes()).unwrap();
+        assert_eq!(success.user, "user");
         assert_eq!(
-            proved.answer,
+            success.server_final,
             "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
         );
     }
 
-    /// No changed byte of the proof or of what it covers is accepted, and nothing panics.
     #[test]
-    fn mqtt_9_3_every_byte_is_covered() {
-        for at in 0..LAST.len() {
+    fn corrupt_or_malformed_messages_are_rejected() {
+        for at in 0..CLIENT_FINAL.len() {
             let (challenge, _) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
-            let mut odd = LAST.as_bytes().to_vec();
-            odd[at] ^= 1;
-            assert!(challenge.finish(&odd).is_none(), "{at}");
+            let mut corrupt = CLIENT_FINAL.as_bytes().to_vec();
+            corrupt[at] ^= 1;
+            assert!(challenge.finish(&corrupt).is_none(), "{at}");
             let (challenge, _) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
-            assert!(challenge.finish(&odd[..at]).is_none(), "{at}");
+            assert!(challenge.finish(&corrupt[..at]).is_none(), "{at}");
         }
         for first in [
             "",
@@ -176,12 +177,12 @@ mod tests {
         ] {
             assert!(begin(first).is_none(), "{first}");
         }
-        let (odd, _) = begin("y,,n=a=2Cb=3D,r=x").unwrap();
-        assert_eq!(odd.user(), "a,b=");
+        let (escaped, _) = begin("y,,n=a=2Cb=3D,r=x").unwrap();
+        assert_eq!(escaped.user(), "a,b=");
     }
 
     #[test]
-    fn mqtt_9_3_a_stored_line_is_read_back() {
+    fn stored_verifier_round_trips() {
         let line = weida_bridge::auth::scram::hash("pencil").unwrap();
         let verifier = Verifier::parse(&line).unwrap();
         assert!(verifier.matches(b"pencil") && !verifier.matches(b"pencils"));

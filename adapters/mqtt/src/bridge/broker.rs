@@ -6,25 +6,25 @@ use std::task::Context;
 use tokio::time::Instant;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::{
-    AckTag, ComponentContext, ConnectionState, FabricError, Outcome, Reason, RouteId,
+    AckTag, ComponentContext, ConnectionState, Outcome, Reason, RouteId, RouteTableError,
 };
 
-use super::asking::Requests;
 use super::headers::remove_reserved;
+use super::requests::BrokerRequests;
 use super::route_error;
-use super::sink::{PendingDelivery, Sink, Sinks};
-use super::source::{Incoming, Routed, Source, Sources};
+use super::sink::{BrokerRouteSink, BrokerSinks, PendingDelivery};
+use super::source::{BrokerRouteSource, BrokerSources, IncomingPublish, RoutingResult};
 use crate::client::{
-    Broker, BrokerMetrics, BrokerSink, BrokerSource, Disposition, Standing, Subscriptions, Wanted,
-    subscription_id,
+    Broker, BrokerMetrics, BrokerSink, BrokerSource, Disposition, SubscriptionSpec,
+    SubscriptionStatus, Subscriptions, subscription_id,
 };
 use crate::codec::{Publish, QoS, SubscriptionId};
 use crate::config::QosCap;
-use crate::state::Granted;
+use crate::state::NegotiatedParams;
 
 /// The routes that are assigned to one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Assignment {
+pub(crate) struct RouteAssignment {
     pub(crate) sources: Vec<BrokerSource>,
     pub(crate) sinks: Vec<BrokerSink>,
     /// The sources that are assigned to the broker's other connections.
@@ -34,36 +34,36 @@ pub(crate) struct Assignment {
 }
 
 /// The sources, sinks and open requests of one connection.
-pub(crate) struct BrokerEnds {
-    pub(crate) sources: Sources,
-    pub(crate) sinks: Sinks,
-    pub(crate) requests: Requests,
+pub(crate) struct BrokerEndpoints {
+    pub(crate) sources: BrokerSources,
+    pub(crate) sinks: BrokerSinks,
+    pub(crate) requests: BrokerRequests,
     replies_subscription: Option<SubscriptionId>,
     unchanged: Vec<RouteId>,
     may_lower_qos: bool,
     metrics: Arc<BrokerMetrics>,
 }
 
-impl BrokerEnds {
+impl BrokerEndpoints {
     /// Takes the routes' handles from `cx`, and returns the subscriptions that they need.
     pub(crate) fn new(
         cx: &ComponentContext,
         broker: &Broker,
         metrics: &Arc<BrokerMetrics>,
         connection: usize,
-        routes: Assignment,
+        routes: RouteAssignment,
     ) -> Result<(Self, Subscriptions), ComponentError> {
-        let requests = Requests::new(cx.process.gateway_id, connection);
+        let requests = BrokerRequests::new(cx.process.gateway_id, connection);
         let awaits_replies = routes.sinks.iter().any(BrokerSink::awaits_replies);
         let replies = requests.filter().filter(|_| awaits_replies);
-        let wanted = routes.sources.iter().flat_map(|source| {
-            source.filters.iter().map(|filter| Wanted {
+        let specs = routes.sources.iter().flat_map(|source| {
+            source.filters.iter().map(|filter| SubscriptionSpec {
                 filter: filter.clone(),
                 qos: QoS::from_bits(source.qos).unwrap_or_default(),
             })
         });
         let subscriptions =
-            Subscriptions::new(wanted.chain(replies.clone().map(|filter| Wanted {
+            Subscriptions::new(specs.chain(replies.clone().map(|filter| SubscriptionSpec {
                 filter,
                 qos: QoS::AtLeastOnce,
             })));
@@ -73,80 +73,88 @@ impl BrokerEnds {
         for (config, subscribes) in own.chain(others.map(|config| (config, false))) {
             let id = &config.route.id;
             let handle = cx.source(id).map_err(|error| route_error(id, error))?;
-            sources.push(Source::new(config, handle, subscribes));
+            sources.push(BrokerRouteSource::new(config, handle, subscribes));
         }
         let has_sinks = !routes.sinks.is_empty();
         let mut sinks = Vec::new();
         for config in routes.sinks {
             let id = &config.route.id;
             match cx.sink(id) {
-                Ok(handle) => sinks.push(Sink::new(config, handle)),
-                Err(FabricError::SinkTaken) if routes.unchanged.contains(id) => {}
+                Ok(handle) => sinks.push(BrokerRouteSink::new(config, handle)),
+                Err(RouteTableError::SinkTaken) if routes.unchanged.contains(id) => {}
                 Err(error) => return Err(route_error(id, error)),
             }
         }
-        let ends = Self {
-            sources: Sources::new(sources, broker, replies.as_ref(), has_sinks),
-            sinks: Sinks::new(sinks),
+        let endpoints = Self {
+            sources: BrokerSources::new(sources, broker, replies.as_ref(), has_sinks),
+            sinks: BrokerSinks::new(sinks),
             requests,
             replies_subscription: replies.as_ref().map(subscription_id),
             unchanged: routes.unchanged,
             may_lower_qos: broker.options.mqtt.qos_cap == QosCap::Lower,
             metrics: Arc::clone(metrics),
         };
-        Ok((ends, subscriptions))
+        Ok((endpoints, subscriptions))
     }
 
     /// Switches to another configuration, between two connections.
-    pub(crate) fn renew(&mut self, next: Self) {
-        self.sources.renew(next.sources, &next.unchanged);
-        self.sinks.renew(next.sinks);
+    pub(crate) fn reload(&mut self, next: Self) {
+        self.sources.reload(next.sources, &next.unchanged);
+        self.sinks.reload(next.sinks);
         self.replies_subscription = next.replies_subscription;
         self.may_lower_qos = next.may_lower_qos;
     }
 
     /// Prepares for a new connection.
-    pub(crate) fn opened(&mut self, granted: &Granted) {
-        self.sources.opened(granted.session_present);
+    pub(crate) fn on_connected(&mut self, granted: &NegotiatedParams) {
+        self.sources.on_connected(granted.session_present);
         let has_requests = !self.requests.is_idle();
-        self.sinks.opened(granted, self.may_lower_qos, has_requests);
+        self.sinks
+            .on_connected(granted, self.may_lower_qos, has_requests);
     }
 
     /// Reports to all routes why there is no connection.
-    pub(crate) fn closed(&mut self, state: &ConnectionState) {
+    pub(crate) fn on_disconnected(&mut self, state: &ConnectionState) {
         self.sources.set_state(state);
-        self.sinks.closed(state);
+        self.sinks.on_disconnected(state);
     }
 
     /// Reports the result of a subscription. The one for replies follows those of the sources.
-    pub(crate) fn subscribed(&mut self, index: usize, standing: Standing, granted: &Granted) {
+    pub(crate) fn subscribed(
+        &mut self,
+        index: usize,
+        status: SubscriptionStatus,
+        granted: &NegotiatedParams,
+    ) {
         if self
             .sources
-            .subscribed(index, standing, granted.version.is_v5())
+            .subscribed(index, status, granted.version.is_v5())
         {
             return;
         }
-        let refusal = match standing {
-            Standing::Refused(why) => Some(why),
-            Standing::Granted | Standing::Asked => None,
+        let rejection = match status {
+            SubscriptionStatus::Refused(reason) => Some(reason),
+            SubscriptionStatus::Granted | SubscriptionStatus::Pending => None,
         };
         self.sinks
-            .replies_subscribed(refusal, granted, self.may_lower_qos);
+            .replies_subscribed(rejection, granted, self.may_lower_qos);
     }
 
     /// Removes the user properties that only a gateway may set.
     pub(crate) fn sanitize(&self, publish: &mut Publish) {
-        if let Some(message) = publish.properties.message.present() {
+        if let Some(message) = publish.properties.message.allocated_mut() {
             let removed = remove_reserved(&mut message.user_properties);
             self.metrics.reserved_meta_removed.add(removed);
         }
     }
 
-    /// Hands a message to its routes, or to the request that it replies to.
-    pub(crate) fn offer(&mut self, incoming: &Incoming<'_>) -> Routed {
+    /// Passes a message to its routes, or to the request that it replies to.
+    pub(crate) fn dispatch(&mut self, incoming: &IncomingPublish<'_>) -> RoutingResult {
         let publish = incoming.publish;
         if !self.requests.is_reply(&publish.topic) {
-            return self.sources.offer(incoming, self.requests.unsent_replies());
+            return self
+                .sources
+                .dispatch(incoming, self.requests.unsent_replies());
         }
         let ids = publish.properties.subscription_ids.as_slice();
         let is_for_route = !ids.is_empty()
@@ -159,7 +167,7 @@ impl BrokerEnds {
         Disposition::Accepted.into()
     }
 
-    /// Hands the sources' backlogs to the routes and reports their results to `settle`. Returns
+    /// Passes the sources' backlogs to the routes and reports their results to `settle`. Returns
     /// whether anything changed.
     pub(crate) fn poll_sources(
         &mut self,
@@ -174,19 +182,19 @@ impl BrokerEnds {
     pub(crate) fn next(
         &mut self,
         cx: &Context<'_>,
-        room: usize,
+        capacity: usize,
         max_qos: QoS,
         now: Instant,
     ) -> Option<(Publish, Option<PendingDelivery>)> {
-        if let Some(mut reply) = self.requests.next_reply(room > 0) {
+        if let Some(mut reply) = self.requests.next_reply(capacity > 0) {
             reply.qos = reply.qos.min(max_qos);
             return Some((reply, None));
         }
-        let (publish, pending) = self.sinks.next(cx, room, &mut self.requests, now)?;
+        let (publish, pending) = self.sinks.next(cx, capacity, &mut self.requests, now)?;
         Some((publish, Some(pending)))
     }
 
-    /// Records the outcome of a delivery. See [`Sinks::complete`].
+    /// Records the outcome of a delivery. See [`BrokerSinks::complete`].
     pub(crate) fn complete(
         &mut self,
         pending: &PendingDelivery,

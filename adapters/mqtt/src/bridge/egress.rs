@@ -2,11 +2,11 @@
 //!
 //! A message is published to the listener group like that of a client. It completes when no
 //! responsive subscriber delays it any more and its copies are in the session store;
-//! [`Copies::outcome`] gives the result. If a slow or stalled subscriber delays a message and there
-//! are other subscribers, the message is turned back as unavailable so that it does not occupy the
-//! route. That subscriber keeps its copy and gets no second one. A message that waits for a stalled
-//! member of a shared subscription is parked instead, because turning it back would block its topic
-//! for the other members.
+//! [`CopySummary::outcome`] gives the result. If a slow or stalled subscriber delays a message and
+//! there are other subscribers, the message is returned to the route as unavailable, to free its
+//! in-flight slot. That subscriber keeps its copy and gets no second one. A message that waits for
+//! a stalled member of a shared subscription is parked instead, because returning it would block
+//! its topic for the other members.
 
 mod copies;
 
@@ -23,39 +23,40 @@ use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
-    AckOn, BoxFuture, Claim, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause,
-    Envelope, Level, MessageId, Outcome, Reason, Reply, SinkHandle,
+    AckOn, BoxFuture, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Envelope,
+    Level, MessageId, Outcome, Reason, Reply, SinkHandle, Untrusted,
 };
 
-use self::copies::Copies;
-use super::outgoing::{Limits, Outgoing};
-use super::replies::Replies;
+use self::copies::CopySummary;
+use super::outgoing::{PublishConverter, ReceiverLimits};
+use super::replies::PendingReplies;
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
 use crate::config::{EgressRoute, Listener, QueueFull, ReplyMode};
 use crate::metrics::ListenerMetrics;
 use crate::router::{
-    Message, NoPlace, Publication, Router, Settlement, SinkWaker, Status, Tracker, seconds_left,
+    FanOutTracker, Message, PublishContext, RetainedQuotaExceeded, Router, Settlement,
+    SettlementStatus, SinkWaker, seconds_left,
 };
-use crate::session::{Journal, Token, Waiter, Wakes};
+use crate::session::{CommitWaiter, Journal, JournalToken, WakeList};
 
-/// The most messages taken from the route at once.
-const BATCH: usize = 256;
-/// The most batches published before other tasks get their turn.
-const ROUNDS: usize = 4;
+/// Maximum number of messages received from the route at once.
+const BATCH_SIZE: usize = 256;
+/// Number of batches to publish before the task yields.
+const ROUNDS_PER_POLL: usize = 4;
 /// How long a slow subscriber may keep a message in flight.
 const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// The interval of the check for such messages.
 const OVERDUE_CHECK: Duration = Duration::from_millis(500);
-/// The number of overdue messages above which the resolved ones are forgotten.
+/// Size of the overdue table above which resolved entries are removed.
 const MAX_OVERDUE: usize = 16_384;
-/// The least time between two warnings about dropped copies.
+/// Minimum interval between warnings about dropped copies.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the sinks of a listener group share.
+/// State shared by the sinks of a listener group.
 #[derive(Debug, Clone)]
-pub(crate) struct Destination {
+pub(crate) struct EgressShared {
     pub(crate) router: Arc<Router>,
-    pub(crate) replies: Arc<Replies>,
+    pub(crate) replies: Arc<PendingReplies>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) metrics: Arc<ListenerMetrics>,
 }
@@ -65,25 +66,26 @@ pub(crate) struct Destination {
 pub(crate) struct Egress {
     config: EgressRoute,
     sink: SinkHandle,
-    destination: Destination,
-    limits: Limits,
-    outgoing: Outgoing,
+    shared: EgressShared,
+    limits: ReceiverLimits,
+    outgoing: PublishConverter,
     waker: Arc<SinkWaker>,
-    store: Waiter,
+    store: CommitWaiter,
     batch: Vec<Delivery>,
     /// Messages that wait for subscribers.
-    awaited: VecDeque<Published>,
+    awaited: VecDeque<PublishedMessage>,
     /// Messages that wait for a stalled member of a shared subscription, outside the route's
     /// limits. The queues that hold their copies bound them.
-    parked: Vec<Published>,
+    parked: Vec<PublishedMessage>,
     /// Delivered messages that wait for the session store.
-    unsynced: VecDeque<(Token, DeliveryId, Outcome)>,
+    uncommitted: VecDeque<(JournalToken, DeliveryId, Outcome)>,
     completed: Vec<(DeliveryId, Outcome)>,
-    /// Messages that were turned back while a slow or stalled subscriber has a copy.
-    overdue: FxHashMap<MessageId, Overdue>,
+    /// Messages that were returned to the route while a slow or stalled subscriber has a copy.
+    overdue: FxHashMap<MessageId, OverdueMessage>,
     overdue_check: Option<Pin<Box<Sleep>>>,
     requests: FuturesUnordered<BoxFuture<'static, (DeliveryId, Outcome)>>,
-    /// Keys that were turned back in this round, and why. Their later messages must not overtake.
+    /// Ordering keys whose messages were returned in this round, with the reason. Their later
+    /// messages must not overtake.
     blocked_keys: FxHashMap<u64, Reason>,
     /// Topics without a subscriber in this round, for the same purpose.
     unroutable: HashMap<TopicName, Option<Reason>>,
@@ -93,38 +95,42 @@ pub(crate) struct Egress {
 
 /// A message whose copies are in the queues of its subscribers.
 #[derive(Debug)]
-struct Published {
+struct PublishedMessage {
     delivery: Delivery,
     topic: TopicName,
-    copies: Copies,
+    copies: CopySummary,
     settlement: Option<Arc<Settlement>>,
-    /// The position at which the store has all its copies.
-    synced: Token,
-    at: Instant,
+    /// The store commit that covers all of its copies.
+    commit: JournalToken,
+    published_at: Instant,
 }
 
-/// What is kept of a [`Published`] message until the route retries it.
+/// The state of a [`PublishedMessage`] message between its return to the route and the retry.
 #[derive(Debug)]
-struct Overdue {
-    copies: Copies,
+struct OverdueMessage {
+    copies: CopySummary,
     settlement: Arc<Settlement>,
-    synced: Token,
-    /// The newest message of the same key that was turned back with it. The key waits for that one
-    /// without interruption, so that the route can move its other messages out of the way.
+    commit: JournalToken,
+    /// The newest message of the same key that was returned with it. The key stays blocked until
+    /// that one resolves, so that the route can spool its other messages.
     newest: Arc<Settlement>,
 }
 
-impl Published {
-    fn status(&self) -> Status {
+impl PublishedMessage {
+    fn status(&self) -> SettlementStatus {
         let settlement = self.settlement.as_ref();
-        settlement.map_or_else(Status::default, |settlement| settlement.status())
+        settlement.map_or_else(SettlementStatus::default, |settlement| settlement.status())
     }
 
     /// Returns whether the message stays in flight.
     ///
     /// A message held only by a stalled subscriber also stays if returning it frees no other
     /// subscriber, or would block its topic for the other members of a shared subscription.
-    fn is_pending(&self, status: Status, other_subscribers: impl FnOnce() -> bool) -> bool {
+    fn is_pending(
+        &self,
+        status: SettlementStatus,
+        other_subscribers: impl FnOnce() -> bool,
+    ) -> bool {
         status.is_awaited()
             || (status.is_open()
                 && self.copies.outcome(status).is_err()
@@ -136,25 +142,25 @@ impl Egress {
     pub(crate) fn new(
         config: &EgressRoute,
         listener: &Listener,
-        destination: Destination,
+        shared: EgressShared,
         sink: SinkHandle,
     ) -> Self {
         Self {
             config: config.clone(),
             sink,
-            limits: Limits {
+            limits: ReceiverLimits {
                 qos: QoS::from_bits(config.to.qos.as_u8()).unwrap_or(QoS::AtLeastOnce),
                 max_message_bytes: listener.max_message_bytes(),
                 retain_available: listener.options.mqtt.retain,
             },
-            outgoing: Outgoing::new(config.route.clone(), config.to.retain),
+            outgoing: PublishConverter::new(config.route.clone(), config.to.retain),
             waker: Arc::default(),
-            store: Waiter::new(&destination.journal),
-            destination,
+            store: CommitWaiter::new(&shared.journal),
+            shared,
             batch: Vec::new(),
             awaited: VecDeque::new(),
             parked: Vec::new(),
-            unsynced: VecDeque::new(),
+            uncommitted: VecDeque::new(),
             completed: Vec::new(),
             overdue: FxHashMap::default(),
             overdue_check: None,
@@ -182,13 +188,13 @@ impl Egress {
             }
         });
         if timeout(drain, drained).await.is_err() {
-            let (route, cut) = (&self.config.route.id, self.in_flight());
-            info!(%route, cut, "drain timed out with unacknowledged deliveries");
+            let (route, unacknowledged) = (&self.config.route.id, self.in_flight());
+            info!(%route, cut = unacknowledged, "drain timed out with unacknowledged deliveries");
         }
     }
 
     fn in_flight(&self) -> usize {
-        self.awaited.len() + self.parked.len() + self.unsynced.len() + self.requests.len()
+        self.awaited.len() + self.parked.len() + self.uncommitted.len() + self.requests.len()
     }
 
     /// Returns `Ready` when the route has closed.
@@ -206,11 +212,11 @@ impl Egress {
                 self.report_consumers();
                 self.sink.retry_now();
             }
-            if should_yield || round == ROUNDS {
+            if should_yield || round == ROUNDS_PER_POLL {
                 break;
             }
-            let version = self.destination.router.demand().version();
-            let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH);
+            let version = self.shared.router.demand().version();
+            let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH_SIZE);
             if std::task::ready!(received).is_none() {
                 return Poll::Ready(());
             }
@@ -228,16 +234,16 @@ impl Egress {
     fn poll_in_flight(&mut self, cx: &mut Context<'_>) {
         self.blocked_keys.clear();
         self.unroutable.clear();
-        let version = self.destination.router.demand().version();
-        let (mut at, mut overdue, mut parked) = (0, false, Vec::new());
-        while let Some(published) = self.awaited.get(at) {
+        let version = self.shared.router.demand().version();
+        let (mut index, mut overdue, mut parked) = (0, false, Vec::new());
+        while let Some(published) = self.awaited.get(index) {
             let status = published.status();
-            let other_subscribers = || self.destination.router.len() > 1;
+            let other_subscribers = || self.shared.router.len() > 1;
             let is_pending = published.is_pending(status, other_subscribers);
             if is_pending && (status.is_awaited() || !status.any_shared() || !other_subscribers()) {
                 overdue |= !status.is_awaited();
-                at += 1;
-            } else if let Some(published) = self.awaited.remove(at) {
+                index += 1;
+            } else if let Some(published) = self.awaited.remove(index) {
                 if is_pending {
                     parked.push(published.delivery.id);
                     self.parked.push(published);
@@ -257,9 +263,9 @@ impl Egress {
             self.blocked_keys.clear();
             self.waker.request_retry();
         }
-        while let Some((token, ..)) = self.unsynced.front()
+        while let Some((token, ..)) = self.uncommitted.front()
             && self.store.poll(*token, cx).is_ready()
-            && let Some((_, id, outcome)) = self.unsynced.pop_front()
+            && let Some((_, id, outcome)) = self.uncommitted.pop_front()
         {
             self.completed.push((id, outcome));
         }
@@ -273,9 +279,10 @@ impl Egress {
 
     /// Moves the parked messages whose outcome is known to the front of those that are checked.
     fn unpark(&mut self) {
-        let is_known = |parked: &mut Published| !parked.is_pending(parked.status(), || true);
-        let known: Vec<_> = self.parked.extract_if(.., is_known).collect();
-        for published in known.into_iter().rev() {
+        let is_resolved =
+            |parked: &mut PublishedMessage| !parked.is_pending(parked.status(), || true);
+        let resolved: Vec<_> = self.parked.extract_if(.., is_resolved).collect();
+        for published in resolved.into_iter().rev() {
             self.awaited.push_front(published);
         }
     }
@@ -289,7 +296,7 @@ impl Egress {
                 return;
             }
             self.overdue_check = None;
-            if self.destination.router.has_several_subscriptions() {
+            if self.shared.router.has_several_subscriptions() {
                 self.release_overdue(Instant::now());
             }
         }
@@ -302,12 +309,12 @@ impl Egress {
         let mut newest = FxHashMap::default();
         for published in std::mem::take(&mut self.awaited) {
             let (status, key) = (published.status(), published.delivery.key);
-            let is_overdue = published.at + OVERDUE_AFTER <= now
+            let is_overdue = published.published_at + OVERDUE_AFTER <= now
                 && published.copies.reliable
                 && status.is_awaited()
                 && !status.any_shared();
             if is_overdue
-                && !status.any_tight()
+                && !status.any_congested()
                 && let Ok(outcome) = published.copies.outcome(status)
             {
                 self.delivered(&published, outcome);
@@ -338,27 +345,27 @@ impl Egress {
         self.blocked_keys.clear();
     }
 
-    /// Turns a message back until no responsive subscriber delays `newest`.
-    fn defer(&mut self, published: &Published, newest: &Arc<Settlement>) {
-        let topic = Claim(published.topic.as_str());
+    /// Returns a message to the route until no responsive subscriber delays `newest`.
+    fn defer(&mut self, published: &PublishedMessage, newest: &Arc<Settlement>) {
+        let topic = Untrusted(published.topic.as_str());
         let reason = format!("topic {topic:?}: the subscriber is slow");
-        self.turn_back(&published.delivery, reason.into());
+        self.return_to_route(&published.delivery, reason.into());
         self.remember_overdue(published, Some(newest));
         newest.retry_when_resolved();
     }
 
     fn wait_for_demand(&mut self, version: u64) {
-        self.destination.router.demand().wait(version, &self.waker);
+        self.shared.router.demand().wait(version, &self.waker);
         self.report_consumers();
     }
 
-    /// Tells the route whether a subscriber could take its messages on other topics.
+    /// Reports to the route whether a subscriber could receive its messages on other topics.
     fn report_consumers(&mut self) {
         let template = self.config.route.topic.as_str();
         let has_consumers = template.find('{').is_some_and(|variable| {
             let levels = template[..variable].rfind('/').map_or(0, |slash| slash + 1);
             let prefix = &template.as_bytes()[..levels];
-            self.destination.router.has_subscribers_below(prefix)
+            self.shared.router.has_subscribers_below(prefix)
         });
         if self.has_consumers.replace(has_consumers) != Some(has_consumers) {
             self.sink.set_has_consumers(has_consumers);
@@ -367,7 +374,7 @@ impl Egress {
 
     /// Publishes the received batch. Returns whether a subscriber's queue is filling up.
     fn publish_batch(&mut self) -> bool {
-        let (now, mut wakes, mut tight) = (Instant::now(), Wakes::default(), false);
+        let (now, mut wakes, mut should_yield) = (Instant::now(), WakeList::default(), false);
         let mut batch = std::mem::take(&mut self.batch);
         for delivery in batch.drain(..) {
             let route = &self.config.route;
@@ -385,33 +392,33 @@ impl Egress {
                 {
                     self.request(&delivery, publish, now);
                 }
-                Ok(publish) => tight |= self.publish(delivery, publish, now, &mut wakes),
+                Ok(publish) => should_yield |= self.publish(delivery, publish, now, &mut wakes),
             }
         }
         self.batch = batch;
-        tight
+        should_yield
     }
 
-    /// Hands one message to its subscribers. Returns whether one's queue is filling up.
+    /// Publishes one message to its subscribers. Returns whether one's queue is filling up.
     fn publish(
         &mut self,
         delivery: Delivery,
         publish: Publish,
         now: Instant,
-        wakes: &mut Wakes,
+        wakes: &mut WakeList,
     ) -> bool {
         let (topic, retained) = (publish.topic.clone(), publish.retain);
         let mut earlier = None;
         if !self.overdue.is_empty()
             && let Some(overdue) = self.overdue.remove(&delivery.envelope.id)
         {
-            let published = Published {
+            let published = PublishedMessage {
                 delivery: delivery.clone(),
                 topic: topic.clone(),
                 copies: overdue.copies,
                 settlement: Some(Arc::clone(&overdue.settlement)),
-                synced: overdue.synced,
-                at: now,
+                commit: overdue.commit,
+                published_at: now,
             };
             let mut delays = [&overdue.newest, &overdue.settlement].into_iter();
             if let Some(delay) = delays.find(|settlement| settlement.status().is_awaited()) {
@@ -424,52 +431,56 @@ impl Egress {
             }
             earlier = published.settlement;
         }
-        let (route, router) = (&self.config.route, &self.destination.router);
+        let (route, router) = (&self.config.route, &self.shared.router);
         let message = Arc::new(Message::new(publish, now));
-        let mut synced = Token::KEPT;
+        let mut commit = JournalToken::COMMITTED;
         if retained {
-            match router.retained().keep(&message, now) {
-                Ok(token) => synced = token,
-                Err(NoPlace) => {
+            match router.retained().set(&message, now) {
+                Ok(token) => commit = token,
+                Err(RetainedQuotaExceeded) => {
                     let reason = "the listener's limit on retained messages is reached".into();
-                    self.turn_back(&delivery, reason);
+                    self.return_to_route(&delivery, reason);
                     return false;
                 }
             }
         }
         let confirm = route.is_request || route.ack_on != AckOn::Sent;
         let reliable = self.is_reliable(&delivery.envelope);
-        let mut tracker = Tracker::new(&self.waker, confirm, reliable);
+        let mut tracker = FanOutTracker::new(&self.waker, confirm, reliable);
         let mut fan_out = retained || !self.unroutable.contains_key(&topic);
         if let Some(earlier) = earlier {
             let status = earlier.status();
-            let answered = status.any_acked() || (status.any_refused() && !status.is_open());
-            fan_out &= !answered;
-            if answered || status.is_open() {
+            let is_resolved = status.any_acked() || (status.any_rejected() && !status.is_open());
+            fan_out &= !is_resolved;
+            if is_resolved || status.is_open() {
                 tracker.resume(earlier);
             }
         }
-        let publication = Publication {
+        let publication = PublishContext {
             tracker: Some(&tracker),
             wakes: Some(wakes),
-            ..Publication::default()
+            ..PublishContext::default()
         };
         let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, || message));
         let delivered = delivered.unwrap_or_default();
         let (placements, settlement) = tracker.finish();
-        let synced = synced.max(delivered.kept);
-        let published = Published {
+        let commit = commit.max(delivered.commit);
+        let published = PublishedMessage {
             delivery,
             topic,
-            copies: Copies {
+            copies: CopySummary {
                 placements,
                 retained,
-                durable: confirm && synced != Token::KEPT,
+                durable: confirm && commit != JournalToken::COMMITTED,
                 reliable,
             },
             settlement,
-            synced: if confirm { synced } else { Token::KEPT },
-            at: now,
+            commit: if confirm {
+                commit
+            } else {
+                JournalToken::COMMITTED
+            },
+            published_at: now,
         };
         let status = published.status();
         if published.is_pending(status, || router.len() > 1) {
@@ -477,7 +488,7 @@ impl Egress {
         } else {
             self.settle(published, status);
         }
-        delivered.tight
+        delivered.congested
     }
 
     fn is_reliable(&self, envelope: &Envelope) -> bool {
@@ -486,18 +497,18 @@ impl Egress {
     }
 
     /// Completes a message that no responsive subscriber delays any more.
-    fn settle(&mut self, published: Published, status: Status) {
-        let Published {
+    fn settle(&mut self, published: PublishedMessage, status: SettlementStatus) {
+        let PublishedMessage {
             delivery, topic, ..
         } = &published;
         let (outcome, problem) = match published.copies.outcome(status) {
             Ok(outcome) => return self.delivered(&published, outcome),
             Err(failure) => failure,
         };
-        let describe = || Reason::from(format!("topic {:?}: {problem}", Claim(topic.as_str())));
+        let describe = || Reason::from(format!("topic {:?}: {problem}", Untrusted(topic.as_str())));
         match outcome {
             Outcome::Unavailable => {
-                self.turn_back(delivery, describe());
+                self.return_to_route(delivery, describe());
                 if status.is_open() {
                     self.remember_overdue(&published, None);
                 }
@@ -512,7 +523,7 @@ impl Egress {
                 self.unroutable.entry(topic.clone()).or_default();
                 self.completed.push((delivery.id, outcome));
             }
-            Outcome::Fanned { .. } => {
+            Outcome::Published { .. } => {
                 self.count_dropped(&published);
                 self.completed.push((delivery.id, outcome));
             }
@@ -523,10 +534,10 @@ impl Egress {
         }
     }
 
-    fn delivered(&mut self, published: &Published, mut outcome: Outcome) {
+    fn delivered(&mut self, published: &PublishedMessage, mut outcome: Outcome) {
         self.count_dropped(published);
         if self.config.route.is_request {
-            // The route has no responder. The requester learns how far its message got.
+            // The route has no responder, so the reply only reports the delivery level reached.
             let achieved = outcome.reached().max(Some(Level::Receipt));
             outcome = Outcome::Reply(Box::new(Reply {
                 achieved,
@@ -534,36 +545,33 @@ impl Egress {
             }));
         }
         let id = published.delivery.id;
-        match published.synced {
-            Token::KEPT => self.completed.push((id, outcome)),
-            token => self.unsynced.push_back((token, id, outcome)),
+        match published.commit {
+            JournalToken::COMMITTED => self.completed.push((id, outcome)),
+            token => self.uncommitted.push_back((token, id, outcome)),
         }
     }
 
-    /// Counts the copies that full queues miss of a message which is not retried.
-    fn count_dropped(&mut self, published: &Published) {
+    /// Counts the copies that full queues dropped, for a message that is not retried.
+    fn count_dropped(&mut self, published: &PublishedMessage) {
         if published.copies.placements.full == 0 {
             return;
         }
-        let dropped = self
-            .destination
-            .metrics
-            .queue_dropped(QueueFull::DropNewest);
+        let dropped = self.shared.metrics.queue_dropped(QueueFull::DropNewest);
         dropped.add(published.copies.placements.full as u64);
         let now = Instant::now();
         if self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
             self.warned_at = Some(now);
-            let (route, topic) = (&self.config.route.id, Claim(published.topic.as_str()));
+            let (route, topic) = (&self.config.route.id, Untrusted(published.topic.as_str()));
             warn!(%route, ?topic, "message dropped for a subscriber whose queue is full");
         }
     }
 
-    fn turn_back(&mut self, delivery: &Delivery, reason: Reason) {
+    fn return_to_route(&mut self, delivery: &Delivery, reason: Reason) {
         self.blocked_keys.insert(delivery.key, reason.clone());
         self.sink.fail(delivery.id, Outcome::Unavailable, reason);
     }
 
-    fn remember_overdue(&mut self, published: &Published, newest: Option<&Arc<Settlement>>) {
+    fn remember_overdue(&mut self, published: &PublishedMessage, newest: Option<&Arc<Settlement>>) {
         let Some(settlement) = &published.settlement else {
             return;
         };
@@ -573,10 +581,10 @@ impl Egress {
             self.overdue
                 .retain(|_, earlier| earlier.settlement.status().is_open());
         }
-        let overdue = Overdue {
+        let overdue = OverdueMessage {
             copies: published.copies,
             settlement: Arc::clone(settlement),
-            synced: published.synced,
+            commit: published.commit,
             newest: Arc::clone(newest.unwrap_or(settlement)),
         };
         self.overdue.insert(published.delivery.envelope.id, overdue);
@@ -590,25 +598,25 @@ impl Egress {
         // A later subscriber could not reply any more.
         publish.retain = false;
         let topic = publish.topic.clone();
-        let replies = Arc::clone(&self.destination.replies);
+        let replies = Arc::clone(&self.shared.replies);
         let opened = replies.open(|address| {
             let message: &mut MessageProperties = &mut publish.properties.message;
             message.response_topic = Some(address.topic.clone());
             message.correlation_data = Some(address.correlation.clone());
             message.message_expiry_secs = Some(seconds_left(deadline, now));
             let mut receivers = Vec::new();
-            let publication = Publication {
+            let publication = PublishContext {
                 receivers: Some(&mut receivers),
-                ..Publication::default()
+                ..PublishContext::default()
             };
-            let make = || Arc::new(Message::new(publish, now));
-            let router = &self.destination.router;
-            router.publish(topic.as_bytes(), publication, make);
+            let make_message = || Arc::new(Message::new(publish, now));
+            let router = &self.shared.router;
+            router.publish(topic.as_bytes(), publication, make_message);
             receivers
         });
         let id = delivery.id;
         let Some((address, reply)) = opened else {
-            let reason = format!("topic {:?}: no subscriber", Claim(topic.as_str()));
+            let reason = format!("topic {:?}: no subscriber", Untrusted(topic.as_str()));
             let outcome = Outcome::Dropped(DropCause::NoSubscriber);
             return self.sink.fail(id, outcome, reason);
         };

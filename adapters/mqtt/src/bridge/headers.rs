@@ -1,19 +1,19 @@
-//! Message properties to metadata and back. [mqtt 11.3]
+//! Converts between MQTT message properties and envelope headers.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
-use weida_bridge::{Envelope, Meta, MetaError, Reply, Trace, Via};
+use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::{Envelope, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
-use super::names::{ERROR, OWN, PEER, VIA, is_forged};
+use super::names::{ERROR, PEER, RESERVED_PREFIX, VIA, is_gateway_only};
 use crate::codec::{MessageProperties, QoS, TopicName, UserProperties, Utf8Bytes};
 use crate::router::seconds_left;
 
-const PFI: &str = "mqtt.pfi";
+const PAYLOAD_FORMAT: &str = "mqtt.pfi";
 const CORRELATION: &str = "mqtt.correlation";
 const RESPONSE_TOPIC: &str = "mqtt.response-topic";
 const CONTENT_TYPE: &str = "mqtt.content-type";
@@ -21,14 +21,14 @@ const QOS: &str = "mqtt.qos";
 const RETAIN: &str = "mqtt.retain";
 const MAX_CONTENT_TYPE: usize = 256;
 
-/// Removes the names that only a gateway may write, except the loop mark, which a configured broker
-/// passes on. Returns how many properties it removed.
+/// Removes the properties that only a gateway may set, except `weida-via`, which a configured
+/// broker passes on. Returns the number removed.
 pub(super) fn remove_reserved(properties: &mut UserProperties) -> u64 {
-    remove(properties, is_forged)
+    remove(properties, is_gateway_only)
 }
 
-/// Like [`remove_reserved`], and also removes the loop mark. With a forged mark, a client could
-/// keep its message out of a route.
+/// Like [`remove_reserved`], but also removes `weida-via`. By forging it, a client could keep its
+/// message out of a route.
 pub(super) fn remove_untrusted(properties: &mut UserProperties) -> u64 {
     remove(properties, |name| is_reserved(name, Toward::Weida))
 }
@@ -47,77 +47,78 @@ fn remove(properties: &mut UserProperties, is_removed: impl Fn(&str) -> bool) ->
 ///
 /// Use one cache per route and publisher, because it does not compare labels.
 #[derive(Debug, Default)]
-pub(super) struct HeaderCache(Option<((QoS, bool), Meta)>);
+pub(super) struct HeaderCache(Option<((QoS, bool), Headers)>);
 
 impl HeaderCache {
-    /// Like [`Crossing::fill`].
+    /// Like [`MappedProperties::fill`], but uses the cached headers if possible.
     pub(super) fn fill(
         &mut self,
-        crossing: Crossing<'_>,
+        mapped: MappedProperties<'_>,
         envelope: &mut Envelope,
-    ) -> Result<(), MetaError> {
-        if *crossing.message != MessageProperties::default() {
-            return crossing.fill(envelope);
+    ) -> Result<(), HeadersError> {
+        if *mapped.message != MessageProperties::default() {
+            return mapped.fill(envelope);
         }
-        let key = (crossing.qos, crossing.retained);
+        let key = (mapped.qos, mapped.retained);
         match &self.0 {
-            Some((cached, meta)) if *cached == key => envelope.meta = meta.clone(),
+            Some((cached, headers)) if *cached == key => envelope.headers = headers.clone(),
             _ => {
-                crossing.fill(envelope)?;
-                self.0 = Some((key, envelope.meta.clone()));
+                mapped.fill(envelope)?;
+                self.0 = Some((key, envelope.headers.clone()));
             }
         }
         Ok(())
     }
 }
 
-/// What of a publish crosses a route beside its payload and its name; the reserved names are gone already.
-pub(super) struct Crossing<'a> {
+/// The properties of a publish to map into an envelope. Reserved names have already been removed.
+pub(super) struct MappedProperties<'a> {
     pub(super) message: &'a MessageProperties,
-    /// As it was published, whatever the route makes of it.
+    /// The QoS of the original publish, regardless of the route's.
     pub(super) qos: QoS,
-    /// The gateway itself is answered, on a topic that it knows.
-    pub(super) rpc: bool,
-    /// Its publisher wants it retained, and the route says so on.
+    /// Whether this is a request route. The gateway then sends the reply itself, so the Response
+    /// Topic is not forwarded.
+    pub(super) is_request: bool,
+    /// Whether the RETAIN flag is set and the route forwards it.
     pub(super) retained: bool,
-    /// Claims about the publisher that the route asks for.
-    pub(super) labels: &'a [(&'static str, &'a str)],
+    /// Headers that identify the publisher, if the route adds them.
+    pub(super) client_headers: &'a [(&'static str, &'a str)],
 }
 
-impl Crossing<'_> {
+impl MappedProperties<'_> {
     /// Fills the envelope.
     ///
     /// # Errors
-    /// Fails if the headers exceed [`weida_bridge::limits::MAX_META_BYTES`].
-    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), MetaError> {
+    /// Fails if the headers exceed [`weida_bridge::limits::MAX_HEADERS_BYTES`].
+    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
         let message = self.message;
         if let Some(lifetime) = message.lifetime() {
             envelope.expires_at = Some(envelope.received_at + lifetime);
         }
-        let meta = &mut envelope.meta;
-        let mut own = |name: &'static str, value: &str| meta.push(name, value);
+        let headers = &mut envelope.headers;
+        let mut push = |name: &'static str, value: &str| headers.push(name, value);
         if let Some(text) = &message.content_type {
             let text = text.as_str();
             if text.len() <= MAX_CONTENT_TYPE {
                 envelope.content_type = Some(text.into());
             } else {
-                own(CONTENT_TYPE, text)?;
+                push(CONTENT_TYPE, text)?;
             }
         }
         if self.retained {
-            own(RETAIN, "1")?;
+            push(RETAIN, "1")?;
         }
-        for &(name, value) in self.labels {
-            own(name, value)?;
+        for &(name, value) in self.client_headers {
+            push(name, value)?;
         }
         if message.payload_is_utf8 == Some(true) {
-            own(PFI, "1")?;
+            push(PAYLOAD_FORMAT, "1")?;
         }
         if let Some(data) = &message.correlation_data {
-            own(CORRELATION, &base64url(data))?;
+            push(CORRELATION, &base64url(data))?;
         }
-        if let Some(topic) = message.response_topic.as_ref().filter(|_| !self.rpc) {
-            own(RESPONSE_TOPIC, topic.as_str())?;
+        if let Some(topic) = message.response_topic.as_ref().filter(|_| !self.is_request) {
+            push(RESPONSE_TOPIC, topic.as_str())?;
         }
         let mut parent = None;
         let mut state = None;
@@ -129,47 +130,48 @@ impl Crossing<'_> {
                 "tracestate" if state.is_none() => {
                     state = fit_tracestate(value).map(str::to_owned);
                 }
-                // What is no mark of any gateway suppresses nothing and does not cross; whether a mark
-                // lets the message pass is decided in the route.
+                // A malformed value is ignored. The route decides whether the markers indicate a
+                // loop.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
-                _ => meta.push(name, value)?,
+                _ => headers.push(name, value)?,
             }
         }
         envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
-        // QoS 0 is the absence of the header, so that the fast path carries none. It only informs: where the publisher's own
-        // headers take all the room it is left out. [mqtt 11.3]
+        // QoS 0 has no header, so that the fast path allocates none. The header is informational,
+        // and is omitted if the publisher's own headers fill the limit.
         let qos = match self.qos {
             QoS::AtMostOnce => return Ok(()),
             QoS::AtLeastOnce => "1",
             QoS::ExactlyOnce => "2",
         };
-        let _: Result<(), MetaError> = meta.push(QOS, qos);
+        let _: Result<(), HeadersError> = headers.push(QOS, qos);
         Ok(())
     }
 }
 
-/// Whether it has that mark.
+/// Returns whether the envelope has the `mqtt.retain` header.
 pub(super) fn is_retained(envelope: &Envelope) -> bool {
-    envelope.meta.get(RETAIN) == Some("1")
+    envelope.headers.get(RETAIN) == Some("1")
 }
 
-/// Properties for MQTT clients, made of what a weida peer sent.
+/// MQTT properties converted from an envelope or a reply.
 ///
-/// Text that MQTT cannot spell, or that a client may close its connection over, stays out (named loss N17): one peer
-/// must not be able to disconnect every subscriber. [MQTT5 1.5.4]
-pub(super) struct Spelled {
+/// Text that is invalid in MQTT, or over which a client may close its connection, is omitted.
+/// Otherwise one peer could disconnect every subscriber. [MQTT5 1.5.4]
+pub(super) struct ConvertedProperties {
     pub(super) properties: MessageProperties,
-    /// Texts that stayed out.
-    pub(super) left_out: u32,
+    /// Number of omitted values.
+    pub(super) omitted: u32,
 }
 
-/// Properties of a message that comes from weida, with the proved peer and the mark that its route
-/// left on it.
-pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> Spelled {
+/// Converts an envelope's headers, trace context, authenticated peer and loop markers to
+/// properties.
+pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedProperties {
     let mut builder = PropertiesBuilder::default();
-    builder.properties.message_expiry_secs = envelope.expires_at.map(|at| seconds_left(at, now));
+    builder.properties.message_expiry_secs =
+        envelope.expires_at.map(|index| seconds_left(index, now));
     builder.content_type(envelope.content_type.as_deref());
-    builder.restore(&envelope.meta, &envelope.payload);
+    builder.restore(&envelope.headers, &envelope.payload);
     if let Some(trace) = &envelope.trace {
         builder.push("traceparent", &trace.parent);
         if let Some(state) = &trace.state {
@@ -182,33 +184,33 @@ pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> Spelled {
     if !envelope.via.is_empty() {
         builder.push(VIA, envelope.via.to_string());
     }
-    if let Some(given_up) = &envelope.given_up {
-        for (name, value) in given_up.headers(OWN) {
+    if let Some(dead_letter) = &envelope.dead_letter {
+        for (name, value) in dead_letter.headers(RESERVED_PREFIX) {
             builder.push(name, value);
         }
     }
     builder.build()
 }
 
-/// Properties of the answer to an MQTT requester.
-pub(super) fn from_reply(reply: &Reply) -> Spelled {
+/// Converts a reply's headers to properties for an MQTT requester.
+pub(super) fn from_reply(reply: &Reply) -> ConvertedProperties {
     let mut builder = PropertiesBuilder::default();
     builder.content_type(reply.content_type.as_deref());
-    builder.restore(&reply.meta, &reply.payload);
+    builder.restore(&reply.headers, &reply.payload);
     if let Some(peer) = &reply.peer {
         builder.push(PEER, peer.to_string());
     }
     builder.build()
 }
 
-/// Properties of the empty answer that says why there is none.
-pub(super) fn error(word: &str) -> MessageProperties {
+/// Returns the properties of an error reply.
+pub(super) fn error(code: &str) -> MessageProperties {
     let mut builder = PropertiesBuilder::default();
-    builder.push(ERROR, word);
+    builder.push(ERROR, code);
     builder.build().properties
 }
 
-/// The answer of an MQTT responder as weida sees it; headers past the bound stay out.
+/// Converts the reply of an MQTT responder. Headers beyond the size limit are omitted.
 pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
     let mut reply = Reply {
         payload,
@@ -220,7 +222,7 @@ pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
         reply.content_type = Some(text.as_str().into());
     }
     for (name, value) in message.user_properties.iter() {
-        if name != VIA && !is_forged(name) && reply.meta.push(name, value).is_err() {
+        if name != VIA && !is_gateway_only(name) && reply.headers.push(name, value).is_err() {
             break;
         }
     }
@@ -231,34 +233,38 @@ pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
 struct PropertiesBuilder<'a> {
     properties: MessageProperties,
     user_properties: Vec<(Cow<'a, str>, Cow<'a, str>)>,
-    left_out: u32,
+    omitted: u32,
 }
 
 impl<'a> PropertiesBuilder<'a> {
-    fn build(mut self) -> Spelled {
+    fn build(mut self) -> ConvertedProperties {
         let pairs = self.user_properties.iter();
         let pairs = pairs.map(|(name, value)| (&**name, &**value));
         self.properties.user_properties = UserProperties::from_valid(pairs);
-        Spelled {
+        ConvertedProperties {
             properties: self.properties,
-            left_out: self.left_out,
+            omitted: self.omitted,
         }
     }
 
-    /// Bare names become user properties, our own come back as what they were, foreign ones stay out.
-    fn restore(&mut self, meta: &'a Meta, payload: &[u8]) {
-        for (name, value) in meta.iter() {
+    /// Maps `mqtt.*` headers back to their properties and plain headers to User Properties.
+    /// Reserved headers and those of other protocols are omitted.
+    fn restore(&mut self, headers: &'a Headers, payload: &[u8]) {
+        for (name, value) in headers.iter() {
             match name {
-                // A receiver may check the claim and close over a false one. [MQTT5 3.3.2.3.2]
-                PFI if value == "1" && std::str::from_utf8(payload).is_err() => self.left_out += 1,
-                PFI => self.properties.payload_is_utf8 = (value == "1").then_some(true),
+                // A receiver may validate the payload and close the connection if it is not UTF-8.
+                // [MQTT5 3.3.2.3.2]
+                PAYLOAD_FORMAT if value == "1" && std::str::from_utf8(payload).is_err() => {
+                    self.omitted += 1
+                }
+                PAYLOAD_FORMAT => self.properties.payload_is_utf8 = (value == "1").then_some(true),
                 CORRELATION => self.properties.correlation_data = from_base64url(value),
                 RESPONSE_TOPIC => {
-                    self.properties.response_topic = TopicName::for_others(value).ok();
-                    self.left_out += u32::from(self.properties.response_topic.is_none());
+                    self.properties.response_topic = TopicName::parse_strict(value).ok();
+                    self.omitted += u32::from(self.properties.response_topic.is_none());
                 }
                 CONTENT_TYPE => self.content_type(Some(value)),
-                _ if is_reserved(name, Toward::Foreign) || is_of_one_protocol(name) => {}
+                _ if is_reserved(name, Toward::External) || is_protocol_field(name) => {}
                 _ => self.push(name, value),
             }
         }
@@ -266,17 +272,17 @@ impl<'a> PropertiesBuilder<'a> {
 
     fn push(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
         let (name, value) = (name.into(), value.into());
-        if Utf8Bytes::is_valid_for_others(&name) && Utf8Bytes::is_valid_for_others(&value) {
+        if Utf8Bytes::is_valid_strict(&name) && Utf8Bytes::is_valid_strict(&value) {
             self.user_properties.push((name, value));
         } else {
-            self.left_out += 1;
+            self.omitted += 1;
         }
     }
 
     fn content_type(&mut self, text: Option<&str>) {
         let Some(text) = text else { return };
-        self.properties.content_type = Utf8Bytes::for_others(text).ok();
-        self.left_out += u32::from(self.properties.content_type.is_none());
+        self.properties.content_type = Utf8Bytes::parse_strict(text).ok();
+        self.omitted += u32::from(self.properties.content_type.is_none());
     }
 }
 
@@ -289,14 +295,16 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 fn base64url(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
     for chunk in bytes.chunks(3) {
-        let shifted = |(at, byte): (usize, &u8)| u32::from(*byte) << (16 - 8 * at);
+        let shifted = |(index, byte): (usize, &u8)| u32::from(*byte) << (16 - 8 * index);
         let word = chunk
             .iter()
             .enumerate()
             .map(shifted)
             .fold(0, |word, part| word | part);
-        for at in 0..=chunk.len() {
-            out.push(char::from(ALPHABET[(word >> (18 - 6 * at)) as usize & 63]));
+        for index in 0..=chunk.len() {
+            out.push(char::from(
+                ALPHABET[(word >> (18 - 6 * index)) as usize & 63],
+            ));
         }
     }
     out
@@ -306,9 +314,9 @@ fn from_base64url(text: &str) -> Option<Bytes> {
     let mut out = Vec::with_capacity(text.len() * 3 / 4);
     for chunk in text.as_bytes().chunks(4) {
         let mut word = 0u32;
-        for (at, digit) in chunk.iter().enumerate() {
+        for (index, digit) in chunk.iter().enumerate() {
             let value = ALPHABET.iter().position(|letter| letter == digit)?;
-            word |= u32::try_from(value).ok()? << (18 - 6 * at);
+            word |= u32::try_from(value).ok()? << (18 - 6 * index);
         }
         if chunk.len() < 2 {
             return None;
@@ -328,22 +336,22 @@ mod tests {
         Envelope::new(Topic::default(), Bytes::new(), Instant::now())
     }
 
-    fn crossing(message: &MessageProperties, qos: QoS) -> Crossing<'_> {
-        Crossing {
+    fn mapping(message: &MessageProperties, qos: QoS) -> MappedProperties<'_> {
+        MappedProperties {
             message,
             qos,
-            rpc: false,
+            is_request: false,
             retained: false,
-            labels: &[],
+            client_headers: &[],
         }
     }
 
-    fn cross(
+    fn map_into(
         message: &MessageProperties,
         qos: QoS,
         envelope: &mut Envelope,
-    ) -> Result<(), MetaError> {
-        crossing(message, qos).fill(envelope)
+    ) -> Result<(), HeadersError> {
+        mapping(message, qos).fill(envelope)
     }
 
     fn user(pairs: &[(&str, &str)]) -> UserProperties {
@@ -351,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn mqtt_11_3_every_property_crosses_and_comes_back() {
+    fn all_properties_round_trip() {
         let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let pairs = [
             ("site", "1"),
@@ -368,14 +376,14 @@ mod tests {
             correlation_data: Some(Bytes::from_static(b"\x00\xff\x10")),
             user_properties: user(&pairs),
         };
-        let mut crossed = envelope();
-        cross(&sent, QoS::AtLeastOnce, &mut crossed).unwrap();
-        assert_eq!(crossed.content_type.as_deref(), Some("text/plain"));
-        assert_eq!(crossed.trace.as_ref().unwrap().parent, trace);
-        assert_eq!(crossed.meta.get("mqtt.qos"), Some("1"));
-        let now = crossed.received_at;
-        crossed.via.push([7; 8]).unwrap();
-        let back = from_envelope(&crossed, now).properties;
+        let mut mapped = envelope();
+        map_into(&sent, QoS::AtLeastOnce, &mut mapped).unwrap();
+        assert_eq!(mapped.content_type.as_deref(), Some("text/plain"));
+        assert_eq!(mapped.trace.as_ref().unwrap().parent, trace);
+        assert_eq!(mapped.headers.get("mqtt.qos"), Some("1"));
+        let now = mapped.received_at;
+        mapped.via.push([7; 8]).unwrap();
+        let back = from_envelope(&mapped, now).properties;
         let mut expected = pairs.to_vec();
         expected.push(("weida-via", "0707070707070707"));
         assert_eq!(back.user_properties.iter().collect::<Vec<_>>(), expected);
@@ -392,12 +400,12 @@ mod tests {
             user_properties: user(&vec![("k", "v"); count]),
             ..MessageProperties::default()
         };
-        let mut crossed = envelope();
-        cross(&with(1000), QoS::AtLeastOnce, &mut crossed).unwrap();
-        let back = from_envelope(&crossed, crossed.received_at).properties;
+        let mut mapped = envelope();
+        map_into(&with(1000), QoS::AtLeastOnce, &mut mapped).unwrap();
+        let back = from_envelope(&mapped, mapped.received_at).properties;
         assert_eq!(back, with(1000));
-        let too_many = with(weida_bridge::limits::MAX_META_BYTES);
-        assert!(cross(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
+        let too_many = with(weida_bridge::limits::MAX_HEADERS_BYTES);
+        assert!(map_into(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
     }
 
     #[test]
@@ -415,19 +423,19 @@ mod tests {
             (&plain, QoS::AtLeastOnce, true),
             (&plain, QoS::AtMostOnce, true),
         ] {
-            let crossing = || Crossing {
+            let make_mapping = || MappedProperties {
                 retained,
-                ..crossing(message, qos)
+                ..mapping(message, qos)
             };
             let (mut cached, mut fresh) = (envelope(), envelope());
-            cache.fill(crossing(), &mut cached).unwrap();
-            crossing().fill(&mut fresh).unwrap();
-            assert_eq!(cached.meta, fresh.meta);
+            cache.fill(make_mapping(), &mut cached).unwrap();
+            make_mapping().fill(&mut fresh).unwrap();
+            assert_eq!(cached.headers, fresh.headers);
         }
     }
 
     #[test]
-    fn mqtt_11_2_reserved_names_are_removed_and_counted() {
+    fn reserved_names_are_removed_and_counted() {
         let sent = [
             ("a", "1"),
             ("weida-peer", "me"),
@@ -442,18 +450,19 @@ mod tests {
         );
     }
 
-    /// A list that is too long stays too long, so that the route can tell; no mark is no obstacle.
+    /// An overlong list stays overlong, so that the route can detect it. A malformed one is
+    /// ignored.
     #[test]
-    fn gateway_8_2_a_mark_is_carried_and_not_judged() {
+    fn via_markers_are_forwarded_without_evaluation() {
         let read = |text: &str| {
             let sent = MessageProperties {
                 user_properties: user(&[("weida-via", text)]),
                 ..MessageProperties::default()
             };
-            let mut crossed = envelope();
-            cross(&sent, QoS::AtMostOnce, &mut crossed).unwrap();
-            assert!(crossed.meta.is_empty());
-            crossed.via.len()
+            let mut mapped = envelope();
+            map_into(&sent, QoS::AtMostOnce, &mut mapped).unwrap();
+            assert!(mapped.headers.is_empty());
+            mapped.via.len()
         };
         let ids = |count: usize| vec!["0123456789abcdef"; count].join(",");
         assert_eq!(read(&ids(16)), 16);
@@ -461,27 +470,25 @@ mod tests {
         assert_eq!(read("no mark"), 0);
     }
 
-    /// What only gateways write stays out, and so do the fields of other protocols.
     #[test]
-    fn gateway_8_3_a_weida_peer_cannot_pose_as_a_gateway() {
-        let mut crossed = envelope();
+    fn reserved_and_other_protocols_headers_are_omitted() {
+        let mut mapped = envelope();
         for (name, value) in [
             ("gateway.principal", "user:root"),
             ("Weida-Peer", "sha256:00"),
             ("amqp.user-id", "root"),
             ("site", "1"),
         ] {
-            crossed.meta.push(name, value).unwrap();
+            mapped.headers.push(name, value).unwrap();
         }
-        let properties = from_envelope(&crossed, crossed.received_at).properties;
-        let left: Vec<_> = properties.user_properties.iter().collect();
-        assert_eq!(left, [("site", "1")]);
+        let properties = from_envelope(&mapped, mapped.received_at).properties;
+        let remaining: Vec<_> = properties.user_properties.iter().collect();
+        assert_eq!(remaining, [("site", "1")]);
     }
 
-    /// Named loss N17: a client may close over such text, so a weida peer must not be able to send it there.
     #[test]
-    fn mqtt_n17_text_that_clients_close_over_stays_out() {
-        for odd in [
+    fn text_that_could_disconnect_clients_is_omitted() {
+        for invalid in [
             "a\nb",
             "\u{7f}",
             "\t",
@@ -490,46 +497,46 @@ mod tests {
             "\u{fdd0}",
             "\u{1fffe}",
         ] {
-            let mut crossed = envelope();
-            crossed.content_type = Some(odd.into());
+            let mut mapped = envelope();
+            mapped.content_type = Some(invalid.into());
             for (name, value) in [
-                ("bad", odd),
-                (odd, "bad"),
+                ("bad", invalid),
+                (invalid, "bad"),
                 ("good", "ü"),
-                (RESPONSE_TOPIC, odd),
+                (RESPONSE_TOPIC, invalid),
             ] {
-                crossed.meta.push(name, value).unwrap();
+                mapped.headers.push(name, value).unwrap();
             }
-            let spelled = from_envelope(&crossed, crossed.received_at);
-            assert_eq!(spelled.left_out, 4, "{odd:?}");
-            let properties = spelled.properties;
-            let left: Vec<_> = properties.user_properties.iter().collect();
-            assert_eq!(left, [("good", "ü")]);
+            let converted = from_envelope(&mapped, mapped.received_at);
+            assert_eq!(converted.omitted, 4, "{invalid:?}");
+            let properties = converted.properties;
+            let remaining: Vec<_> = properties.user_properties.iter().collect();
+            assert_eq!(remaining, [("good", "ü")]);
             assert_eq!(
                 (properties.content_type, properties.response_topic),
                 (None, None)
             );
 
             let mut reply = Reply {
-                content_type: Some(odd.into()),
+                content_type: Some(invalid.into()),
                 ..Reply::default()
             };
-            reply.meta.push("bad", odd).unwrap();
-            let spelled = from_reply(&reply);
-            assert_eq!(spelled.left_out, 2);
-            assert_eq!(spelled.properties, MessageProperties::default());
+            reply.headers.push("bad", invalid).unwrap();
+            let converted = from_reply(&reply);
+            assert_eq!(converted.omitted, 2);
+            assert_eq!(converted.properties, MessageProperties::default());
         }
     }
 
-    /// A receiver may close over a payload that is not the text it is said to be. [MQTT5 3.3.2.3.2]
+    /// [MQTT5 3.3.2.3.2]
     #[test]
-    fn mqtt_n17_a_payload_is_called_text_only_when_it_is() {
-        for (payload, said) in [(&b"\xff"[..], None), (b"text", Some(true))] {
-            let mut crossed = envelope();
-            crossed.payload = Bytes::from_static(payload);
-            crossed.meta.push(PFI, "1").unwrap();
-            let spelled = from_envelope(&crossed, crossed.received_at);
-            assert_eq!(spelled.properties.payload_is_utf8, said);
+    fn payload_format_indicator_is_set_only_for_valid_utf8() {
+        for (payload, expected) in [(&b"\xff"[..], None), (b"text", Some(true))] {
+            let mut mapped = envelope();
+            mapped.payload = Bytes::from_static(payload);
+            mapped.headers.push(PAYLOAD_FORMAT, "1").unwrap();
+            let converted = from_envelope(&mapped, mapped.received_at);
+            assert_eq!(converted.properties.payload_is_utf8, expected);
         }
     }
 

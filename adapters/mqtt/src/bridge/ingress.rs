@@ -1,4 +1,4 @@
-//! The source end of routes that start at a listener.
+//! The source side of routes that start at a listener.
 //!
 //! A trie finds the routes of a topic. A connection opens a [`RouteLink`] to a route when it first
 //! publishes to it, and polls only the links that have unfinished messages.
@@ -17,14 +17,16 @@ use weida_bridge::{DropCause, Outcome, RetainPolicy, SourceHandle, Topic};
 use self::link::{ClientMessage, Requester, RouteLink};
 use super::headers;
 use super::names::MQTT;
-use super::replies::Replies;
-use super::settle::refusal;
+use super::replies::PendingReplies;
+use super::settle::publish_rejection;
 use crate::codec::{Publish, ReasonCode};
 use crate::config::IngressRoute;
-use crate::io::{Intake, Intakes, Offered, RefusedPublish, Verdict};
-use crate::metrics::{Cause, ListenerMetrics, Op};
+use crate::io::{
+    DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection, PublishVerdict,
+};
+use crate::metrics::{ListenerMetrics, Operation, RejectionCause};
 use crate::router::{Router, Trie};
-use crate::session::Attachment;
+use crate::session::ConnectionHandle;
 
 /// A route that starts at a listener.
 #[derive(Debug)]
@@ -42,7 +44,7 @@ pub(crate) struct IngressRoutes {
     filters: Trie<usize>,
     /// Whether a route has several filters, so that a topic can match it more than once.
     has_lists: bool,
-    replies: Arc<Replies>,
+    replies: Arc<PendingReplies>,
     router: Arc<Router>,
     metrics: Arc<ListenerMetrics>,
     qos0_block: Duration,
@@ -51,7 +53,7 @@ pub(crate) struct IngressRoutes {
 impl IngressRoutes {
     pub(crate) fn new(
         routes: Vec<RouteSource>,
-        replies: Arc<Replies>,
+        replies: Arc<PendingReplies>,
         router: Arc<Router>,
         metrics: Arc<ListenerMetrics>,
         qos0_block: Duration,
@@ -74,40 +76,40 @@ impl IngressRoutes {
     }
 }
 
-impl Intakes for IngressRoutes {
-    type Intake = SessionIntake;
+impl PublishHandlerFactory for IngressRoutes {
+    type PublishHandler = SessionIngress;
 
-    fn open(self: &Arc<Self>, attached: &Arc<Attachment>) -> SessionIntake {
-        SessionIntake {
+    fn open(self: &Arc<Self>, attachment: &Arc<ConnectionHandle>) -> SessionIngress {
+        SessionIngress {
             routes: Arc::clone(self),
-            attached: Arc::clone(attached),
+            attachment: Arc::clone(attachment),
             links: None,
         }
     }
 
-    fn renew(self: &Arc<Self>, intake: &mut SessionIntake) {
-        intake.routes = Arc::clone(self);
-        let Some(links) = &mut intake.links else {
+    fn reload(self: &Arc<Self>, handler: &mut SessionIngress) {
+        handler.routes = Arc::clone(self);
+        let Some(links) = &mut handler.links else {
             return;
         };
         (links.topic, links.first_route) = (None, None);
         links.idle = FxHashMap::default();
         for link in &mut links.busy {
-            link.succeed(&self.routes);
+            link.reload(&self.routes);
         }
     }
 }
 
-/// The messages that one connection has on their way through routes.
-pub(crate) struct SessionIntake {
+/// Passes the publishes of one connection to its routes, and tracks those in flight.
+pub(crate) struct SessionIngress {
     routes: Arc<IngressRoutes>,
-    attached: Arc<Attachment>,
+    attachment: Arc<ConnectionHandle>,
     /// `None` until the client publishes to a route.
-    links: Option<Box<Links>>,
+    links: Option<Box<RouteLinks>>,
 }
 
 #[derive(Default)]
-struct Links {
+struct RouteLinks {
     /// The last topic that matched a route.
     topic: Option<Topic>,
     /// The indices of the routes that `topic` matches.
@@ -116,7 +118,7 @@ struct Links {
     /// By route index.
     idle: FxHashMap<usize, RouteLink>,
     /// Verdicts that did not have to wait for a route.
-    ready: Vec<(u64, Verdict)>,
+    ready: Vec<(u64, PublishVerdict)>,
     /// The first route that the client has waited for an acknowledgement from.
     first_route: Option<usize>,
     /// Whether it has waited for another one too. Acknowledgements leave in order, so a route that
@@ -128,7 +130,7 @@ struct Links {
     qos0_full: bool,
 }
 
-impl Links {
+impl RouteLinks {
     /// Returns the position in `busy` of the link to a route, and opens the link if necessary.
     fn activate(&mut self, routes: &IngressRoutes, index: usize) -> usize {
         let position = self.busy.iter().position(|link| link.index == Some(index));
@@ -141,7 +143,7 @@ impl Links {
     }
 }
 
-impl SessionIntake {
+impl SessionIngress {
     /// Calls `visit` for each route that matches `publish`. `visit` returns a verdict unless the
     /// route reports one later.
     fn for_each_route(
@@ -149,7 +151,7 @@ impl SessionIntake {
         publish: &Publish,
         serial: Option<u64>,
         now: Instant,
-        mut visit: impl FnMut(&mut RouteLink, ClientMessage<'_>) -> Option<Verdict>,
+        mut visit: impl FnMut(&mut RouteLink, ClientMessage<'_>) -> Option<PublishVerdict>,
     ) {
         if self.routes.routes.is_empty() {
             return;
@@ -175,8 +177,8 @@ impl SessionIntake {
             }
         }
         let Some(links) = &mut self.links else { return };
-        for at in 0..links.matches.len() {
-            let index = links.matches[at];
+        for match_index in 0..links.matches.len() {
+            let index = links.matches[match_index];
             if serial.is_some() {
                 links.is_contended |= *links.first_route.get_or_insert(index) != index;
             }
@@ -187,7 +189,7 @@ impl SessionIntake {
             let message = ClientMessage {
                 publish,
                 topic,
-                client: &self.attached,
+                client: &self.attachment,
                 serial,
                 now,
             };
@@ -204,67 +206,70 @@ impl SessionIntake {
 
 /// Validates the Response Topic of a request. The gateway must not publish a reply where the
 /// client itself may not publish.
-fn requester(publish: &Publish, client: &Attachment) -> Result<Requester, RefusedPublish> {
+fn requester(publish: &Publish, client: &ConnectionHandle) -> Result<Requester, PublishRejection> {
     let Some(topic) = &publish.properties.message.response_topic else {
-        let refused = refusal(ReasonCode::TopicNameInvalid, Cause::BadName);
-        return Err(refused.because(
+        let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
+        return Err(rejection.with_reason(
             "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply",
         ));
     };
-    if !client.access().may_be_answered(topic) {
-        return Err(refusal(ReasonCode::NotAuthorized, Cause::NotAuthorized));
+    if !client.access().may_reply_to(topic) {
+        return Err(publish_rejection(
+            ReasonCode::NotAuthorized,
+            RejectionCause::NotAuthorized,
+        ));
     }
     Ok(Requester::new(topic, publish))
 }
 
-impl Intake for SessionIntake {
-    fn admit(&mut self, publish: &mut Publish) {
-        if let Some(message) = publish.properties.message.present() {
+impl PublishHandler for SessionIngress {
+    fn sanitize(&mut self, publish: &mut Publish) {
+        if let Some(message) = publish.properties.message.allocated_mut() {
             let removed = headers::remove_untrusted(&mut message.user_properties);
             self.routes.metrics.reserved_meta_removed.add(removed);
         }
     }
 
-    fn admit_reply(&mut self, publish: &Publish) -> Verdict {
-        self.routes.replies.answer(
+    fn handle_reply(&mut self, publish: &Publish) -> PublishVerdict {
+        self.routes.replies.on_reply(
             publish,
-            self.attached.session().number(),
+            self.attachment.session().number(),
             &self.routes.metrics.late_reply,
         )
     }
 
-    fn offer(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> Offered {
-        let mut offered = Offered::default();
+    fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult {
+        let mut result = DispatchResult::default();
         self.for_each_route(publish, serial, now, |link, message| {
             let (route, bytes) = (link.route(), publish.payload.len());
             if publish.retain && route.retain == RetainPolicy::NeverForward {
                 link.discard(bytes, &Outcome::Filtered);
-                offered.taken += 1;
-                return Some(Verdict::Done);
+                result.accepted += 1;
+                return Some(PublishVerdict::Accepted);
             }
             let request = route.is_request.then(|| requester(publish, message.client));
             match request.transpose() {
                 Ok(requester) => {
-                    offered.taken += 1;
+                    result.accepted += 1;
                     link.push(message, requester)
                 }
-                Err(refused) => {
-                    let cause = match refused.cause {
-                        Cause::NotAuthorized => DropCause::NotAuthorized,
+                Err(rejection) => {
+                    let cause = match rejection.cause {
+                        RejectionCause::NotAuthorized => DropCause::NotAuthorized,
                         _ => DropCause::BadName,
                     };
                     link.discard(bytes, &Outcome::Dropped(cause));
-                    offered.refused += 1;
-                    offered.why.get_or_insert(refused);
-                    Some(Verdict::Refused(refused))
+                    result.rejected += 1;
+                    result.rejection.get_or_insert(rejection);
+                    Some(PublishVerdict::Refused(rejection))
                 }
             }
         });
-        if let (Some(refused), None) = (offered.why, serial) {
+        if let (Some(rejection), None) = (result.rejection, serial) {
             let metrics = &self.routes.metrics;
-            metrics.refused(Op::Publish, refused.cause).add(1);
+            metrics.refused(Operation::Publish, rejection.cause).add(1);
         }
-        offered
+        result
     }
 
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
@@ -281,7 +286,7 @@ impl Intake for SessionIntake {
         &mut self,
         cx: &mut Context<'_>,
         now: Instant,
-        mut settled: impl FnMut(u64, Verdict),
+        mut settled: impl FnMut(u64, PublishVerdict),
     ) {
         let Some(links) = self.links.as_deref_mut() else {
             return;
@@ -307,7 +312,7 @@ impl Intake for SessionIntake {
         }
     }
 
-    fn give_up_at(&self) -> Option<Instant> {
+    fn drop_deadline(&self) -> Option<Instant> {
         self.links.as_ref()?.qos0_deadline
     }
 
@@ -319,7 +324,7 @@ impl Intake for SessionIntake {
         self.links.as_ref().map_or(0, |links| links.backlog_bytes)
     }
 
-    fn flush(&mut self, settled: impl FnMut(u64, Verdict)) {
+    fn flush(&mut self, settled: impl FnMut(u64, PublishVerdict)) {
         let mut cx = Context::from_waker(Waker::noop());
         self.poll_settled(&mut cx, Instant::now(), settled);
     }
@@ -328,16 +333,16 @@ impl Intake for SessionIntake {
         self.busy().iter_mut().for_each(RouteLink::abandon);
     }
 
-    fn awaited(&self) -> u32 {
+    fn in_flight(&self) -> u32 {
         let links = self.links.iter().flat_map(|links| &links.busy);
         u32::try_from(links.map(RouteLink::unfinished).sum::<usize>()).unwrap_or(u32::MAX)
     }
 
-    async fn finish(mut self, mut settled: impl FnMut(u64, Verdict) + Send) {
-        let mut drain = async |intake: &mut Self| {
+    async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {
+        let mut drain = async |handler: &mut Self| {
             poll_fn(|cx| {
-                intake.poll_settled(cx, Instant::now(), &mut settled);
-                match intake.is_idle() {
+                handler.poll_settled(cx, Instant::now(), &mut settled);
+                match handler.is_idle() {
                     true => Poll::Ready(()),
                     false => Poll::Pending,
                 }

@@ -1,19 +1,18 @@
-//! Routes: between the sessions of a listener group, or an existing broker, and weida. Floor 5.
+//! Connects routes to the sessions of a listener group or to an external broker.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `names` | the MQTT name space, reserved header names |
-//! | `headers` | message properties to metadata and back |
-//! | `outgoing` | routed messages to PUBLISH packets |
-//! | `ingress` | publishes of one session into routes |
-//! | `egress` | deliveries of one route to the sessions |
-//! | `broker` | both ends of the routes to one existing broker |
-//! | `source`, `sink` | messages of a broker into routes, and from routes to it |
-//! | `asking` | requests over an existing broker, both ways |
-//! | `replies` | requests of weida peers that wait for an MQTT answer |
-//! | `settle` | a route's acknowledgement to a reason code |
+//! | `names` | MQTT topic syntax and reserved header names |
+//! | `headers` | conversion between message properties and headers |
+//! | `outgoing` | conversion of routed messages to PUBLISH packets |
+//! | `ingress` | route source for the publishes of a session |
+//! | `egress` | route sink that delivers to sessions |
+//! | `broker` | the sources and sinks of one broker connection |
+//! | `source`, `sink` | route source and sink at a broker |
+//! | `requests` | request/reply over a broker, in both directions |
+//! | `replies` | requests that wait for the reply of a listener's client |
+//! | `settle` | conversion of a route's acknowledgement to a reason code |
 
-mod asking;
 mod broker;
 mod egress;
 mod headers;
@@ -21,23 +20,24 @@ mod ingress;
 mod names;
 mod outgoing;
 mod replies;
+mod requests;
 mod settle;
 mod sink;
 mod source;
 
-pub(crate) use broker::{Assignment, BrokerEnds};
-pub(crate) use egress::{Destination, Egress};
+pub(crate) use broker::{BrokerEndpoints, RouteAssignment};
+pub(crate) use egress::{Egress, EgressShared};
 pub(crate) use ingress::{IngressRoutes, RouteSource};
 pub use names::{MQTT, RESERVED_TOPICS};
-pub(crate) use replies::Replies;
+pub(crate) use replies::PendingReplies;
 pub(crate) use sink::{PendingDelivery, outcome_of};
-pub(crate) use source::{Incoming, Routed};
+pub(crate) use source::{IncomingPublish, RoutingResult};
 
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::{FabricError, RouteId};
+use weida_bridge::{RouteId, RouteTableError};
 
-/// Describes a route whose end is not available.
-pub(crate) fn route_error(route: &RouteId, error: FabricError) -> ComponentError {
+/// Builds the error for a route whose source or sink handle is unavailable.
+pub(crate) fn route_error(route: &RouteId, error: RouteTableError) -> ComponentError {
     ComponentError::new(format!("cannot attach to route `{route}`: {error}"))
         .with_key(format!("route.{route}"))
 }

@@ -1,7 +1,7 @@
-//! How MQTT spells names, and which header names no client may use. [mqtt 10] [gateway 8.3]
+//! MQTT topic syntax, reserved topics and reserved header names.
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{ReservedNames, Space, Topic};
+use weida_bridge::{ReservedNames, Topic, TopicSyntax};
 
 use crate::codec::TopicName;
 
@@ -15,23 +15,23 @@ use crate::codec::TopicName;
 /// assert_eq!(WEIDA.name_to(&MQTT, "a.%2A.b")?, "a/*/b");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const MQTT: Space = weida_bridge::names::syntax::MQTT;
+pub const MQTT: TopicSyntax = weida_bridge::names::syntax::MQTT;
 
 /// Topics that a route publishes to only if it names them: those of the server (MQTT 5.0 §4.7.2),
 /// and the response topics of gateways at a broker.
 pub const RESERVED_TOPICS: ReservedNames = ReservedNames::new(&['/'], &["$*", "weida-reply"]);
 
-/// The loop mark.
+/// The loop-prevention marker: the gateways that a message has passed.
 pub(crate) const VIA: &str = "weida-via";
-/// How all names begin that only a gateway writes.
-pub(crate) const OWN: &str = "weida-";
-/// The proved peer, as subscribers see it.
+/// Prefix of the names that only a gateway may set.
+pub(crate) const RESERVED_PREFIX: &str = "weida-";
+/// The authenticated weida peer that sent a message.
 pub(crate) const PEER: &str = "weida-peer";
-/// Why a request got no answer.
+/// The error code of a failed request.
 pub(crate) const ERROR: &str = "weida-error";
 
-/// Whether a client may not send this name: subscribers trust whoever writes it.
-pub(super) fn is_forged(name: &str) -> bool {
+/// Returns whether only a gateway may set this name, because subscribers trust its value.
+pub(super) fn is_gateway_only(name: &str) -> bool {
     name != VIA && is_reserved(name, Toward::Weida)
 }
 
@@ -53,9 +53,8 @@ mod tests {
     use super::*;
     use weida_bridge::WEIDA;
 
-    /// Every row of the table maps as written and back. [mqtt 10]
     #[test]
-    fn mqtt_10_golden_names() {
+    fn topic_mapping_round_trips() {
         let rows = [
             ("a/b/c", "a.b.c"),
             ("/a//b/", ".a..b."),
@@ -82,9 +81,9 @@ mod tests {
         );
     }
 
-    /// Named loss N16: visually equal topics stay different names.
+    /// Visually equal topics remain distinct.
     #[test]
-    fn mqtt_n16_no_unicode_normalisation() {
+    fn topics_are_not_unicode_normalized() {
         let (composed, combining) = ("caf\u{e9}", "cafe\u{301}");
         let map = |name| MQTT.name_to(&WEIDA, name).unwrap();
         assert_ne!(map(composed), map(combining));
@@ -92,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn gateway_8_3_the_mark_alone_may_be_sent() {
+    fn only_via_is_allowed_among_reserved_names() {
         for name in [
             "weida-peer",
             "Weida-Via",
             "mqtt.retain",
             "gateway.principal",
         ] {
-            assert!(is_forged(name), "{name}");
+            assert!(is_gateway_only(name), "{name}");
         }
         for name in [
             "weida-via",
@@ -109,7 +108,7 @@ mod tests {
             "x-other",
             "traceparent",
         ] {
-            assert!(!is_forged(name), "{name}");
+            assert!(!is_gateway_only(name), "{name}");
         }
     }
 }

@@ -3,17 +3,17 @@
 use tokio::time::Instant;
 use tracing::debug;
 use weida_bridge::{
-    DropCause, Envelope, Meta, Outcome, Reason, Refusal, RetainPolicy, Route, Topic, Via,
+    DropCause, Envelope, Headers, Outcome, Reason, Refusal, RetainPolicy, Route, Topic, Via,
 };
 use weida_core::PeerIdentity;
 
-use super::headers::{self, Spelled};
+use super::headers::{self, ConvertedProperties};
 use super::names::RESERVED_TOPICS;
 use crate::codec::{BoxedProperties, Publish, PublishProperties, QoS, TopicName};
 
-/// What the receiver accepts.
+/// The limits of the receiver.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ReceiverLimits {
     pub(super) qos: QoS,
     pub(super) max_message_bytes: usize,
     pub(super) retain_available: bool,
@@ -21,7 +21,7 @@ pub(super) struct Limits {
 
 /// The converter of one route. It reuses the topic and properties of the previous message.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct PublishConverter {
     route: Route,
     /// Whether every message is retained, whatever its source did.
     retain_all: bool,
@@ -32,14 +32,14 @@ pub(super) struct Outgoing {
 /// Encoded properties, and the parts of the envelope that they were made from.
 #[derive(Debug)]
 struct CachedProperties {
-    meta: Meta,
+    headers: Headers,
     via: Via,
     content_type: Option<Box<str>>,
     peer: Option<PeerIdentity>,
     properties: BoxedProperties,
 }
 
-impl Outgoing {
+impl PublishConverter {
     pub(super) const fn new(route: Route, retain_all: bool) -> Self {
         Self {
             route,
@@ -53,19 +53,19 @@ impl Outgoing {
     pub(super) fn publish(
         &mut self,
         envelope: &Envelope,
-        limits: Limits,
+        limits: ReceiverLimits,
         now: Instant,
     ) -> Result<Publish, (Outcome, Reason)> {
         if envelope.is_expired(now) {
             return Err((Outcome::Expired, "the message expired".into()));
         }
-        let marked = headers::is_retained(envelope);
+        let is_retained = headers::is_retained(envelope);
         let retain = match self.route.retain {
             _ if self.retain_all => true,
-            RetainPolicy::NeverForward if marked => {
+            RetainPolicy::NeverForward if is_retained => {
                 return Err((Outcome::Filtered, "the message is retained".into()));
             }
-            RetainPolicy::AsPublished => marked && limits.retain_available,
+            RetainPolicy::AsPublished => is_retained && limits.retain_available,
             RetainPolicy::NeverForward | RetainPolicy::Strip => false,
         };
         let (bytes, max) = (envelope.payload.len(), limits.max_message_bytes);
@@ -95,7 +95,7 @@ impl Outgoing {
         let text = self.route.destination_name(envelope, &RESERVED_TOPICS);
         let text = text.map_err(|error| (Outcome::Dropped(error.cause), error.reason.into()))?;
         // A receiver may close its connection over a control character (MQTT 5.0 §1.5.4).
-        let name = TopicName::for_others(&text).map_err(|error| {
+        let name = TopicName::parse_strict(&text).map_err(|error| {
             let cause = match u16::try_from(text.len()) {
                 Ok(_) => DropCause::BadName,
                 Err(_) => DropCause::NameTooLong,
@@ -112,29 +112,29 @@ impl Outgoing {
     fn properties(&mut self, envelope: &Envelope, now: Instant) -> BoxedProperties {
         let cacheable = envelope.expires_at.is_none()
             && envelope.trace.is_none()
-            && envelope.given_up.is_none()
-            && envelope.peer_was.is_none();
+            && envelope.dead_letter.is_none()
+            && envelope.stored_peer_id.is_none();
         if let Some(last) = self.last_properties.as_ref().filter(|_| cacheable)
-            && last.meta == envelope.meta
+            && last.headers == envelope.headers
             && last.via == envelope.via
             && last.content_type == envelope.content_type
             && last.peer == envelope.peer
         {
             return last.properties.clone();
         }
-        let Spelled {
+        let ConvertedProperties {
             properties,
-            left_out,
+            omitted,
         } = headers::from_envelope(envelope, now);
-        if left_out > 0 {
-            debug!(route = %self.route.id, left_out, "omitted properties that are not valid in MQTT");
+        if omitted > 0 {
+            debug!(route = %self.route.id, omitted, "omitted properties that are not valid in MQTT");
         }
         // The Payload Format Indicator is checked against each payload.
-        let cacheable = cacheable && left_out == 0 && properties.payload_is_utf8.is_none();
+        let cacheable = cacheable && omitted == 0 && properties.payload_is_utf8.is_none();
         let properties = BoxedProperties::from(properties);
         if cacheable {
             self.last_properties = Some(CachedProperties {
-                meta: envelope.meta.clone(),
+                headers: envelope.headers.clone(),
                 via: envelope.via.clone(),
                 content_type: envelope.content_type.clone(),
                 peer: envelope.peer,
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn cached_values_do_not_leak_into_other_messages() {
         let route = |template| Route::new("r".into(), Template::parse(template, &MQTT).unwrap());
-        let limits = Limits {
+        let limits = ReceiverLimits {
             qos: QoS::AtLeastOnce,
             max_message_bytes: 16,
             retain_available: true,
@@ -172,12 +172,13 @@ mod tests {
             ("b", "mqtt.pfi", "1", b"text"),
         ];
         for template in ["out/{topic}", "out/{meta.site}"] {
-            let mut cached = Outgoing::new(route(template), false);
+            let mut cached = PublishConverter::new(route(template), false);
             for (topic, name, value, payload) in messages {
                 let payload = Bytes::from_static(payload);
                 let mut envelope = Envelope::new(Topic::new(&MQTT, topic), payload, now);
-                envelope.meta.push(name, value).unwrap();
-                let fresh = Outgoing::new(route(template), false).publish(&envelope, limits, now);
+                envelope.headers.push(name, value).unwrap();
+                let fresh =
+                    PublishConverter::new(route(template), false).publish(&envelope, limits, now);
                 assert_eq!(cached.publish(&envelope, limits, now), fresh);
             }
         }

@@ -1,6 +1,6 @@
-//! Requests of weida peers that wait for an answer on `$reply/<gateway>/<token>`. [mqtt 11.4]
+//! Tracks requests of weida peers that await a reply on `$reply/<gateway>/<token>`.
 //!
-//! Only a session that received the request may answer, once, with the right Correlation Data.
+//! Only a session that received the request may reply, once, with the matching Correlation Data.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -9,39 +9,39 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tracing::debug;
-use weida_bridge::{GatewayId, NoAnswer, Outcome, Reply};
+use weida_bridge::{GatewayId, Outcome, Reply, RequestFailure};
 
 use super::headers::{error, from_reply, to_reply};
-use super::settle::refused;
+use super::settle::rejected_verdict;
 use crate::codec::{MessageProperties, Publish, PublishProperties, QoS, ReasonCode, TopicName};
-use crate::io::Verdict;
-use crate::metrics::{Cause, Counter};
+use crate::io::PublishVerdict;
+use crate::metrics::{Counter, RejectionCause};
 
-/// Open requests of one listener group; each route bounds its own.
+/// The pending requests of one listener group. Each route bounds its own share.
 #[derive(Debug)]
-pub(crate) struct Replies {
+pub(crate) struct PendingReplies {
     prefix: String,
-    open: Mutex<HashMap<Box<str>, OpenRequest>>,
+    pending: Mutex<HashMap<Box<str>, PendingRequest>>,
 }
 
 #[derive(Debug)]
-struct OpenRequest {
+struct PendingRequest {
     correlation: [u8; 16],
     /// Sessions that received the request.
     receivers: Vec<u64>,
-    answer: oneshot::Sender<Reply>,
+    sender: oneshot::Sender<Reply>,
 }
 
-/// What a request carries so that its answer is found.
+/// The Response Topic and Correlation Data of a request.
 #[derive(Debug)]
-pub(super) struct Address {
+pub(super) struct ReplyAddress {
     pub(super) topic: TopicName,
     pub(super) correlation: Bytes,
     token: Box<str>,
 }
 
-/// The publish that answers a request of an MQTT client, or says why there is no answer.
-pub(super) fn answer(
+/// Builds the reply, or the error reply, to the request of an MQTT client.
+pub(super) fn reply_publish(
     outcome: &Outcome,
     topic: TopicName,
     correlation: Option<Bytes>,
@@ -49,17 +49,17 @@ pub(super) fn answer(
 ) -> Publish {
     let (message, payload) = match outcome {
         Outcome::Reply(reply) => {
-            let spelled = from_reply(reply);
-            if spelled.left_out > 0 {
-                let left_out = spelled.left_out;
+            let converted = from_reply(reply);
+            if converted.omitted > 0 {
+                let left_out = converted.omitted;
                 debug!(
                     left_out,
                     "omitted reply properties that are not valid in MQTT"
                 );
             }
-            (spelled.properties, reply.payload.clone())
+            (converted.properties, reply.payload.clone())
         }
-        other => (error(NoAnswer::of(other).as_str()), Bytes::new()),
+        other => (error(RequestFailure::of(other).as_str()), Bytes::new()),
     };
     let message = MessageProperties {
         correlation_data: correlation,
@@ -78,31 +78,31 @@ pub(super) fn answer(
     }
 }
 
-impl Replies {
-    /// Answers of a listener group's clients.
+impl PendingReplies {
+    /// Creates an empty table.
     pub(crate) fn new(gateway: GatewayId) -> Self {
         Self {
             prefix: format!("$reply/{gateway}/"),
-            open: Mutex::default(),
+            pending: Mutex::default(),
         }
     }
 
-    /// Publishes a request and opens its answer. `publish` is given the address and returns the
-    /// numbers of the sessions it reached; `None` when it reached nobody.
+    /// Publishes a request and registers it. `publish` gets the reply address and returns the
+    /// sessions that received the request. Returns `None` if no session did.
     pub(super) fn open(
         &self,
-        publish: impl FnOnce(&Address) -> Vec<u64>,
-    ) -> Option<(Address, oneshot::Receiver<Reply>)> {
+        publish: impl FnOnce(&ReplyAddress) -> Vec<u64>,
+    ) -> Option<(ReplyAddress, oneshot::Receiver<Reply>)> {
         let correlation: [u8; 16] = rand::random();
         let token: Box<str> = hex(rand::random()).into();
         let topic = TopicName::parse(&format!("{}{token}", self.prefix)).ok()?;
-        let address = Address {
+        let address = ReplyAddress {
             topic,
             correlation: Bytes::copy_from_slice(&correlation),
             token,
         };
-        let (answer, answered) = oneshot::channel();
-        // Held over the fan-out: an answer may come before the last session was reached.
+        let (sender, receiver) = oneshot::channel();
+        // Hold the lock during the fan-out, because a reply may arrive before it has finished.
         let mut open = self.lock();
         let receivers = publish(&address);
         if receivers.is_empty() {
@@ -110,24 +110,29 @@ impl Replies {
         }
         open.insert(
             address.token.clone(),
-            OpenRequest {
+            PendingRequest {
                 correlation,
                 receivers,
-                answer,
+                sender,
             },
         );
         drop(open);
-        Some((address, answered))
+        Some((address, receiver))
     }
 
-    /// Nobody waits any more.
-    pub(super) fn close(&self, address: &Address) {
+    /// Removes a pending request.
+    pub(super) fn close(&self, address: &ReplyAddress) {
         self.lock().remove(&address.token);
     }
 
-    /// A publish from session `number` where answers come; `late` counts those that nobody waits for.
-    pub(super) fn answer(&self, publish: &Publish, number: u64, late: &Counter) -> Verdict {
-        let denied = refused(ReasonCode::NotAuthorized, Cause::NotAuthorized);
+    /// Handles a reply from session `number`. `late` counts replies that no request is waiting for.
+    pub(super) fn on_reply(
+        &self,
+        publish: &Publish,
+        number: u64,
+        late: &Counter,
+    ) -> PublishVerdict {
+        let denied = rejected_verdict(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
         let topic = publish.topic.as_str();
         let Some(token) = topic.strip_prefix(&*self.prefix) else {
             return denied;
@@ -135,11 +140,11 @@ impl Replies {
         let mut open = self.lock();
         let Some(request) = open.get(token) else {
             late.add(1);
-            return Verdict::Nobody;
+            return PublishVerdict::NoSubscribers;
         };
         let message = &publish.properties.message;
-        let right = message.correlation_data.as_deref() == Some(&request.correlation[..]);
-        if !request.receivers.contains(&number) || !right {
+        let is_correlated = message.correlation_data.as_deref() == Some(&request.correlation[..]);
+        if !request.receivers.contains(&number) || !is_correlated {
             return denied;
         }
         let Some(request) = open.remove(token) else {
@@ -147,17 +152,17 @@ impl Replies {
         };
         drop(open);
         let payload = Bytes::copy_from_slice(&publish.payload);
-        match request.answer.send(to_reply(message, payload)) {
-            Ok(()) => Verdict::Done,
+        match request.sender.send(to_reply(message, payload)) {
+            Ok(()) => PublishVerdict::Accepted,
             Err(_) => {
                 late.add(1);
-                Verdict::Nobody
+                PublishVerdict::NoSubscribers
             }
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, OpenRequest>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, PendingRequest>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -165,7 +170,8 @@ fn hex(bytes: [u8; 16]) -> String {
     bytes
         .iter()
         .fold(String::with_capacity(32), |mut out, byte| {
-            let _: std::fmt::Result = write!(out, "{byte:02x}"); // a String takes everything
+            // Writing to a `String` cannot fail.
+            let _: std::fmt::Result = write!(out, "{byte:02x}");
             out
         })
 }

@@ -3,21 +3,21 @@
 use weida_bridge::{Ack, AckAction, DropCause, Outcome, Refusal};
 
 use crate::codec::ReasonCode;
-use crate::io::{RefusedPublish, Verdict};
-use crate::metrics::Cause;
+use crate::io::{PublishRejection, PublishVerdict};
+use crate::metrics::RejectionCause;
 
 /// Converts one route's result to the publisher's acknowledgement.
-pub(super) fn verdict(ack: &Ack) -> Verdict {
+pub(super) fn verdict(ack: &Ack) -> PublishVerdict {
     match ack.action {
-        AckAction::Acknowledge if found_no_receiver(&ack.outcome) => Verdict::Nobody,
-        AckAction::Acknowledge => Verdict::Done,
+        AckAction::Acknowledge if found_no_receiver(&ack.outcome) => PublishVerdict::NoSubscribers,
+        AckAction::Acknowledge => PublishVerdict::Accepted,
         AckAction::Reject => rejection(&ack.outcome),
-        AckAction::Requeue => Verdict::Withheld,
+        AckAction::Requeue => PublishVerdict::Withheld,
     }
 }
 
 fn found_no_receiver(outcome: &Outcome) -> bool {
-    outcome.reached_nobody()
+    outcome.had_no_subscribers()
         || matches!(
             outcome,
             Outcome::Refused(Refusal::UnknownEndpoint | Refusal::Unsupported)
@@ -26,14 +26,14 @@ fn found_no_receiver(outcome: &Outcome) -> bool {
         )
 }
 
-fn rejection(outcome: &Outcome) -> Verdict {
+fn rejection(outcome: &Outcome) -> PublishVerdict {
     let cause = match outcome {
-        Outcome::Refused(Refusal::LimitExceeded(_)) | Outcome::Fanned { dropped: 1.., .. } => {
+        Outcome::Refused(Refusal::LimitExceeded(_)) | Outcome::Published { dropped: 1.., .. } => {
             DropCause::QueueFull
         }
         Outcome::Refused(refusal) => refusal.cause(),
         Outcome::Dropped(cause) | Outcome::DeadLettered(cause) => *cause,
-        Outcome::Fanned { .. } => DropCause::NoSubscriber,
+        Outcome::Published { .. } => DropCause::NoSubscriber,
         Outcome::Receipt
         | Outcome::Accepted
         | Outcome::Stored
@@ -45,33 +45,51 @@ fn rejection(outcome: &Outcome) -> Verdict {
         | Outcome::Indeterminate => DropCause::Internal,
     };
     match cause {
-        DropCause::NoSubscriber | DropCause::Unroutable => Verdict::Nobody,
-        DropCause::BadName => refused(ReasonCode::TopicNameInvalid, Cause::BadName),
-        DropCause::NameTooLong => refused(ReasonCode::TopicNameInvalid, Cause::NameTooLong),
-        DropCause::NotAuthorized => refused(ReasonCode::NotAuthorized, Cause::NotAuthorized),
-        DropCause::QueueFull | DropCause::StoreFull => {
-            refused(ReasonCode::QuotaExceeded, Cause::Limit)
+        DropCause::NoSubscriber | DropCause::Unroutable => PublishVerdict::NoSubscribers,
+        DropCause::BadName => {
+            rejected_verdict(ReasonCode::TopicNameInvalid, RejectionCause::BadName)
         }
-        DropCause::RateLimited => refused(ReasonCode::QuotaExceeded, Cause::RateLimited),
-        DropCause::TooLarge => refused(ReasonCode::QuotaExceeded, Cause::TooLarge),
-        DropCause::MetaTooLarge => refused(ReasonCode::QuotaExceeded, Cause::MetaTooLarge),
-        DropCause::BadPayload => refused(ReasonCode::ImplementationSpecificError, Cause::Malformed),
+        DropCause::NameTooLong => {
+            rejected_verdict(ReasonCode::TopicNameInvalid, RejectionCause::NameTooLong)
+        }
+        DropCause::NotAuthorized => {
+            rejected_verdict(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+        }
+        DropCause::QueueFull | DropCause::StoreFull => {
+            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::Limit)
+        }
+        DropCause::RateLimited => {
+            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::RateLimited)
+        }
+        DropCause::TooLarge => {
+            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::TooLarge)
+        }
+        DropCause::HeadersTooLarge => {
+            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::MetaTooLarge)
+        }
+        DropCause::BadPayload => rejected_verdict(
+            ReasonCode::ImplementationSpecificError,
+            RejectionCause::Malformed,
+        ),
         DropCause::RefusedByDestination
         | DropCause::Expired
         | DropCause::AttemptsExhausted
         | DropCause::Loop
         | DropCause::Qos0Disconnected
         | DropCause::Shutdown
-        | DropCause::Internal => refused(ReasonCode::ImplementationSpecificError, Cause::Internal),
+        | DropCause::Internal => rejected_verdict(
+            ReasonCode::ImplementationSpecificError,
+            RejectionCause::Internal,
+        ),
     }
 }
 
-pub(super) const fn refusal(code: ReasonCode, cause: Cause) -> RefusedPublish {
-    RefusedPublish::new(code, cause)
+pub(super) const fn publish_rejection(code: ReasonCode, cause: RejectionCause) -> PublishRejection {
+    PublishRejection::new(code, cause)
 }
 
-pub(super) fn refused(code: ReasonCode, cause: Cause) -> Verdict {
-    Verdict::Refused(refusal(code, cause))
+pub(super) fn rejected_verdict(code: ReasonCode, cause: RejectionCause) -> PublishVerdict {
+    PublishVerdict::Refused(publish_rejection(code, cause))
 }
 
 #[cfg(test)]
@@ -84,10 +102,10 @@ mod tests {
             action,
             outcome,
         }) {
-            Verdict::Done => Some(0x00),
-            Verdict::Nobody => Some(0x10),
-            Verdict::Refused(refused) => Some(refused.code.code()),
-            Verdict::Withheld => None,
+            PublishVerdict::Accepted => Some(0x00),
+            PublishVerdict::NoSubscribers => Some(0x10),
+            PublishVerdict::Refused(refused) => Some(refused.code.code()),
+            PublishVerdict::Withheld => None,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Takes messages from the routes that write to an external broker, and reports their outcomes.
+//! Receives messages from the routes that write to an external broker, and reports their outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,14 +12,14 @@ use weida_bridge::{
     Reason, Refusal, Reply, RouteId, SinkHandle, Via,
 };
 
-use super::asking::{NEEDS_MQTT_5, RequestToken, Requests};
-use super::outgoing::{Limits, Outgoing};
+use super::outgoing::{PublishConverter, ReceiverLimits};
+use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
 use crate::client::BrokerSink;
 use crate::codec::{Publish, QoS, ReasonCode};
 use crate::router::seconds_left;
-use crate::state::Granted;
+use crate::state::NegotiatedParams;
 
-/// The most messages that one route sends before the next route has its turn.
+/// Maximum number of messages from one route before the next route is served.
 const MAX_BATCH: usize = 128;
 /// After this many attempts with an unknown outcome, a route suspects a message of being poison.
 const SUSPECT_AFTER: u32 = 2;
@@ -28,12 +28,12 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Remembers that a route woke the connection's task, so that idle routes are not polled.
 #[derive(Default)]
-struct Wakeup {
+struct RouteWaker {
     is_idle: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Wake for Wakeup {
+impl Wake for RouteWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -45,11 +45,11 @@ impl Wake for Wakeup {
 }
 
 /// One route that writes to the broker.
-pub(super) struct Sink {
+pub(super) struct BrokerRouteSink {
     config: BrokerSink,
     handle: SinkHandle,
-    outgoing: Outgoing,
-    wakeup: Arc<Wakeup>,
+    converter: PublishConverter,
+    wakeup: Arc<RouteWaker>,
     waker: Waker,
     /// The QoS on this connection. `None` while the route cannot send.
     qos: Option<QoS>,
@@ -59,11 +59,11 @@ pub(super) struct Sink {
     is_closed: bool,
 }
 
-impl Sink {
+impl BrokerRouteSink {
     pub(super) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
-        let wakeup = Arc::<Wakeup>::default();
+        let wakeup = Arc::<RouteWaker>::default();
         Self {
-            outgoing: Outgoing::new(config.route.clone(), config.to.retain),
+            converter: PublishConverter::new(config.route.clone(), config.to.retain),
             config,
             handle,
             waker: Arc::clone(&wakeup).into(),
@@ -75,18 +75,22 @@ impl Sink {
     }
 
     /// Returns the QoS to use with this broker, or why the route cannot use it.
-    fn negotiate(&self, granted: &Granted, may_lower_qos: bool) -> Result<QoS, &'static str> {
-        let wanted = QoS::from_bits(self.config.to.qos.as_u8()).unwrap_or_default();
+    fn negotiate(
+        &self,
+        granted: &NegotiatedParams,
+        may_lower_qos: bool,
+    ) -> Result<QoS, &'static str> {
+        let configured = QoS::from_bits(self.config.to.qos.as_u8()).unwrap_or_default();
         if self.config.awaits_replies() && !granted.version.is_v5() {
             Err(NEEDS_MQTT_5)
         } else if self.config.to.retain && !granted.retain {
             Err("the broker does not support retained messages; remove to.retain")
-        } else if wanted > granted.max_qos && !may_lower_qos {
+        } else if configured > granted.max_qos && !may_lower_qos {
             Err(
                 "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"",
             )
         } else {
-            Ok(wanted.min(granted.max_qos))
+            Ok(configured.min(granted.max_qos))
         }
     }
 
@@ -94,7 +98,7 @@ impl Sink {
         self.qos = qos.ok();
         self.handle.set_state(match qos {
             Ok(_) => ConnectionState::Connected,
-            Err(why) => ConnectionState::Failed(why.into()),
+            Err(reason) => ConnectionState::Failed(reason.into()),
         });
     }
 
@@ -112,10 +116,10 @@ impl Sink {
     }
 }
 
-/// A delivery that the connection has taken. It must be passed to [`Sinks::complete`].
+/// A delivery that the connection has taken. It must be passed to [`BrokerSinks::complete`].
 #[derive(Debug)]
 pub(crate) struct PendingDelivery {
-    /// An index into [`Sinks::sinks`], which does not change during a connection.
+    /// An index into [`BrokerSinks::sinks`], which does not change during a connection.
     sink: usize,
     delivery: Delivery,
     request: Option<RequestToken>,
@@ -173,9 +177,9 @@ pub(crate) fn outcome_of(reason: ReasonCode) -> Outcome {
     }
 }
 
-/// The routes that write to one connection. They take turns.
-pub(crate) struct Sinks {
-    sinks: Vec<Sink>,
+/// The routes that write to one connection, served round-robin.
+pub(crate) struct BrokerSinks {
+    sinks: Vec<BrokerRouteSink>,
     /// The sink that `batch` came from.
     current: usize,
     /// Deliveries that have not been sent, newest first.
@@ -189,8 +193,8 @@ pub(crate) struct Sinks {
     retain_available: bool,
 }
 
-impl Sinks {
-    pub(super) const fn new(sinks: Vec<Sink>) -> Self {
+impl BrokerSinks {
+    pub(super) const fn new(sinks: Vec<BrokerRouteSink>) -> Self {
         Self {
             sinks,
             current: 0,
@@ -203,12 +207,17 @@ impl Sinks {
     }
 
     /// Switches to another configuration. A previous sink works until its route closes it.
-    pub(super) fn renew(&mut self, next: Self) {
+    pub(super) fn reload(&mut self, next: Self) {
         self.sinks.extend(next.sinks);
     }
 
     /// Prepares for a new connection.
-    pub(super) fn opened(&mut self, granted: &Granted, may_lower_qos: bool, has_requests: bool) {
+    pub(super) fn on_connected(
+        &mut self,
+        granted: &NegotiatedParams,
+        may_lower_qos: bool,
+        has_requests: bool,
+    ) {
         // Dropping a handle would end its open requests.
         self.sinks
             .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
@@ -227,7 +236,7 @@ impl Sinks {
     }
 
     /// Reports that there is no connection.
-    pub(super) fn closed(&mut self, state: &ConnectionState) {
+    pub(super) fn on_disconnected(&mut self, state: &ConnectionState) {
         for sink in &mut self.sinks {
             sink.qos = None;
             sink.handle.set_state(state.clone());
@@ -237,13 +246,13 @@ impl Sinks {
     /// Stops or resumes the routes that need the subscription for replies.
     pub(super) fn replies_subscribed(
         &mut self,
-        refusal: Option<&'static str>,
-        granted: &Granted,
+        rejection: Option<&'static str>,
+        granted: &NegotiatedParams,
         may_lower_qos: bool,
     ) {
         for sink in &mut self.sinks {
             if sink.config.awaits_replies() {
-                sink.set_qos(refusal.map_or_else(|| sink.negotiate(granted, may_lower_qos), Err));
+                sink.set_qos(rejection.map_or_else(|| sink.negotiate(granted, may_lower_qos), Err));
             }
         }
     }
@@ -252,20 +261,20 @@ impl Sinks {
         &self.sinks[pending.sink].config.route.id
     }
 
-    /// Returns the next message to send. `room` is the free part of the send window.
+    /// Returns the next message to send. `capacity` is the free part of the send window.
     pub(super) fn next(
         &mut self,
         cx: &Context<'_>,
-        room: usize,
-        requests: &mut Requests,
+        capacity: usize,
+        requests: &mut BrokerRequests,
         now: Instant,
     ) -> Option<(Publish, PendingDelivery)> {
         loop {
             if self.batch.is_empty() {
-                self.receive(cx, room);
+                self.receive(cx, capacity);
             }
             let sink = self.sinks.get_mut(self.current)?;
-            if room == 0 && sink.qos > Some(QoS::AtMostOnce) {
+            if capacity == 0 && sink.qos > Some(QoS::AtMostOnce) {
                 return None;
             }
             // A suspect is sent alone, or the messages of other routes would be blamed with it.
@@ -279,12 +288,12 @@ impl Sinks {
                 continue;
             };
             let route = &sink.config.route;
-            let limits = Limits {
+            let limits = ReceiverLimits {
                 qos,
                 max_message_bytes: route.max_message_bytes,
                 retain_available: self.retain_available,
             };
-            let mut publish = match sink.outgoing.publish(&delivery.envelope, limits, now) {
+            let mut publish = match sink.converter.publish(&delivery.envelope, limits, now) {
                 Ok(publish) => publish,
                 Err((outcome, reason)) => {
                     sink.handle.fail(delivery.id, outcome, reason);
@@ -313,14 +322,14 @@ impl Sinks {
     }
 
     /// Fills the batch from the next route that has messages.
-    fn receive(&mut self, cx: &Context<'_>, room: usize) {
+    fn receive(&mut self, cx: &Context<'_>, capacity: usize) {
         let count = self.sinks.len();
-        for index in (1..=count).map(|turn| (self.current + turn) % count) {
+        for index in (1..=count).map(|offset| (self.current + offset) % count) {
             let sink = &mut self.sinks[index];
             let max = match sink.qos {
                 None => 0,
                 Some(QoS::AtMostOnce) => MAX_BATCH,
-                Some(QoS::AtLeastOnce | QoS::ExactlyOnce) => room.min(MAX_BATCH),
+                Some(QoS::AtLeastOnce | QoS::ExactlyOnce) => capacity.min(MAX_BATCH),
             };
             if max > 0 {
                 sink.receive(cx, &mut self.batch, max);
@@ -339,7 +348,7 @@ impl Sinks {
         pending: &PendingDelivery,
         mut outcome: Outcome,
         reason: Option<Reason>,
-        requests: &mut Requests,
+        requests: &mut BrokerRequests,
     ) {
         self.pending = self.pending.saturating_sub(1);
         let sink = &mut self.sinks[pending.sink];

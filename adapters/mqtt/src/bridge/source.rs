@@ -1,4 +1,4 @@
-//! Hands the messages of an external broker to the routes that read it.
+//! Passes the messages of an external broker to the routes that read it.
 //!
 //! The routes of a connection share one socket and one ordered sequence of acknowledgements, so a
 //! route that cannot keep up must not hold its messages for long:
@@ -18,15 +18,15 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
-    Ack, AckAction, AckTag, Claim, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
-    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
+    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
+    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
 };
 
 use self::filters::SourceFilters;
-use super::asking::{NEEDS_MQTT_5, Requester, Requests};
-use super::headers::{Crossing, HeaderCache};
+use super::headers::{HeaderCache, MappedProperties};
 use super::names::{TopicCache, VIA};
-use crate::client::{Broker, BrokerSource, Disposition, Standing, subscription_id};
+use super::requests::{BrokerRequests, NEEDS_MQTT_5, Requester};
+use crate::client::{Broker, BrokerSource, Disposition, SubscriptionStatus, subscription_id};
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName};
 
 /// The largest backlog of a route, in bytes. Further messages stay at the broker.
@@ -41,22 +41,22 @@ const BLOCK_ALONE: Duration = Duration::from_secs(1);
 const BLOCK_SHARED: Duration = Duration::from_millis(250);
 
 /// A message from the broker.
-pub(crate) struct Incoming<'a> {
+pub(crate) struct IncomingPublish<'a> {
     pub(crate) publish: &'a Publish,
     /// `None` at QoS 0.
     pub(crate) tag: Option<AckTag>,
     /// The size of the payload, if it was too large to be read.
     pub(crate) skipped_bytes: Option<usize>,
-    /// The loop marks of our own message, which MQTT 3.1.1 could not carry.
+    /// The loop markers of our own message, which MQTT 3.1.1 could not carry.
     pub(crate) via: Option<Via>,
     /// Whether an MQTT 3.1.1 broker sent this retained message only because we subscribed again.
     pub(crate) is_resent_retained: bool,
     pub(crate) now: Instant,
 }
 
-/// What the routes did with a message.
+/// The immediate result of routing a message.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Routed {
+pub(crate) struct RoutingResult {
     /// The number of routes that will report a result for the tag.
     pub(crate) pending: u32,
     /// The result of the other routes.
@@ -65,7 +65,7 @@ pub(crate) struct Routed {
     pub(crate) dropped: bool,
 }
 
-impl From<Disposition> for Routed {
+impl From<Disposition> for RoutingResult {
     fn from(disposition: Disposition) -> Self {
         Self {
             pending: 0,
@@ -82,14 +82,14 @@ impl From<Disposition> for Routed {
 ///    ^------------- backlog is empty ----'-----------'
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Flow {
+enum Qos0Flow {
     Flowing,
     Blocking { until: Instant },
     Lagging,
 }
 
 /// One route that reads the broker.
-pub(super) struct Source {
+pub(super) struct BrokerRouteSource {
     config: BrokerSource,
     handle: SourceHandle,
     /// Whether this connection subscribes for the route. If another connection to the broker does,
@@ -100,7 +100,7 @@ pub(super) struct Source {
     filters: SourceFilters,
     topics: TopicCache,
     headers: HeaderCache,
-    flow: Flow,
+    flow: Qos0Flow,
     /// Whether a message was left at the broker. So are all later ones, to keep their order.
     overflowed: bool,
     is_active: bool,
@@ -109,7 +109,7 @@ pub(super) struct Source {
     next_request: AckTag,
 }
 
-impl Source {
+impl BrokerRouteSource {
     pub(super) fn new(config: BrokerSource, handle: SourceHandle, subscribes: bool) -> Self {
         Self {
             filters: SourceFilters::new(&config.filters),
@@ -119,7 +119,7 @@ impl Source {
             holds_acks: false,
             topics: TopicCache::default(),
             headers: HeaderCache::default(),
-            flow: Flow::Flowing,
+            flow: Qos0Flow::Flowing,
             overflowed: false,
             is_active: false,
             state: None,
@@ -143,16 +143,17 @@ impl Source {
         self.handle.backlog() == 0 && self.handle.outstanding() == 0
     }
 
-    fn offer(
+    fn dispatch(
         &mut self,
-        incoming: &Incoming<'_>,
-        shared: &Shared,
+        incoming: &IncomingPublish<'_>,
+        shared: &SourceShared,
         is_orphan: bool,
-        routed: &mut Routed,
+        routed: &mut RoutingResult,
     ) {
         let (publish, route) = (incoming.publish, &self.config.route);
         routed.disposition = routed.disposition.max(Disposition::Accepted);
-        // In a two-way bridge, the retained message may be a stale copy from the other side.
+        // In a two-way bridge, the retained message may be a stale copy from the opposite
+        // direction.
         if (publish.retain && route.retain == RetainPolicy::NeverForward)
             || (incoming.is_resent_retained && self.config.is_two_way)
         {
@@ -170,14 +171,14 @@ impl Source {
                 return;
             }
             routed.pending += 1;
-        } else if self.flow == Flow::Lagging && self.backlog_reaches(DROP_AT) {
+        } else if self.flow == Qos0Flow::Lagging && self.backlog_reaches(DROP_AT) {
             routed.dropped = true;
             return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
         }
         self.push(tag, incoming, shared, is_orphan);
-        if tag.is_none() && self.flow == Flow::Flowing && self.backlog_reaches(BLOCK_AT) {
+        if tag.is_none() && self.flow == Qos0Flow::Flowing && self.backlog_reaches(BLOCK_AT) {
             let until = incoming.now + shared.max_block;
-            self.flow = Flow::Blocking { until };
+            self.flow = Qos0Flow::Blocking { until };
         }
     }
 
@@ -186,7 +187,7 @@ impl Source {
     }
 
     /// Starts a request. The broker is acknowledged at once, because the reply reports the result.
-    fn request(&mut self, incoming: &Incoming<'_>, shared: &Shared) -> Disposition {
+    fn request(&mut self, incoming: &IncomingPublish<'_>, shared: &SourceShared) -> Disposition {
         let publish = incoming.publish;
         let Some(requester) = Requester::new(publish) else {
             let mut properties = publish.properties.message.user_properties.iter();
@@ -211,21 +212,21 @@ impl Source {
     fn push(
         &mut self,
         tag: Option<AckTag>,
-        incoming: &Incoming<'_>,
-        shared: &Shared,
+        incoming: &IncomingPublish<'_>,
+        shared: &SourceShared,
         is_orphan: bool,
     ) {
         let (publish, route) = (incoming.publish, &self.config.route);
         let topic = self.topics.get(&publish.topic);
         let mut envelope = Envelope::new(topic, publish.payload.clone(), incoming.now);
-        let crossing = Crossing {
+        let mapped = MappedProperties {
             message: &publish.properties.message,
             qos: publish.qos,
-            rpc: route.is_request,
+            is_request: route.is_request,
             retained: publish.retain && route.retain == RetainPolicy::AsPublished,
-            labels: &[],
+            client_headers: &[],
         };
-        let filled = self.headers.fill(crossing, &mut envelope);
+        let filled = self.headers.fill(mapped, &mut envelope);
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || self.config.qos == 0;
         envelope.redeliverable = tag.is_some() && !route.is_request;
         envelope.session = Some(Arc::clone(&shared.session));
@@ -241,10 +242,13 @@ impl Source {
             let cause = DropCause::TooLarge;
             self.handle.reject(tag, envelope, cause, reason);
         } else if let Err(error) = filled {
-            let cause = DropCause::MetaTooLarge;
+            let cause = DropCause::HeadersTooLarge;
             self.handle.reject(tag, envelope, cause, error.to_string());
         } else if is_orphan {
-            let reason = format!("topic {:?} {REMOVED_FILTER}", Claim(publish.topic.as_str()));
+            let reason = format!(
+                "topic {:?} {REMOVED_FILTER}",
+                Untrusted(publish.topic.as_str())
+            );
             self.handle
                 .reject(tag, envelope, DropCause::BadName, reason);
         } else {
@@ -257,7 +261,7 @@ impl Source {
         &mut self,
         cx: &mut Context<'_>,
         acks: &mut Vec<Ack>,
-        requests: &mut Requests,
+        requests: &mut BrokerRequests,
         settle: &mut impl FnMut(AckTag, Disposition),
     ) -> bool {
         let changed = self.handle.poll_acks(cx, acks).is_ready();
@@ -279,24 +283,24 @@ impl Source {
     }
 }
 
-/// What all sources of a connection use.
-struct Shared {
+/// State shared by all sources of a connection.
+struct SourceShared {
     session: Arc<SessionRef>,
     max_block: Duration,
-    /// Replies that wait for room in the send window. They count as open requests.
+    /// Replies that wait for capacity in the send window. They count as open requests.
     unsent_replies: usize,
 }
 
 /// The routes that read one connection.
-pub(crate) struct Sources {
+pub(crate) struct BrokerSources {
     /// The routes that subscribe on this connection come first.
-    sources: Vec<Source>,
+    sources: Vec<BrokerRouteSource>,
     by_subscription: FxHashMap<SubscriptionId, Vec<usize>>,
     /// The sources that have a backlog or expect results.
     active: Vec<usize>,
     /// Sources of an earlier configuration, until their messages have finished.
-    retired: Vec<Source>,
-    shared: Shared,
+    retired: Vec<BrokerRouteSource>,
+    shared: SourceShared,
     /// Whether more than one route needs the broker to keep sending.
     is_contended: bool,
     blocked_until: Option<Instant>,
@@ -305,10 +309,10 @@ pub(crate) struct Sources {
     matches: Vec<usize>,
 }
 
-impl Sources {
+impl BrokerSources {
     /// `replies` is the subscription for replies to our own requests, if any.
     pub(super) fn new(
-        mut sources: Vec<Source>,
+        mut sources: Vec<BrokerRouteSource>,
         broker: &Broker,
         replies: Option<&TopicFilter>,
         has_sinks: bool,
@@ -333,7 +337,7 @@ impl Sources {
             adapter: "mqtt",
             listener: (*broker.name).into(),
             principal: None,
-            foreign: (&*broker.name).into(),
+            client_id: (&*broker.name).into(),
             address: broker.urls.first().map(ToString::to_string),
         });
         let max_block = match is_contended || has_sinks {
@@ -345,7 +349,7 @@ impl Sources {
             by_subscription,
             active: Vec::new(),
             retired: Vec::new(),
-            shared: Shared {
+            shared: SourceShared {
                 session,
                 max_block,
                 unsent_replies: 0,
@@ -359,7 +363,7 @@ impl Sources {
     }
 
     /// Switches to another configuration. An `unchanged` route keeps its handle and backlog.
-    pub(super) fn renew(&mut self, next: Self, unchanged: &[RouteId]) {
+    pub(super) fn reload(&mut self, next: Self, unchanged: &[RouteId]) {
         let previous = std::mem::replace(self, next);
         self.retired = previous.retired;
         for old in previous.sources {
@@ -378,14 +382,14 @@ impl Sources {
     }
 
     /// Prepares for a new connection.
-    pub(super) fn opened(&mut self, session_present: bool) {
+    pub(super) fn on_connected(&mut self, session_present: bool) {
         for source in &mut self.sources {
             source.overflowed = false;
             let parks = source.holds_acks && (self.is_contended || !source.subscribes);
             source.handle.set_parking(parks);
             source.filters.reset(match session_present {
-                true => Standing::Granted,
-                false => Standing::Asked,
+                true => SubscriptionStatus::Granted,
+                false => SubscriptionStatus::Pending,
             });
             source.set_state(source.filters.state());
         }
@@ -399,7 +403,7 @@ impl Sources {
         }
     }
 
-    /// Sets each filter's generation, and the removed subscriptions that it existed beside.
+    /// Sets each filter's generation, and the removed subscriptions that it coexisted with.
     pub(crate) fn set_history<'a>(
         &mut self,
         history: impl Fn(&TopicFilter) -> (Option<u32>, &'a [u32]),
@@ -416,14 +420,19 @@ impl Sources {
     }
 
     /// Reports the result of a subscription. `index` counts the filters of all routes, in order.
-    /// Returns false if it is no route's.
-    pub(super) fn subscribed(&mut self, mut index: usize, standing: Standing, is_v5: bool) -> bool {
+    /// Returns false if it belongs to no route.
+    pub(super) fn subscribed(
+        &mut self,
+        mut index: usize,
+        status: SubscriptionStatus,
+        is_v5: bool,
+    ) -> bool {
         for source in self.sources.iter_mut().filter(|source| source.subscribes) {
             let Some(filter) = source.config.filters.get(index) else {
                 index -= source.config.filters.len();
                 continue;
             };
-            source.filters.set_standing(filter, standing);
+            source.filters.set_status(filter, status);
             source.set_state(match source.filters.state() {
                 ConnectionState::Connected if source.config.route.is_request && !is_v5 => {
                     ConnectionState::Failed(NEEDS_MQTT_5.into())
@@ -465,7 +474,7 @@ impl Sources {
                 continue;
             };
             for &index in routes {
-                match filters(index).takes(*id, publish) {
+                match filters(index).accepts_copy(*id, publish) {
                     Some(true) => self.matches.push(index),
                     Some(false) => is_duplicate = true,
                     None => {}
@@ -490,39 +499,43 @@ impl Sources {
     ///
     /// A route that reads the same topic does not make this unnecessary: it has another
     /// destination, and may have subscribed only after the message was queued.
-    fn keeper(&self) -> Option<usize> {
+    fn orphan_route(&self) -> Option<usize> {
         let sources = self.sources.iter().enumerate();
-        let keepers = sources.filter(|(_, source)| {
+        let candidates = sources.filter(|(_, source)| {
             let route = &source.config.route;
             source.holds_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
         });
-        let newest = keepers.min_by_key(|(_, source)| source.filters.fewest_outlived());
+        let newest = candidates.min_by_key(|(_, source)| source.filters.fewest_outlived());
         newest.map(|(index, _)| index)
     }
 
     /// Adds a message to the backlog of every route that reads it.
-    pub(super) fn offer(&mut self, incoming: &Incoming<'_>, unsent_replies: usize) -> Routed {
+    pub(super) fn dispatch(
+        &mut self,
+        incoming: &IncomingPublish<'_>,
+        unsent_replies: usize,
+    ) -> RoutingResult {
         let is_duplicate = self.find_routes(incoming.publish);
         if is_duplicate && self.matches.is_empty() {
             return Disposition::Accepted.into();
         }
         self.shared.unsent_replies = unsent_replies;
-        let mut routed = Routed::from(Disposition::Unmatched);
+        let mut routed = RoutingResult::from(Disposition::Unmatched);
         let is_orphan = self.matches.is_empty() && incoming.tag.is_some();
         if is_orphan && self.is_unused() {
             // No route needs the broker's window, so the backlog can wait there for one.
             return Disposition::Requeue.into();
         }
         if is_orphan {
-            self.matches.extend(self.keeper());
+            self.matches.extend(self.orphan_route());
         }
         for &index in &self.matches {
             let source = &mut self.sources[index];
-            source.offer(incoming, &self.shared, is_orphan, &mut routed);
+            source.dispatch(incoming, &self.shared, is_orphan, &mut routed);
             if !std::mem::replace(&mut source.is_active, true) {
                 self.active.push(index);
             }
-            if let Flow::Blocking { until } = source.flow {
+            if let Qos0Flow::Blocking { until } = source.flow {
                 self.blocked_until.get_or_insert(until);
             }
             self.is_full |= source.holds_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
@@ -530,13 +543,13 @@ impl Sources {
         routed
     }
 
-    /// Hands the backlogs to the routes and reports their results to `settle`. Returns whether
+    /// Passes the backlogs to the routes and reports their results to `settle`. Returns whether
     /// anything changed.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         now: Instant,
-        requests: &mut Requests,
+        requests: &mut BrokerRequests,
         mut settle: impl FnMut(AckTag, Disposition),
     ) -> bool {
         let mut changed = false;
@@ -549,10 +562,10 @@ impl Sources {
             let source = &mut self.sources[index];
             changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
             match source.flow {
-                _ if source.handle.backlog() == 0 => source.flow = Flow::Flowing,
-                Flow::Blocking { until } if until <= now => source.flow = Flow::Lagging,
-                Flow::Blocking { until } => self.blocked_until = Some(until),
-                Flow::Flowing | Flow::Lagging => {}
+                _ if source.handle.backlog() == 0 => source.flow = Qos0Flow::Flowing,
+                Qos0Flow::Blocking { until } if until <= now => source.flow = Qos0Flow::Lagging,
+                Qos0Flow::Blocking { until } => self.blocked_until = Some(until),
+                Qos0Flow::Flowing | Qos0Flow::Lagging => {}
             }
             self.is_full |= source.holds_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
             source.is_active = !source.is_idle();
@@ -566,12 +579,12 @@ impl Sources {
         self.blocked_until
     }
 
-    /// Returns whether the only route that reads the connection has no room for another message.
+    /// Returns whether the only route that reads the connection is full.
     pub(crate) const fn is_full(&self) -> bool {
         self.is_full && !self.is_contended
     }
 
-    /// Returns whether the routes have room for the messages that were left at the broker.
+    /// Returns whether the routes have capacity for the messages that were left at the broker.
     pub(crate) fn can_take_redeliveries(&self) -> bool {
         let mut sources = self.sources.iter();
         !self.is_unused() && !sources.any(|source| source.overflowed && source.handle.backlog() > 0)
@@ -597,7 +610,7 @@ impl Sources {
         names.join(", ")
     }
 
-    /// Shows on the other routes why the broker sends them nothing, or clears that.
+    /// Reports to the other routes why the broker sends them nothing, or clears that state.
     pub(crate) fn set_starved(&self, reason: Option<&Reason>) {
         for source in &self.sources {
             if source.state != Some(ConnectionState::Connected) {

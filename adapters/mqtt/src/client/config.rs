@@ -50,11 +50,12 @@ pub struct Broker {
     pub urls: Vec<BrokerUrl>,
     /// The delays between attempts to connect.
     pub reconnect: Reconnect,
-    /// The most unacknowledged messages to the broker, unless it allows fewer.
+    /// Maximum number of unacknowledged messages sent to the broker. The broker's Receive Maximum
+    /// applies if it is lower.
     pub max_inflight: u16,
-    /// The keys that all brokers have.
+    /// Settings common to brokers of all protocols.
     pub common: BrokerConfig,
-    /// The keys of MQTT brokers.
+    /// MQTT-specific settings.
     pub options: BrokerOptions,
 }
 
@@ -86,7 +87,7 @@ pub struct BrokerSource {
     pub filters: Vec<TopicFilter>,
     /// The QoS of the subscriptions.
     pub qos: u8,
-    /// The most requests of the broker's clients that wait for a reply.
+    /// Maximum number of requests from the broker's clients that may await a reply.
     pub max_pending_replies: usize,
     /// Whether another route forwards messages from this route's destination to the broker.
     pub is_two_way: bool,

@@ -9,45 +9,46 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, warn};
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::{ComponentContext, DeliveryClass, Scope};
+use weida_bridge::{ComponentContext, DeliveryClass, TaskScope};
 use weida_net::ServerPool;
 
 use super::config::{Broker, BrokerSink, BrokerSource, ClientConfig};
 use super::dial::{Dial, Tcp};
-use super::link::{History, Link};
-use super::memory::Memory;
+use super::link::{BrokerLink, ConnectionHistory};
 use super::metrics::BrokerMetrics;
 use super::reload::Updates;
-use crate::bridge::{Assignment, BrokerEnds};
+use super::session::ClientSession;
+use crate::bridge::{BrokerEndpoints, RouteAssignment};
 use crate::codec::ClientId;
 use crate::error::RunError;
-use crate::store::{Bodies, Lease, StoredBroker, Writer, lease_broker};
+use crate::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
 
-/// How long the last writes may take after all connections have ended.
-const LAST_WRITE: Duration = Duration::from_secs(2);
-/// The time beyond the drain timeout in which the connections send their DISCONNECT.
+/// Timeout for the final store write after all connections have ended.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Extra time after the drain timeout for the connections to send DISCONNECT.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The handle to the connections of one broker.
 pub struct MqttClient {
-    /// One for each connection.
+    /// Pending configuration updates, one queue per connection.
     pub(super) updates: Vec<Arc<Updates>>,
     /// The configured client ID.
     pub(super) client_id: Option<String>,
-    /// Whether the first connection has a persistent session or can start one.
-    pub(super) may_keep: bool,
+    /// Whether every connection has a persistent session or can start one.
+    pub(super) supports_persistence: bool,
     pub(super) metrics: Arc<BrokerMetrics>,
 }
 
-/// The work of an [`MqttClient`]. Nothing connects until it runs.
+/// Task that runs the connections of an [`MqttClient`]. Nothing connects until it runs.
 pub struct ClientTask {
-    links: Vec<Link<Tcp>>,
-    store: Option<(Arc<Writer>, Lease)>,
+    links: Vec<BrokerLink<Tcp>>,
+    store: Option<(Arc<StoreWriter>, StoreLease)>,
     drain: Duration,
 }
 
 impl MqttClient {
-    /// Takes the route ends from `cx`, and restores the broker's sessions from the store.
+    /// Creates a client with the route endpoints from `cx`, and restores the broker's sessions from
+    /// the store.
     ///
     /// # Errors
     ///
@@ -71,7 +72,7 @@ impl MqttClient {
         cx: &ComponentContext,
         stored: Option<&mut StoredBroker>,
         dial: impl Fn() -> D,
-    ) -> Result<(Self, Vec<Link<D>>), ComponentError> {
+    ) -> Result<(Self, Vec<BrokerLink<D>>), ComponentError> {
         let broker = &config.broker;
         let metrics = Arc::new(BrokerMetrics::new(cx, &broker.name));
         let client_ids = client_ids(broker, cx, stored.as_deref())?;
@@ -85,29 +86,30 @@ impl MqttClient {
                 .is_some_and(|stored| stored.client_ids().any(|id| id == client_id.as_str()));
             let may_have_backlog =
                 routes.sources.is_empty() || needs_session(&routes.other_sources, &[]);
-            let keeps =
+            let has_persistent_routes =
                 needs_session(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
             let is_unused = routes.sources.is_empty() && routes.sinks.is_empty();
             let mut broker = broker.clone();
             // With several connections, one could overwrite the availability of the others.
             broker.options.mqtt.availability.take_if(|_| number > 0);
-            let (ends, subscriptions) = BrokerEnds::new(cx, &broker, &metrics, number, routes)?;
-            links.push(Link {
+            let (endpoints, subscriptions) =
+                BrokerEndpoints::new(cx, &broker, &metrics, number, routes)?;
+            links.push(BrokerLink {
                 dial: dial(),
                 pool: ServerPool::new(broker.urls.clone(), broker.reconnect),
                 client_id: client_id.clone(),
-                keeps,
+                has_persistent_routes,
                 is_unused,
                 spare_rows: None,
                 max_message_bytes: config.max_message_bytes(),
                 drain: config.drain_timeout,
-                history: History::default(),
+                history: ConnectionHistory::default(),
                 updates: Arc::default(),
-                memory: Memory::new(
+                session: ClientSession::new(
                     Arc::new(broker),
                     Arc::clone(&metrics),
                     Arc::new(subscriptions),
-                    ends,
+                    endpoints,
                 ),
             });
         }
@@ -117,7 +119,9 @@ impl MqttClient {
         let client = Self {
             updates: links.iter().map(|link| Arc::clone(&link.updates)).collect(),
             client_id: broker.options.mqtt.client_id.clone(),
-            may_keep: links.iter().all(|link| link.keeps || link.is_unused),
+            supports_persistence: links
+                .iter()
+                .all(|link| link.has_persistent_routes || link.is_unused),
             metrics,
         };
         Ok((client, links))
@@ -135,7 +139,7 @@ impl ClientTask {
     ///
     /// # Errors
     ///
-    /// Fails if the store fails for good or a task panics.
+    /// Fails if the store fails permanently or a task panics.
     ///
     /// # Cancel safety
     ///
@@ -146,15 +150,19 @@ impl ClientTask {
             store,
             drain,
         } = self;
-        let written = CancellationToken::new();
-        let mut writing = JoinSet::new();
+        let stop_writer = CancellationToken::new();
+        let mut writer_task = JoinSet::new();
         if let Some((writer, lease)) = store {
-            let written = written.clone();
-            writing.spawn(async move { lease.write(&writer, Bodies::default(), written).await });
+            let stop_writer = stop_writer.clone();
+            writer_task.spawn(async move {
+                lease
+                    .write(&writer, BodyRefCounts::default(), stop_writer)
+                    .await
+            });
         }
-        let mut scope = Scope::new(&shutdown, drain + CLOSE_TIMEOUT);
+        let mut scope = TaskScope::new(&shutdown, drain + CLOSE_TIMEOUT);
         for (number, link) in links.into_iter().enumerate() {
-            let span = error_span!("broker", broker = %link.memory.broker.name, link = number);
+            let span = error_span!("broker", broker = %link.session.broker.name, link = number);
             let shutdown = scope.token().clone();
             scope.spawn(link.run(shutdown).instrument(span));
         }
@@ -163,9 +171,9 @@ impl ClientTask {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => {}
-                Some(ended) = scope.join_next() => panicked |= ended.is_err(),
-                Some(ended) = writing.join_next(), if !writing.is_empty() => {
-                    match ended {
+                Some(result) = scope.join_next() => panicked |= result.is_err(),
+                Some(result) = writer_task.join_next(), if !writer_task.is_empty() => {
+                    match result {
                         Ok(Err(error)) => store_error = Some(error),
                         Ok(Ok(())) | Err(_) => panicked = true,
                     }
@@ -174,8 +182,11 @@ impl ClientTask {
             }
         }
         panicked |= scope.finish().await.panicked > 0;
-        written.cancel();
-        if timeout(LAST_WRITE, writing.join_next()).await.is_err() {
+        stop_writer.cancel();
+        if timeout(FINAL_WRITE_TIMEOUT, writer_task.join_next())
+            .await
+            .is_err()
+        {
             warn!("timed out writing broker session state to the store at shutdown");
         }
         match (store_error, panicked) {
@@ -206,29 +217,32 @@ pub(super) fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> b
 
 /// Gives each link its stored session. The first one also adopts the unsent messages of sessions
 /// whose client IDs are no longer in use.
-fn restore<D: Dial>(links: &mut [Link<D>], stored: &mut StoredBroker) {
-    for link in links.iter_mut().filter(|link| link.keeps || link.is_unused) {
-        let (broker, client_id) = (&link.memory.broker.name, link.client_id.as_str());
+fn restore<D: Dial>(links: &mut [BrokerLink<D>], stored: &mut StoredBroker) {
+    for link in links
+        .iter_mut()
+        .filter(|link| link.has_persistent_routes || link.is_unused)
+    {
+        let (broker, client_id) = (&link.session.broker.name, link.client_id.as_str());
         let (rows, session) = stored.session(broker, client_id);
-        if link.keeps {
-            rows.lives(broker, client_id);
-            link.memory.restore(rows, session);
+        if link.has_persistent_routes {
+            rows.save_session(broker, client_id);
+            link.session.restore(rows, session);
         } else {
             link.spare_rows = Some(rows);
         }
     }
-    let Some(link) = links.iter_mut().find(|link| link.keeps) else {
+    let Some(link) = links.iter_mut().find(|link| link.has_persistent_routes) else {
         return;
     };
-    for former in stored.sessions.drain(..) {
-        if !former.filters.is_empty() {
-            let (broker, client_id) = (&*link.memory.broker.name, &*former.row.client_id);
+    for old_session in stored.sessions.drain(..) {
+        if !old_session.filters.is_empty() {
+            let (broker, client_id) = (&*link.session.broker.name, &*old_session.row.client_id);
             warn!(
                 broker,
                 client_id, "client ID changed, messages queued for the old one stay at the broker"
             );
         }
-        link.memory.adopt(former);
+        link.session.adopt(old_session);
     }
 }
 
@@ -257,25 +271,25 @@ fn client_ids(
 }
 
 /// Returns the routes of one connection. A route stays with the session that has one of its
-/// filters, and with the backlog there. Other routes are distributed in turn.
+/// filters, and with the backlog there. Other routes are distributed round-robin.
 fn assign(
     config: &ClientConfig,
     client_ids: &[ClientId],
     number: usize,
     stored: Option<&StoredBroker>,
-) -> Assignment {
+) -> RouteAssignment {
     let connections = client_ids.len();
-    let mut assignment = Assignment::default();
+    let mut assignment = RouteAssignment::default();
     for (index, source) in config.sources.iter().enumerate() {
         let has_filter = |number: &usize| {
             let (client_id, mut filters) = (client_ids[*number].as_str(), source.filters.iter());
             stored.is_some_and(|stored| filters.any(|filter| stored.has_filter(client_id, filter)))
         };
-        let in_turn = index % connections;
+        let round_robin = index % connections;
         let owner = (0..connections)
-            .map(|offset| (in_turn + offset) % connections)
+            .map(|offset| (round_robin + offset) % connections)
             .find(has_filter);
-        match owner.unwrap_or(in_turn) == number {
+        match owner.unwrap_or(round_robin) == number {
             true => assignment.sources.push(source.clone()),
             false => assignment.other_sources.push(source.clone()),
         }

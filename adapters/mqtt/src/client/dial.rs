@@ -9,7 +9,7 @@ use super::config::Broker;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A way to reach a broker. Tests use streams in memory.
+/// Transport for broker connections. Tests use in-memory streams.
 pub(super) trait Dial: Send + Sync + 'static {
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
@@ -20,7 +20,7 @@ pub(super) trait Dial: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Stream, Disconnect>> + Send;
 }
 
-/// TCP, with TLS if the URL asks for it.
+/// TCP transport, with TLS for `mqtts` URLs.
 #[derive(Debug)]
 pub(super) struct Tcp;
 

@@ -1,10 +1,10 @@
-//! One connection to a broker, one task: reads, routes, acknowledges and writes in one place, as the listener's driver does.
+//! Event loop of one connection to a broker. A single task reads, routes, acknowledges and writes.
 //!
-//! What outlives the connection is borrowed from [`Memory`].
+//! State that outlives the connection is borrowed from [`ClientSession`].
 
 mod inbound;
 mod outbound;
-mod time;
+mod timers;
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -17,147 +17,153 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::{info, warn};
 
-use super::end::End;
-use super::memory::Memory;
-use super::plan::{Options, Plan, Standing};
+use super::close_reason::CloseReason;
+use super::session::ClientSession;
+use super::subscriptions::{BrokerSubscriber, SubscriberOptions, SubscriptionStatus};
 use crate::codec::{Packet, PacketType, ReasonCode, Suback};
 use crate::config::QosCap;
 use crate::io::{ReadBuffer, WriteBuffer};
-use crate::session::{Token, Waiter};
-use crate::state::{ClientConnection, Granted, ServerEvent};
+use crate::session::{CommitWaiter, JournalToken};
+use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
 use weida_bridge::status::ConnectionStatus;
-use weida_net::{DisconnectKind, Link};
+use weida_net::{DisconnectKind, OpenConnection};
 
-/// Bytes encoded ahead of the socket.
+/// Maximum number of bytes to encode before writing to the socket.
 const BATCH_BYTES: usize = 64 << 10;
-/// Unsent control packets beyond which nothing more is read.
-const CONTROL_BYTES: usize = 64 << 10;
-/// Passes before other tasks get their turn.
-const ROUNDS: usize = 8;
+/// Reading pauses while more than this many bytes of control packets are unsent.
+const MAX_CONTROL_BYTES: usize = 64 << 10;
+/// Number of loop iterations before the task yields.
+const ROUNDS_PER_POLL: usize = 8;
 
-/// A connection on which CONNACK came.
-pub(super) struct Opened<S> {
+/// A connection that the broker has accepted with CONNACK.
+pub(super) struct AcceptedConnection<S> {
     pub(super) stream: S,
-    /// May hold what came behind CONNACK.
+    /// May hold bytes that followed CONNACK.
     pub(super) read: ReadBuffer,
     pub(super) connection: ClientConnection,
-    pub(super) granted: Granted,
+    pub(super) granted: NegotiatedParams,
 }
 
-/// An open connection.
-pub(super) struct Driver<'a, S> {
-    memory: &'a mut Memory,
+/// Driver of an established broker connection.
+pub(super) struct BrokerDriver<'a, S> {
+    session: &'a mut ClientSession,
     status: &'a ConnectionStatus,
     stream: S,
     read: ReadBuffer,
     write: WriteBuffer,
     connection: ClientConnection,
-    granted: Granted,
-    plan: Plan,
-    /// Acknowledgements in their order, from the first one on that waits for the store.
-    unsaid: VecDeque<(Packet, Token)>,
-    /// Waits for the store.
-    waiter: Waiter,
+    granted: NegotiatedParams,
+    subscriber: BrokerSubscriber,
+    /// Acknowledgements in sending order. The first one is waiting for a store commit.
+    deferred_acks: VecDeque<(Packet, JournalToken)>,
+    /// Wakes the task when a store commit completes.
+    waiter: CommitWaiter,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     stopping: bool,
     timer: Pin<Box<Sleep>>,
     now: Instant,
-    /// The read buffer may hold a whole packet.
-    undecoded: bool,
-    /// This pass found the socket empty: everything that the broker said is heard.
-    heard_out: bool,
-    /// Since when requests wait for their answer, or for the next one.
+    /// Whether the read buffer may hold a complete packet.
+    has_buffered_input: bool,
+    /// Whether the last read found the socket empty, so that no packet from the broker is unread.
+    is_input_drained: bool,
+    /// Start of the wait for the next SUBACK or UNSUBACK.
     requested_at: Option<Instant>,
-    /// The last sign that work goes on, or the moment the oldest of it began.
-    moved_at: Instant,
-    /// Whether the routes have been told that the broker does not acknowledge.
+    /// Time of the broker's last acknowledgement, or of the oldest publish in flight if that is
+    /// later.
+    last_progress_at: Instant,
+    /// Whether the routes have been notified that the broker has stopped acknowledging.
     is_broker_slow: bool,
     /// When we last acknowledged a message, or the oldest unacknowledged one arrived.
     acked_at: Instant,
-    /// Whether it has been reported that the routes hold up the broker.
+    /// Whether backpressure from the routes has been reported.
     is_backpressured: bool,
     /// When a message was first left for the broker to redeliver.
     requeued_at: Option<Instant>,
     /// The deadline and reason of a planned disconnect.
-    closing: Option<(Instant, End)>,
+    closing: Option<(Instant, CloseReason)>,
     /// The number of messages that matched no route.
     unmatched: u64,
-    /// When messages go again that the broker refused for now.
-    try_again_at: Option<Instant>,
-    /// Something was settled on this connection.
-    progress: bool,
-    /// Every filter was answered once, and somebody was told.
+    /// When to retry the messages that the broker rejected temporarily.
+    retry_at: Option<Instant>,
+    /// Whether any message has been acknowledged on this connection.
+    made_progress: bool,
+    /// Whether the results of the initial subscriptions have been reported to the routes.
     subscribed: bool,
 }
 
-impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
-    pub(super) fn new(memory: &'a mut Memory, opened: Opened<S>, link: Link<'a>) -> Self {
-        let Opened {
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
+    pub(super) fn new(
+        session: &'a mut ClientSession,
+        accepted: AcceptedConnection<S>,
+        link: OpenConnection<'a>,
+    ) -> Self {
+        let AcceptedConnection {
             stream,
             read,
             connection,
             granted,
-        } = opened;
+        } = accepted;
         let now = Instant::now();
-        let broker = Arc::clone(&memory.broker);
-        let options = Options {
+        let broker = Arc::clone(&session.broker);
+        let options = SubscriberOptions {
             no_local: broker.options.mqtt.no_local,
             retain_as_published: broker.options.mqtt.retain_as_published,
             retain_sync: broker.options.mqtt.retain_sync,
             lower_qos: broker.options.mqtt.qos_cap == QosCap::Lower,
         };
-        let mut plan = Plan::new(Arc::clone(&memory.subscriptions), options, granted);
-        memory.connect(&granted, now);
-        plan.open(&memory.filters.removed());
+        let mut subscriber =
+            BrokerSubscriber::new(Arc::clone(&session.subscriptions), options, granted);
+        session.connect(&granted, now);
+        subscriber.subscribe_all(&session.filters.removed());
         // No Local matters only to a connection that also publishes.
         let can_replace = granted.shared && granted.subscription_ids;
-        if can_replace && !broker.options.mqtt.no_local && !memory.ends.sinks.is_empty() {
-            plan.replace(memory.filters.replace_no_local());
+        if can_replace && !broker.options.mqtt.no_local && !session.endpoints.sinks.is_empty() {
+            subscriber.replace(session.filters.replace_no_local());
         }
-        memory.try_again();
-        memory.ends.opened(&granted);
-        let waiter = Waiter::new(memory.record.keeper().journal());
-        let mut this = Self {
-            memory,
+        session.retry_rejected();
+        session.endpoints.on_connected(&granted);
+        let waiter = CommitWaiter::new(session.record.keeper().journal());
+        let mut driver = Self {
+            session,
             status: link.status,
             stream,
-            undecoded: !read.bytes.is_empty(),
+            has_buffered_input: !read.bytes.is_empty(),
             read,
             write: WriteBuffer::default(),
             connection,
             granted,
-            plan,
-            unsaid: VecDeque::new(),
+            subscriber,
+            deferred_acks: VecDeque::new(),
             waiter,
             stop: Box::pin(link.shutdown.clone().cancelled_owned()),
             stopping: false,
             timer: Box::pin(sleep_until(now)),
             now,
-            heard_out: false,
+            is_input_drained: false,
             requested_at: None,
-            moved_at: now,
+            last_progress_at: now,
             is_broker_slow: false,
             acked_at: now,
             is_backpressured: false,
             requeued_at: None,
             closing: None,
             unmatched: 0,
-            try_again_at: None,
-            progress: false,
+            retry_at: None,
+            made_progress: false,
             subscribed: false,
         };
-        // Recalled messages must be known before the broker redelivers them.
-        this.poll_routes(&mut Context::from_waker(Waker::noop()));
-        this.say_available(true);
-        this
+        // Process recalled messages before the broker redelivers them.
+        driver.poll_routes(&mut Context::from_waker(Waker::noop()));
+        driver.publish_availability(true);
+        driver
     }
 
     /// Serves the connection until it ends.
     ///
     /// # Cancel safety
     ///
-    /// Dropped, the connection is cut; what it has not finished stays in [`Memory`].
-    pub(super) async fn serve(&mut self) -> End {
+    /// Cancel safe. Unfinished exchanges remain in [`ClientSession`].
+    pub(super) async fn serve(&mut self) -> CloseReason {
         poll_fn(|cx| match self.poll_rounds(cx) {
             Err(end) => Poll::Ready(end),
             Ok(()) => Poll::Pending,
@@ -165,30 +171,34 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         .await
     }
 
-    /// Whether something was settled: the next connection may resend at once.
-    pub(super) const fn was_useful(&self) -> bool {
-        self.progress
+    /// Returns whether any message was acknowledged, in which case the reconnect backoff is reset.
+    pub(super) const fn made_progress(&self) -> bool {
+        self.made_progress
     }
 
-    /// The last words: writes what is left of them and gives the socket back to be closed.
-    pub(super) fn farewell(mut self, end: &End) -> (S, WriteBuffer) {
+    /// Encodes the final packets, and returns the stream and the unsent bytes for the caller to
+    /// flush and close.
+    pub(super) fn into_closing_parts(mut self, end: &CloseReason) -> (S, WriteBuffer) {
         // The last batch that was read may not have reached its routes.
         self.poll_routes(&mut Context::from_waker(Waker::noop()));
         if end.kind == DisconnectKind::Shutdown {
-            self.say_available(false);
+            self.publish_availability(false);
         }
-        let on_wire = self.memory.outbox.on_wire().try_into().unwrap_or(i64::MAX);
-        self.memory.metrics.status.in_flight().dec_by(on_wire);
-        if let Some(last) = end.say.and_then(|reason| self.connection.close(reason)) {
-            // It fits every broker, and one that is not there any more does not read it.
-            let _: Result<usize, _> = self.connection.write(&last, self.write.control());
+        let in_flight = self.session.outbox.on_wire().try_into().unwrap_or(i64::MAX);
+        self.session.metrics.status.in_flight().dec_by(in_flight);
+        if let Some(disconnect) = end
+            .send_code
+            .and_then(|reason| self.connection.close(reason))
+        {
+            // DISCONNECT fits any Maximum Packet Size, so encoding cannot fail.
+            let _: Result<usize, _> = self.connection.write(&disconnect, self.write.control());
         }
         (self.stream, self.write)
     }
 
-    /// Passes until nothing moves; `Ok` means that a waker is set for whatever comes next.
-    fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
-        for _ in 0..ROUNDS {
+    /// Runs the loop until it makes no progress. On `Ok`, a waker is registered for the next event.
+    fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        for _ in 0..ROUNDS_PER_POLL {
             self.now = Instant::now();
             if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
                 self.stopping = true;
@@ -197,16 +207,17 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             let read = self.poll_input(cx)?;
             let routed = self.poll_routes(cx);
             self.acknowledge()?;
-            self.say_kept(cx)?;
-            // What the clock asks for is written in this pass: nothing else may wake the next one.
-            self.check_time()?;
+            self.send_deferred_acks(cx)?;
+            // Check timers before writing, because nothing else may wake the task to send their
+            // packets.
+            self.check_timers()?;
             self.subscribe(cx)?;
-            self.fill(cx)?;
+            self.encode_outgoing(cx)?;
             let written = self.poll_output(cx)?;
             if self.stopping && self.is_done() {
-                return Err(End::planned(&weida_net::Disconnect::SHUTDOWN));
+                return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
             }
-            let is_flushed = self.memory.outbox.on_wire() == 0;
+            let is_flushed = self.session.outbox.on_wire() == 0;
             if let Some((_, end)) = self
                 .closing
                 .take_if(|(at, _)| is_flushed || *at <= self.now)
@@ -215,7 +226,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             }
             let resumed = paused && !self.is_paused();
             if !(read || routed || written || resumed) {
-                self.sleep(cx);
+                self.arm_timer(cx);
                 return Ok(());
             }
         }
@@ -223,53 +234,56 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         Ok(())
     }
 
-    /// Whether everything that was begun is finished.
+    /// Returns whether no message is in flight in either direction.
     fn is_done(&self) -> bool {
-        let Memory {
+        let ClientSession {
             outbox,
             inbox,
-            ends,
+            endpoints,
             ..
-        } = &*self.memory;
-        let said = self.unsaid.is_empty() && self.write.pending_bytes() == 0;
-        outbox.unfinished() == 0 && inbox.len() == 0 && ends.is_idle() && said
+        } = &*self.session;
+        let is_flushed = self.deferred_acks.is_empty() && self.write.pending_bytes() == 0;
+        outbox.unfinished() == 0 && inbox.len() == 0 && endpoints.is_idle() && is_flushed
     }
 
-    /// Whether the broker is not read now. Each reason ends by itself or by the broker's reads.
+    /// Returns whether reading is paused. No condition depends on further input from the broker to
+    /// clear.
     fn is_paused(&self) -> bool {
-        let most =
-            usize::from(self.memory.broker.options.mqtt.receive_maximum.as_u16()).max(64) * 16;
-        let sources = &self.memory.ends.sources;
-        // The acknowledgements of our own messages are behind the broker's messages.
-        (sources.is_full() && self.memory.outbox.on_wire() == 0)
+        let max_unacked =
+            usize::from(self.session.broker.options.mqtt.receive_maximum.as_u16()).max(64) * 16;
+        let sources = &self.session.endpoints.sources;
+        // Keep reading while our own messages are in flight: their acknowledgements are queued
+        // behind the broker's messages.
+        (sources.is_full() && self.session.outbox.on_wire() == 0)
             || sources.blocked_until().is_some()
-            || self.write.control_bytes() > CONTROL_BYTES
-            || self.memory.inbox.len() + self.unsaid.len() >= most
+            || self.write.control_bytes() > MAX_CONTROL_BYTES
+            || self.session.inbox.len() + self.deferred_acks.len() >= max_unacked
     }
 
-    /// Decodes what is there, or reads once and decodes that. True when something moved.
-    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
-        self.heard_out = false;
+    /// Decodes buffered packets, reading once first if there are none. Returns whether it made
+    /// progress.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        self.is_input_drained = false;
         if self.is_paused() {
             return Ok(false);
         }
-        if !self.undecoded {
+        if !self.has_buffered_input {
             match self.read.poll_fill(&mut self.stream, cx) {
                 Poll::Pending => {
-                    self.heard_out = true;
+                    self.is_input_drained = true;
                     return Ok(false);
                 }
-                Poll::Ready(Ok(0)) => return Err(End::LOST),
-                Poll::Ready(Err(error)) => return Err(End::LOST.because(&error)),
+                Poll::Ready(Ok(0)) => return Err(CloseReason::LOST),
+                Poll::Ready(Err(error)) => return Err(CloseReason::LOST.with_detail(&error)),
                 Poll::Ready(Ok(_)) => {}
             }
         }
-        self.undecoded = true;
+        self.has_buffered_input = true;
         while !self.is_paused() {
             let now = self.now.into_std();
             let received = self.connection.receive(&mut self.read.bytes, now);
-            let Some(event) = received.map_err(End::violation)? else {
-                self.undecoded = false;
+            let Some(event) = received.map_err(CloseReason::violation)? else {
+                self.has_buffered_input = false;
                 break;
             };
             self.on_event(event)?;
@@ -277,21 +291,21 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         Ok(true)
     }
 
-    fn on_event(&mut self, event: ServerEvent) -> Result<(), End> {
+    fn on_event(&mut self, event: ServerEvent) -> Result<(), CloseReason> {
         let packet = match &event {
             ServerEvent::Publish(_)
             | ServerEvent::TooLarge { .. }
-            | ServerEvent::Repeated { .. } => PacketType::Publish,
+            | ServerEvent::Duplicate { .. } => PacketType::Publish,
             ServerEvent::Release(_) => PacketType::PubRel,
             ServerEvent::Acknowledged(packet, _) => *packet,
             ServerEvent::Suback(_) => PacketType::Suback,
             ServerEvent::Unsuback(_) => PacketType::Unsuback,
-            ServerEvent::Alive(_) => PacketType::Pingresp,
+            ServerEvent::Pong(_) => PacketType::Pingresp,
             ServerEvent::Disconnect(_) => PacketType::Disconnect,
-            // The handshake is over; a second one is refused by the machine.
+            // The state machine rejects a second CONNACK.
             ServerEvent::Accepted(_) | ServerEvent::Refused(_) => return Ok(()),
         };
-        self.memory.metrics.packets_in(packet).add(1);
+        self.session.metrics.packets_in(packet).add(1);
         match event {
             ServerEvent::Publish(publish) => {
                 self.on_publish(publish, None);
@@ -304,142 +318,155 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
                 self.on_publish(publish, Some(payload_bytes));
                 Ok(())
             }
-            ServerEvent::Repeated { packet_id, qos } => self.on_repeated(packet_id, qos),
+            ServerEvent::Duplicate { packet_id, qos } => self.on_repeated(packet_id, qos),
             ServerEvent::Release(packet_id) => {
-                let (known, kept) = self.memory.inbox.release(packet_id);
-                let pubcomp = self.connection.complete(packet_id, known);
-                self.answer_after(kept, pubcomp)
+                let (is_known, token) = self.session.inbox.release(packet_id);
+                let pubcomp = self.connection.complete(packet_id, is_known);
+                self.send_after_commit(token, pubcomp)
             }
             ServerEvent::Acknowledged(packet, ack) => self.on_acknowledged(packet, &ack),
             ServerEvent::Suback(suback) => self.on_suback(&suback),
             ServerEvent::Unsuback(unsuback) => {
-                for filter in self.plan.on_unsuback(unsuback.packet_id) {
-                    let no_local = self.memory.broker.options.mqtt.no_local;
-                    self.memory.filters.unsubscribed(&filter, no_local);
+                for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
+                    let no_local = self.session.broker.options.mqtt.no_local;
+                    self.session.filters.unsubscribed(&filter, no_local);
                 }
-                self.requested_at = self.plan.is_waiting().then_some(self.now);
-                self.tell_standings();
+                self.requested_at = self.subscriber.is_waiting().then_some(self.now);
+                self.report_subscription_status();
                 Ok(())
             }
-            ServerEvent::Alive(after) => {
-                if let Some(after) = after {
-                    self.memory.metrics.status.set_rtt(after);
+            ServerEvent::Pong(rtt) => {
+                if let Some(rtt) = rtt {
+                    self.session.metrics.status.set_rtt(rtt);
                 }
-                let plan = &self.plan;
-                let retained = &mut self.memory.retained;
-                let gone = retained.on_answer(|id, topic| plan.is_read(id, topic));
-                self.clear_retained(gone);
+                let subscriber = &self.subscriber;
+                let retained = &mut self.session.retained;
+                let removed_topics =
+                    retained.on_pingresp(|id, topic| subscriber.is_subscribed(id, topic));
+                self.clear_retained(removed_topics);
                 Ok(())
             }
-            ServerEvent::Disconnect(disconnect) => Err(End::told(disconnect)),
+            ServerEvent::Disconnect(disconnect) => Err(CloseReason::from_disconnect(disconnect)),
             ServerEvent::Accepted(_) | ServerEvent::Refused(_) => Ok(()),
         }
     }
 
-    fn on_suback(&mut self, suback: &Suback) -> Result<(), End> {
+    fn on_suback(&mut self, suback: &Suback) -> Result<(), CloseReason> {
         for code in &suback.codes {
-            self.memory.metrics.suback(*code);
+            self.session.metrics.suback(*code);
         }
-        let fits = self.plan.on_suback(suback, self.now);
-        self.requested_at = self.plan.is_waiting().then_some(self.now);
-        fits.map_err(|misfit| {
-            warn!(%misfit, "unexpected SUBACK from broker");
-            End::new(
+        let result = self.subscriber.on_suback(suback, self.now);
+        self.requested_at = self.subscriber.is_waiting().then_some(self.now);
+        result.map_err(|error| {
+            warn!(misfit = %error, "unexpected SUBACK from broker");
+            CloseReason::new(
                 DisconnectKind::ProtocolError,
                 "the broker sent an unexpected SUBACK",
             )
-            .saying(ReasonCode::ProtocolError)
+            .with_send_code(ReasonCode::ProtocolError)
         })?;
-        self.tell_standings();
+        self.report_subscription_status();
         Ok(())
     }
 
-    /// Writes the requests whose turn has come, once it is written down what they leave at the broker.
-    fn subscribe(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
-        let kept = self.memory.filters.synced();
-        if self.is_kept(kept, cx) {
-            self.request()?;
+    /// Sends the next SUBSCRIBE and UNSUBSCRIBE packets once their filters are committed to the
+    /// store.
+    fn subscribe(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        let token = self.session.filters.commit_token();
+        if self.is_committed(token, cx) {
+            self.send_subscription_requests()?;
         }
         Ok(())
     }
 
-    fn request(&mut self) -> Result<(), End> {
-        while let Some(packet) = self.plan.next_packet() {
-            self.answer(&packet)?;
+    fn send_subscription_requests(&mut self) -> Result<(), CloseReason> {
+        while let Some(packet) = self.subscriber.next_packet() {
+            self.send_control(&packet)?;
             self.requested_at.get_or_insert(self.now);
         }
         if !self.subscribed {
-            // Without a single filter there is nothing to wait for.
-            self.tell_standings();
+            // With no filters, no SUBACK will arrive.
+            self.report_subscription_status();
         }
         Ok(())
     }
 
-    /// Once everything is answered: says how each source stands.
-    fn tell_standings(&mut self) {
-        if !self.plan.is_answered() {
+    /// Reports each source's subscription status to its route once all requests are acknowledged.
+    fn report_subscription_status(&mut self) {
+        if !self.subscriber.is_idle() {
             return;
         }
         self.subscribed = true;
-        for filter in self.plan.refused() {
-            self.memory.filters.refused(filter);
+        for filter in self.subscriber.refused() {
+            self.session.filters.refused(filter);
         }
-        self.memory.sort_filters();
-        for (source, standing) in self.plan.standings() {
-            self.memory.ends.subscribed(source, standing, &self.granted);
-            if let Standing::Refused(why) = standing {
-                info!(source, reason = why, "route cannot subscribe at the broker");
+        self.session.update_filter_history();
+        for (source, status) in self.subscriber.statuses() {
+            self.session
+                .endpoints
+                .subscribed(source, status, &self.granted);
+            if let SubscriptionStatus::Refused(reason) = status {
+                info!(
+                    source,
+                    reason = reason,
+                    "route cannot subscribe at the broker"
+                );
             }
         }
     }
 
-    fn is_kept(&mut self, token: Token, cx: &mut Context<'_>) -> bool {
+    fn is_committed(&mut self, token: JournalToken, cx: &mut Context<'_>) -> bool {
         self.waiter.poll(token, cx).is_ready()
     }
 
-    /// Answers once `token` is kept, and not before the answers that came earlier. [MQTT5 4.6]
-    fn answer_after(&mut self, token: Token, packet: Packet) -> Result<(), End> {
-        if token == Token::KEPT && self.unsaid.is_empty() {
-            return self.answer(&packet);
+    /// Sends an acknowledgement once `token` is committed, after all earlier acknowledgements.
+    /// [MQTT5 4.6]
+    fn send_after_commit(
+        &mut self,
+        token: JournalToken,
+        packet: Packet,
+    ) -> Result<(), CloseReason> {
+        if token == JournalToken::COMMITTED && self.deferred_acks.is_empty() {
+            return self.send_control(&packet);
         }
-        self.unsaid.push_back((packet, token));
+        self.deferred_acks.push_back((packet, token));
         Ok(())
     }
 
-    /// Says what waited for the store.
-    fn say_kept(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
-        while let Some(token) = self.unsaid.front().map(|(_, token)| *token)
-            && self.is_kept(token, cx)
-            && let Some((packet, _)) = self.unsaid.pop_front()
+    /// Sends the deferred acknowledgements whose store commits have completed.
+    fn send_deferred_acks(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        while let Some(token) = self.deferred_acks.front().map(|(_, token)| *token)
+            && self.is_committed(token, cx)
+            && let Some((packet, _)) = self.deferred_acks.pop_front()
         {
-            self.answer(&packet)?;
+            self.send_control(&packet)?;
         }
         Ok(())
     }
 
-    /// Writes a packet on the control lane.
-    fn answer(&mut self, packet: &Packet) -> Result<(), End> {
+    /// Queues a control packet for writing.
+    fn send_control(&mut self, packet: &Packet) -> Result<(), CloseReason> {
         let written = self.connection.write(packet, self.write.control());
         if let Err(error) = written {
             warn!(%error, "failed to write control packet");
-            return Err(End::new(
+            return Err(CloseReason::new(
                 DisconnectKind::ProtocolError,
                 "the broker's Maximum Packet Size is too small",
             ));
         }
-        let metrics = &self.memory.metrics;
+        let metrics = &self.session.metrics;
         metrics.packets_out(packet.packet_type()).add(1);
         Ok(())
     }
 
-    fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
+    fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         match self.write.poll_write(&mut self.stream, cx) {
             Poll::Ready(Ok(0)) => match Pin::new(&mut self.stream).poll_flush(cx) {
-                Poll::Ready(Err(error)) => Err(End::LOST.because(&error)),
+                Poll::Ready(Err(error)) => Err(CloseReason::LOST.with_detail(&error)),
                 Poll::Ready(Ok(())) | Poll::Pending => Ok(false),
             },
             Poll::Ready(Ok(_)) => Ok(true),
-            Poll::Ready(Err(error)) => Err(End::LOST.because(&error)),
+            Poll::Ready(Err(error)) => Err(CloseReason::LOST.with_detail(&error)),
             Poll::Pending => Ok(false),
         }
     }

@@ -1,8 +1,9 @@
-//! Restores the loop marks of our own messages when an MQTT 3.1.1 broker sends them back.
+//! Restores the loop-prevention markers (`Via`) of our own messages when an MQTT 3.1.1 broker sends
+//! them back.
 //!
-//! MQTT 3.1.1 has no properties to carry the marks, so a message is recognized by its topic and
-//! payload. The route that reads it then decides, as with MQTT 5, whether it is an echo or the
-//! next stage of a pipeline.
+//! MQTT 3.1.1 has no properties to carry the markers, so a message is recognized by its topic and
+//! payload. The route that reads it then decides, as with MQTT 5, whether it is an echo or the next
+//! stage of a pipeline.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
@@ -13,15 +14,15 @@ use weida_bridge::Via;
 
 use crate::codec::Publish;
 
-/// The most publishes that are remembered.
+/// Maximum number of tracked publishes.
 const MAX_SENT: usize = 65_536;
-/// How long a publish is remembered.
+/// How long a publish is tracked.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// Recent publishes on topics that this connection subscribes to.
 #[derive(Debug, Default)]
 pub(super) struct EchoWindow {
-    expected: HashMap<u64, Expected>,
+    expected: HashMap<u64, ExpectedEcho>,
     /// Digest and sequence number of each publish, oldest first.
     sent: VecDeque<(u64, u64, Instant)>,
     next_seq: u64,
@@ -29,21 +30,21 @@ pub(super) struct EchoWindow {
 }
 
 #[derive(Debug)]
-struct Expected {
+struct ExpectedEcho {
     copies: usize,
     last_seq: u64,
     via: Via,
 }
 
 impl EchoWindow {
-    /// Remembers a publish and its marks.
+    /// Records a publish and its markers.
     pub(super) fn sent(&mut self, publish: &Publish, via: &Via, now: Instant) {
         self.expire(now);
         let (digest, last_seq) = (self.digest(publish), self.next_seq);
         self.next_seq += 1;
         self.sent.push_back((digest, last_seq, now));
-        let copies = self.expected.get(&digest).map_or(0, |known| known.copies) + 1;
-        let expected = Expected {
+        let copies = self.expected.get(&digest).map_or(0, |entry| entry.copies) + 1;
+        let expected = ExpectedEcho {
             copies,
             last_seq,
             via: via.clone(),
@@ -51,7 +52,7 @@ impl EchoWindow {
         self.expected.insert(digest, expected);
     }
 
-    /// Returns the marks of a message that we published. Each publish matches once.
+    /// Returns the markers of a message that we published. Each publish matches once.
     pub(super) fn received(&mut self, publish: &Publish, now: Instant) -> Option<Via> {
         self.expire(now);
         if self.expected.is_empty() {
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn mqtt_n10_each_publish_matches_one_identical_message_within_the_window() {
+    async fn each_publish_matches_one_identical_message_within_the_window() {
         let (mut window, now) = (EchoWindow::default(), Instant::now());
         let ours = publish("a", "bc");
         window.sent(&ours, &Via::new(), now);

@@ -2,13 +2,13 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use super::plan::{Replacement, subscription_id};
+use super::subscriptions::{Replacement, subscription_id};
 use crate::codec::{SubscribeOptions, TopicFilter};
-use crate::session::Token;
+use crate::session::JournalToken;
 use crate::store::BrokerRows;
 use crate::store::rows::FilterRow;
 
-/// The most removed subscriptions that a filter remembers. Forgetting one can cause duplicates.
+/// Maximum length of a filter's `outlived` list. Dropping an entry can cause duplicates.
 const MAX_OUTLIVED: usize = 64;
 
 /// The filters that the broker's session may have. Without a store, they last until the next start.
@@ -17,7 +17,7 @@ pub(super) struct SessionFilters {
     filters: Vec<SessionFilter>,
     rows: Option<BrokerRows>,
     /// The store write that SUBSCRIBE and UNSUBSCRIBE wait for.
-    synced: Token,
+    commit_token: JournalToken,
     /// Whether this run has tried to turn No Local off. A broker may disconnect over the attempt.
     has_replaced: bool,
 }
@@ -46,13 +46,13 @@ impl SessionFilter {
         }
     }
 
-    fn write(&self, rows: Option<&BrokerRows>) -> Token {
+    fn write(&self, rows: Option<&BrokerRows>) -> JournalToken {
         let options = SubscribeOptions {
             no_local: self.no_local,
             ..SubscribeOptions::default()
         };
         let id = subscription_id(&self.filter);
-        rows.map_or(Token::KEPT, |rows| {
+        rows.map_or(JournalToken::COMMITTED, |rows| {
             rows.put_filter(&FilterRow {
                 outlived: self.outlived.clone(),
                 removed: self.removed,
@@ -83,8 +83,8 @@ impl SessionFilters {
         }
     }
 
-    pub(super) const fn synced(&self) -> Token {
-        self.synced
+    pub(super) const fn commit_token(&self) -> JournalToken {
+        self.commit_token
     }
 
     /// Returns the filters that routes read.
@@ -99,8 +99,8 @@ impl SessionFilters {
         removed.map(|entry| entry.filter.clone()).collect()
     }
 
-    /// Returns the identifiers of the removed subscriptions that `filter` existed beside. It has
-    /// its own copies of the messages that the broker queued for them.
+    /// Returns the identifiers of the removed subscriptions that coexisted with `filter`. The
+    /// broker queued separate copies for `filter` of the messages that matched both.
     pub(super) fn outlived(&self, filter: &TopicFilter) -> &[u32] {
         let entry = self.filters.iter().find(|entry| entry.filter == *filter);
         entry.map_or(&[], |entry| &entry.outlived)
@@ -125,40 +125,45 @@ impl SessionFilters {
             filters.find(|entry| entry.filter == *filter && entry.generation <= newest)
         {
             entry.generation = Some(newest.map_or(1, |newest| newest.saturating_add(1)));
-            self.synced = entry.write(self.rows.as_ref());
+            self.commit_token = entry.write(self.rows.as_ref());
         }
     }
 
     /// Records the filters that a new connection subscribes to.
-    pub(super) fn update(&mut self, wanted: &[&TopicFilter], no_local: bool, has_session: bool) {
+    pub(super) fn update(
+        &mut self,
+        configured: &[&TopicFilter],
+        no_local: bool,
+        has_session: bool,
+    ) {
         let rows = self.rows.as_ref();
         if !has_session {
             for entry in std::mem::take(&mut self.filters) {
                 if let Some(rows) = rows {
-                    rows.withdrawn(&entry.filter);
+                    rows.delete_filter(&entry.filter);
                 }
             }
         }
         // Removals are written first. After a crash, a filter that replaced another must not appear
-        // to have existed beside it.
+        // to have coexisted with it.
         let mut removed = Vec::new();
         for entry in &mut self.filters {
-            if !entry.removed && !wanted.contains(&&entry.filter) {
+            if !entry.removed && !configured.contains(&&entry.filter) {
                 (entry.removed, entry.outlived) = (true, Vec::new());
                 removed.push(subscription_id(&entry.filter).get());
-                self.synced = entry.write(rows);
+                self.commit_token = entry.write(rows);
             }
         }
         let newest = self.filters.iter().map(|entry| entry.generation).max();
         let generation = newest.map(|newest| newest.map_or(1, |newest| newest + 1));
-        for &filter in wanted {
-            let mut known = self.filters.iter_mut();
-            let Some(entry) = known.find(|entry| entry.filter == *filter) else {
+        for &filter in configured {
+            let mut entries = self.filters.iter_mut();
+            let Some(entry) = entries.find(|entry| entry.filter == *filter) else {
                 let entry = SessionFilter {
                     generation,
                     ..SessionFilter::new(filter.clone(), no_local)
                 };
-                self.synced = entry.write(rows);
+                self.commit_token = entry.write(rows);
                 self.filters.push(entry);
                 continue;
             };
@@ -173,7 +178,7 @@ impl SessionFilters {
                 let excess = entry.outlived.len().saturating_sub(MAX_OUTLIVED);
                 entry.outlived.drain(..excess);
             }
-            self.synced = entry.write(rows);
+            self.commit_token = entry.write(rows);
         }
     }
 
@@ -183,25 +188,25 @@ impl SessionFilters {
         if std::mem::replace(&mut self.has_replaced, true) {
             return Vec::new();
         }
-        // No other client may share the stand-in's messages.
+        // No other client may share the temporary subscription's messages.
         let group = RandomState::new().hash_one("weida");
         let stale = self.filters.iter().filter(|entry| entry.no_local);
         let replacements: Vec<_> = stale
             .filter(|entry| !entry.removed && !entry.filter.is_shared())
             .filter_map(|SessionFilter { filter, .. }| {
-                let stand_in = format!("$share/weida-{group:x}/{}", filter.as_str());
+                let temporary = format!("$share/weida-{group:x}/{}", filter.as_str());
                 Some(Replacement {
                     filter: filter.clone(),
-                    stand_in: TopicFilter::parse(&stand_in).ok()?,
+                    temporary: TopicFilter::parse(&temporary).ok()?,
                 })
             })
             .collect();
         for replacement in &replacements {
             let entry = SessionFilter {
                 removed: true,
-                ..SessionFilter::new(replacement.stand_in.clone(), false)
+                ..SessionFilter::new(replacement.temporary.clone(), false)
             };
-            self.synced = entry.write(self.rows.as_ref());
+            self.commit_token = entry.write(self.rows.as_ref());
             self.filters.push(entry);
         }
         replacements
@@ -217,10 +222,10 @@ impl SessionFilters {
         if entry.removed {
             self.filters.remove(index);
             if let Some(rows) = rows {
-                rows.withdrawn(filter);
+                rows.delete_filter(filter);
             }
         } else if std::mem::replace(&mut entry.no_local, no_local) != no_local {
-            self.synced = entry.write(rows);
+            self.commit_token = entry.write(rows);
         }
     }
 }

@@ -11,7 +11,7 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 use weida_bridge::AckTag;
 
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
-use crate::session::{Exchange, Keeper, Received, Token};
+use crate::session::{InboundQos2, JournalToken, Persister, Qos2State};
 
 /// How a message is acknowledged. Of the results of several routes, the greatest applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub(super) struct Inbox {
     order: VecDeque<PacketId>,
     arrivals: u64,
     /// QoS 2 identifiers between PUBREC and PUBREL. They survive a restart.
-    received: Received,
+    received: InboundQos2,
 }
 
 #[derive(Debug)]
@@ -54,11 +54,11 @@ struct Unacked {
 
 impl Inbox {
     /// Stores QoS 2 identifiers from now on. `ids` are those of an earlier run.
-    pub(super) fn restore(&mut self, keeper: Keeper, ids: Vec<PacketId>) {
-        let mut received = Received::of_broker(keeper);
+    pub(super) fn restore(&mut self, keeper: Persister, ids: Vec<PacketId>) {
+        let mut received = InboundQos2::for_broker(keeper);
         received.restore(ids.iter().copied());
         for packet_id in ids {
-            received.decide(packet_id, Some(Exchange::Accepted(ReasonCode::Success)));
+            received.resolve(packet_id, Some(Qos2State::Accepted(ReasonCode::Success)));
         }
         self.received = received;
     }
@@ -86,10 +86,10 @@ impl Inbox {
         {
             return None;
         }
-        let is_known = qos == QoS::ExactlyOnce
+        let is_duplicate = qos == QoS::ExactlyOnce
             && matches!(
                 self.received.begin(packet_id, false, usize::MAX),
-                Ok(Some(Exchange::Accepted(_)))
+                Ok(Some(Qos2State::Accepted(_)))
             );
         self.arrivals += 1;
         let tag = self.arrivals << 16 | u64::from(packet_id.get());
@@ -101,7 +101,7 @@ impl Inbox {
             disposition: Disposition::Accepted,
         };
         self.messages.insert(packet_id, message);
-        (!is_known).then_some(tag)
+        (!is_duplicate).then_some(tag)
     }
 
     /// Records how many routes will report a result, and the result of the others.
@@ -137,29 +137,32 @@ impl Inbox {
     }
 
     /// Records that PUBREC is about to be sent, and returns the store write that it must wait for.
-    pub(super) fn pubrec(&mut self, packet_id: PacketId, pubrel_follows: bool) -> Token {
-        let accepted = pubrel_follows.then_some(Exchange::Accepted(ReasonCode::Success));
-        self.received.decide(packet_id, accepted);
-        match pubrel_follows && !self.received.is_kept(packet_id) {
-            true => self.received.keep(packet_id),
-            false => self.received.changed(),
+    pub(super) fn pubrec(&mut self, packet_id: PacketId, pubrel_follows: bool) -> JournalToken {
+        let accepted = pubrel_follows.then_some(Qos2State::Accepted(ReasonCode::Success));
+        self.received.resolve(packet_id, accepted);
+        match pubrel_follows && !self.received.is_persisted(packet_id) {
+            true => self.received.persist(packet_id),
+            false => self.received.last_commit(),
         }
     }
 
     /// Handles a QoS 2 message that arrived twice on one connection. If PUBREC is due again,
     /// returns the store write that it must wait for.
-    pub(super) fn repeated(&mut self, packet_id: PacketId) -> Option<Token> {
+    pub(super) fn repeated(&mut self, packet_id: PacketId) -> Option<JournalToken> {
         let accepted = matches!(
-            self.received.decided(packet_id),
-            Some(Exchange::Accepted(_))
+            self.received.take_result(packet_id),
+            Some(Qos2State::Accepted(_))
         );
-        accepted.then(|| self.received.changed())
+        accepted.then(|| self.received.last_commit())
     }
 
     /// Handles PUBREL. Returns whether the identifier was known, and the store write that PUBCOMP
     /// must wait for.
-    pub(super) fn release(&mut self, packet_id: PacketId) -> (bool, Token) {
-        (self.received.release(packet_id), self.received.changed())
+    pub(super) fn release(&mut self, packet_id: PacketId) -> (bool, JournalToken) {
+        (
+            self.received.release(packet_id),
+            self.received.last_commit(),
+        )
     }
 
     /// Returns the number of unacknowledged messages of the current connection.

@@ -1,47 +1,49 @@
-//! The client of existing MQTT brokers.
+//! Client for external MQTT brokers.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `config` | the settings of a broker and its routes |
+//! | `config` | settings of a broker and its routes |
 //! | `connector` | builds and runs the connections to one broker |
-//! | `link` | one connection and its successors: protocol version, redirects, delays |
-//! | `dial`, `greet` | the stream, and CONNECT with its CONNACK |
-//! | `driver` | the loop of one connection |
-//! | `end` | why a connection ended |
-//! | `memory`, `record`, `filters` | the session, across connections and restarts |
+//! | `link` | reconnect loop: protocol version, redirects, backoff |
+//! | `dial`, `handshake` | transport, and the CONNECT/CONNACK exchange |
+//! | `driver` | event loop of one connection |
+//! | `close_reason` | reasons for which a connection ends |
+//! | `session`, `record`, `filters` | session state that survives reconnects and restarts |
 //! | `inbox` | received messages that are not acknowledged yet |
-//! | `plan` | SUBSCRIBE and UNSUBSCRIBE |
-//! | `retained` | retained messages that the broker sends again |
-//! | `echo` | recognises our own messages on MQTT 3.1.1 |
-//! | `reload` | changes the configuration of a running client |
-//! | `probe` | tests a connection |
-//! | `metrics` | the counters of one broker |
+//! | `subscriptions` | SUBSCRIBE and UNSUBSCRIBE |
+//! | `retained` | deduplication of retained messages that the broker resends |
+//! | `echo` | detection of our own messages on MQTT 3.1.1 |
+//! | `reload` | configuration changes of a running client |
+//! | `probe` | connection test |
+//! | `metrics` | counters of one broker |
 
+mod close_reason;
 mod config;
 mod connector;
 mod dial;
 mod driver;
 mod echo;
-mod end;
 mod filters;
-mod greet;
+mod handshake;
 mod inbox;
 mod link;
-mod memory;
 mod metrics;
-mod plan;
 mod probe;
 mod record;
 mod reload;
 mod retained;
+mod session;
+mod subscriptions;
 
 pub use config::{Broker, BrokerSink, BrokerSource, ClientConfig, URLS};
 pub use connector::{ClientTask, MqttClient};
 pub use metrics::BrokerMetrics;
 
 pub(crate) use inbox::Disposition;
-pub(crate) use plan::{Standing, Subscriptions, Wanted, subscription_id};
 pub(crate) use probe::probe;
+pub(crate) use subscriptions::{
+    SubscriptionSpec, SubscriptionStatus, Subscriptions, subscription_id,
+};
 
 #[cfg(test)]
 mod tests;

@@ -3,10 +3,10 @@
 use weida_bridge::adapter::ComponentError;
 use weida_net::{BrokerUrl, DisconnectKind};
 
+use super::close_reason::CloseReason;
 use super::config::Broker;
 use super::dial::{Dial, Tcp};
-use super::end::End;
-use super::greet::{connect, greet, version_name};
+use super::handshake::{connect_packet, handshake, version_name};
 use crate::codec::{ClientId, Connect, ReasonCode, Version};
 use crate::config::VersionChoice;
 use crate::io::{WriteBuffer, close};
@@ -27,7 +27,7 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
         for &version in versions {
             let request = Connect {
                 will: None,
-                ..connect(broker, &client_id, version, false)
+                ..connect_packet(broker, &client_id, version, false)
             };
             let Err(end) = Box::pin(log_in(broker, url, request)).await else {
                 return Ok(version_name(version));
@@ -47,17 +47,17 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
     Err(failure)
 }
 
-async fn log_in(broker: &Broker, url: &BrokerUrl, request: Connect) -> Result<(), End> {
-    let stream = Tcp.dial(broker, url).await.map_err(|error| End {
+async fn log_in(broker: &Broker, url: &BrokerUrl, request: Connect) -> Result<(), CloseReason> {
+    let stream = Tcp.dial(broker, url).await.map_err(|error| CloseReason {
         detail: error.detail,
-        ..End::new(error.kind, error.reason)
+        ..CloseReason::new(error.kind, error.reason)
     })?;
-    let mut opened = greet(stream, broker, request, 0).await?;
+    let mut accepted = handshake(stream, broker, request, 0).await?;
     let mut write = WriteBuffer::default();
-    if let Some(disconnect) = opened.connection.close(ReasonCode::Success) {
+    if let Some(disconnect) = accepted.connection.close(ReasonCode::Success) {
         // The login has succeeded even if the broker never reads this.
-        let _: Result<usize, _> = opened.connection.write(&disconnect, write.control());
+        let _: Result<usize, _> = accepted.connection.write(&disconnect, write.control());
     }
-    close(opened.stream, write).await;
+    close(accepted.stream, write).await;
     Ok(())
 }

@@ -1,11 +1,12 @@
-//! What of the traffic with a broker outlives the process, in the rows that a client's session has here. [mqtt 13] [mqtt 4.3]
+//! Persists in-flight messages to a broker, using the same store rows as the sessions of the
+//! listener.
 //!
-//! | Message | Kept | Because |
+//! | Message | Stored | Reason |
 //! | --- | --- | --- |
-//! | from the broker, QoS 2 | its identifier, before PUBREC | the broker may send it again |
-//! | to the broker, nobody else would send it again | all of it | its source was told that it is on its way |
-//! | to the broker, its source waits for the end, QoS 2 | its identifier, before PUBLISH | the broker holds it back until PUBREL |
-//! | the same, QoS 1 | nothing | its source sends it again |
+//! | from the broker, QoS 2 | packet identifier, before PUBREC | the broker may resend it |
+//! | to the broker, source does not redeliver | the whole message | the source has already been acknowledged |
+//! | to the broker, source redelivers, QoS 2 | packet identifier, before PUBLISH | the broker holds it until PUBREL |
+//! | to the broker, source redelivers, QoS 1 | nothing | the source redelivers it |
 
 use std::sync::Arc;
 
@@ -14,137 +15,150 @@ use tokio::time::Instant;
 use crate::bridge::PendingDelivery;
 use crate::codec::{Publish, QoS};
 use crate::router::Message;
-use crate::session::{Keeper, MessageCopy, Token};
+use crate::session::{JournalToken, MessageCopy, Persister};
 
-/// Where a connector writes down what it promised to one broker. Without a store it writes nothing, and nothing waits.
+/// Writes the outgoing messages of one broker session to the store. Without a store, all operations
+/// are no-ops.
 #[derive(Debug)]
-pub(super) struct Record {
-    keeper: Keeper,
-    /// The content of messages of which only the identifier is kept.
-    nothing: Arc<Message>,
+pub(super) struct OutboxStore {
+    keeper: Persister,
+    /// Placeholder content for messages of which only the identifier is stored.
+    placeholder: Arc<Message>,
 }
 
-/// A message toward the broker beside what is sent: who waits for its end, and what is kept of it.
+/// The bookkeeping of an outgoing message: the delivery to complete and the stored row.
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(super) struct OutboxItem {
     /// `None` for a reply, and for a message that was restored from the store.
     pub(super) pending: Option<PendingDelivery>,
     /// Without `pending`, the number of connections that this message may have ended.
     pub(super) losses: u8,
     pub(super) expires_at: Option<Instant>,
-    pub(super) kept: Option<Kept>,
+    pub(super) stored: Option<StoredOutgoing>,
 }
 
-/// The row of a message toward the broker.
+/// The stored row of an outgoing message.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct StoredOutgoing {
     copy: MessageCopy,
-    /// The row has the message, or had it before PUBREC.
-    whole: bool,
+    /// Whether the row holds the whole message, or did so before PUBREC.
+    has_content: bool,
 }
 
-impl Sent {
-    /// An earlier run knew what it was; here is only its identifier.
-    pub(super) fn is_unknown(&self) -> bool {
-        self.pending.is_none() && self.kept.as_ref().is_some_and(|kept| !kept.whole)
+impl OutboxItem {
+    /// Returns whether this message was restored from a row that holds only its identifier.
+    pub(super) fn is_id_only(&self) -> bool {
+        self.pending.is_none()
+            && self
+                .stored
+                .as_ref()
+                .is_some_and(|stored| !stored.has_content)
     }
 }
 
-impl Kept {
-    /// A row of an earlier run.
-    pub(super) const fn restored(copy: MessageCopy, whole: bool) -> Self {
-        Self { copy, whole }
+impl StoredOutgoing {
+    /// Wraps a row that was read from the store.
+    pub(super) const fn restored(copy: MessageCopy, has_content: bool) -> Self {
+        Self { copy, has_content }
     }
 
-    /// What PUBLISH or PUBREL waits for.
-    pub(super) const fn token(&self) -> Token {
-        self.copy.kept
+    /// Returns the commit that PUBLISH or PUBREL must wait for.
+    pub(super) const fn token(&self) -> JournalToken {
+        self.copy.commit
     }
 
-    /// The message, if this is where it is kept.
+    /// Returns the message, if the row holds its content.
     pub(super) fn message(&self) -> Option<&Arc<Message>> {
-        self.whole.then_some(&self.copy.message)
+        self.has_content.then_some(&self.copy.message)
     }
 }
 
-impl Default for Record {
+impl Default for OutboxStore {
     fn default() -> Self {
-        Self::new(Keeper::default())
+        Self::new(Persister::default())
     }
 }
 
-impl Record {
-    pub(super) fn new(keeper: Keeper) -> Self {
+impl OutboxStore {
+    pub(super) fn new(keeper: Persister) -> Self {
         Self {
             keeper,
-            nothing: Arc::new(Message::new(Publish::default(), Instant::now())),
+            placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
         }
     }
 
-    pub(super) const fn keeper(&self) -> &Keeper {
+    pub(super) const fn keeper(&self) -> &Persister {
         &self.keeper
     }
 
-    /// Writes down a message of QoS 1 or 2 that goes out under number `seq`. `only_here`: nobody else would send it again.
-    pub(super) fn keep(
+    /// Stores a QoS 1 or 2 message with sequence number `seq`, as far as necessary. `is_only_copy`
+    /// means that its source does not redeliver it.
+    pub(super) fn store(
         &self,
         publish: &Publish,
         seq: u64,
-        only_here: bool,
+        is_only_copy: bool,
         expires_at: Option<Instant>,
         now: Instant,
-    ) -> Option<Kept> {
-        if !self.keeper.keeps() || (publish.qos == QoS::AtLeastOnce && !only_here) {
+    ) -> Option<StoredOutgoing> {
+        if !self.keeper.is_durable() || (publish.qos == QoS::AtLeastOnce && !is_only_copy) {
             return None;
         }
-        let message = match only_here {
-            true => Arc::new(Message::until(publish.clone(), now, expires_at)),
-            false => Arc::clone(&self.nothing),
+        let message = match is_only_copy {
+            true => Arc::new(Message::with_expiry(publish.clone(), now, expires_at)),
+            false => Arc::clone(&self.placeholder),
         };
-        Some(self.write(message, publish.qos, seq, only_here))
+        Some(self.write(message, publish.qos, seq, is_only_copy))
     }
 
-    fn write(&self, message: Arc<Message>, qos: QoS, seq: u64, whole: bool) -> Kept {
+    fn write(
+        &self,
+        message: Arc<Message>,
+        qos: QoS,
+        seq: u64,
+        has_content: bool,
+    ) -> StoredOutgoing {
         let mut copy = MessageCopy::new(message, qos);
-        let token = match whole {
-            // It may be acknowledged before it is written.
-            true => self.keeper.take(&mut copy, seq, true),
-            false => self.keeper.take_number(&mut copy, seq),
+        let token = match has_content {
+            // The broker may acknowledge it before the write is committed.
+            true => self.keeper.store_copy(&mut copy, seq, true),
+            false => self.keeper.store_seq_only(&mut copy, seq),
         };
         if qos == QoS::ExactlyOnce {
-            copy.kept = token;
+            copy.commit = token;
         }
-        Kept { copy, whole }
+        StoredOutgoing { copy, has_content }
     }
 
-    /// PUBREC came: PUBREL waits until a restart would not send the message again.
-    pub(super) fn received(&self, kept: &mut Kept) {
-        if kept.whole {
-            kept.copy.kept = self.keeper.received_by_client(&kept.copy);
+    /// Records PUBREC. PUBREL must wait for this write, so that a restart does not resend the
+    /// message.
+    pub(super) fn record_pubrec(&self, stored: &mut StoredOutgoing) {
+        if stored.has_content {
+            stored.copy.commit = self.keeper.save_pubrec(&stored.copy);
         }
     }
 
-    /// The message has another number now.
-    pub(super) fn renumber(&self, kept: &mut Kept, seq: u64) {
-        if kept.copy.seq == seq {
+    /// Moves the row to a new sequence number.
+    pub(super) fn renumber(&self, stored: &mut StoredOutgoing, seq: u64) {
+        if stored.copy.seq == seq {
             return;
         }
         let journal = Arc::clone(self.keeper.journal());
-        let _whole = journal.whole();
-        if !kept.whole {
-            self.finished(kept);
+        let _transaction = journal.atomic_batch();
+        if !stored.has_content {
+            self.delete(stored);
         }
-        let token = match kept.whole {
-            true => self.keeper.take(&mut kept.copy, seq, true),
-            false => self.keeper.take_number(&mut kept.copy, seq),
+        let token = match stored.has_content {
+            true => self.keeper.store_copy(&mut stored.copy, seq, true),
+            false => self.keeper.store_seq_only(&mut stored.copy, seq),
         };
-        if kept.copy.qos == QoS::ExactlyOnce {
-            kept.copy.kept = token;
+        if stored.copy.qos == QoS::ExactlyOnce {
+            stored.copy.commit = token;
         }
     }
 
-    /// The message is over.
-    pub(super) fn finished(&self, kept: &Kept) {
-        self.keeper.finished(&kept.copy, false);
+    /// Deletes the row of a completed message.
+    pub(super) fn delete(&self, stored: &StoredOutgoing) {
+        self.keeper.delete_copy(&stored.copy, false);
     }
 }

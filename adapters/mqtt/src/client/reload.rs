@@ -11,17 +11,17 @@ use weida_bridge::{ComponentContext, RouteId};
 
 use super::config::{Broker, ClientConfig};
 use super::connector::{MqttClient, needs_session};
-use super::plan::Subscriptions;
-use crate::bridge::{Assignment, BrokerEnds};
+use super::subscriptions::Subscriptions;
+use crate::bridge::{BrokerEndpoints, RouteAssignment};
 
 /// The next configuration of a link.
 pub(super) struct Update {
     pub(super) broker: Arc<Broker>,
     pub(super) subscriptions: Subscriptions,
-    pub(super) ends: BrokerEnds,
+    pub(super) endpoints: BrokerEndpoints,
     pub(super) max_message_bytes: usize,
     /// Whether a route needs a persistent session.
-    pub(super) keeps: bool,
+    pub(super) has_persistent_routes: bool,
 }
 
 /// The updates that a link has yet to apply. None may be skipped, because each one holds only the
@@ -76,7 +76,7 @@ impl MqttClient {
                 reason,
             ))
         };
-        let keeps = needs_session(&config.sources, &config.sinks);
+        let has_persistent_routes = needs_session(&config.sources, &config.sinks);
         if mqtt.connections.get() != 1 || self.updates.len() != 1 {
             let reason = "its routes are distributed over several `mqtt.connections`";
             return needs_restart("", reason);
@@ -84,22 +84,23 @@ impl MqttClient {
         if mqtt.client_id != self.client_id {
             return needs_restart(".mqtt.client_id", "it names the session at the broker");
         }
-        if keeps && !self.may_keep {
+        if has_persistent_routes && !self.supports_persistence {
             return needs_restart("", "a route is the first to need a persistent session");
         }
-        let assignment = Assignment {
+        let assignment = RouteAssignment {
             sources: config.sources.clone(),
             sinks: config.sinks.clone(),
             other_sources: Vec::new(),
             unchanged,
         };
-        let (ends, subscriptions) = BrokerEnds::new(cx, broker, &self.metrics, 0, assignment)?;
+        let (endpoints, subscriptions) =
+            BrokerEndpoints::new(cx, broker, &self.metrics, 0, assignment)?;
         let update = Update {
             broker: Arc::new(broker.clone()),
             subscriptions,
-            ends,
+            endpoints,
             max_message_bytes: config.max_message_bytes(),
-            keeps,
+            has_persistent_routes,
         };
         let updates = Arc::clone(&self.updates[0]);
         Ok(move || {

@@ -1,16 +1,16 @@
-//! The connector against a broker that does exactly what a test says, in memory and with the clock in the hand.
+//! Tests of the client against a scripted broker, with in-memory streams and paused time.
 
 mod delivery;
 mod filter_lists;
+mod limits;
 mod loops;
 mod outages;
 mod peer;
-mod renewal;
+mod reload;
 mod requests;
 mod routes;
 mod session;
 mod store;
-mod terms;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +27,8 @@ use weida_bridge::config::{Count, Time};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::status::BrokerState;
 use weida_bridge::{
-    AckOn, ComponentContext, ConnectionState, DeliveryClass, Envelope, Fabric, GatewayId,
-    MemoryFabric, MemoryStore, RetainPolicy, Route, SourceHandle, Store, Template, Topic, WEIDA,
+    AckOn, ComponentContext, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
+    MemoryStore, RetainPolicy, Route, RouteTable, SourceHandle, Store, Template, Topic, WEIDA,
 };
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
@@ -37,40 +37,41 @@ use super::{Broker, BrokerMetrics, BrokerSink, BrokerSource, ClientConfig, MqttC
 use crate::MQTT;
 use crate::codec::TopicFilter;
 use crate::config::VersionChoice;
-use crate::store::{Bodies, StoredBroker, lease_broker};
-use peer::Peer;
+use crate::store::{BodyRefCounts, StoredBroker, lease_broker};
+use peer::ScriptedBroker;
 
-/// Hands the broker's end of every dialled stream to the test.
-struct Wire {
+/// Transport that passes the broker's end of every new stream to the test.
+struct MemoryDial {
     streams: mpsc::Sender<(BrokerUrl, DuplexStream)>,
-    dialled: Arc<AtomicUsize>,
+    dials: Arc<AtomicUsize>,
 }
 
-impl Dial for Wire {
+impl Dial for MemoryDial {
     type Stream = DuplexStream;
 
     async fn dial(&self, _: &Broker, addr: &BrokerUrl) -> Result<DuplexStream, Disconnect> {
-        self.dialled.fetch_add(1, Ordering::Relaxed);
+        self.dials.fetch_add(1, Ordering::Relaxed);
         let (ours, theirs) = tokio::io::duplex(1 << 20);
-        let gone = |_| Disconnect::new(DisconnectKind::Unreachable, "the broker cannot be reached");
+        let to_error =
+            |_| Disconnect::new(DisconnectKind::Unreachable, "the broker cannot be reached");
         self.streams
             .send((addr.clone(), theirs))
             .await
-            .map_err(gone)?;
+            .map_err(to_error)?;
         Ok(ours)
     }
 }
 
-/// One link over a fabric in memory.
-struct World {
-    fabric: MemoryFabric,
+/// Test fixture: one broker link and an in-memory route table.
+struct Fixture {
+    route_table: MemoryRouteTable,
     metrics: Arc<BrokerMetrics>,
     streams: mpsc::Receiver<(BrokerUrl, DuplexStream)>,
-    dialled: Arc<AtomicUsize>,
+    dials: Arc<AtomicUsize>,
     client: MqttClient,
     stop: CancellationToken,
     tasks: JoinSet<()>,
-    writing: JoinSet<()>,
+    writer_task: JoinSet<()>,
 }
 
 fn broker() -> Broker {
@@ -119,7 +120,7 @@ fn config(broker: Broker, sources: Vec<BrokerSource>, sinks: Vec<BrokerSink>) ->
 }
 
 /// Returns the context of a new process.
-fn context(fabric: &MemoryFabric, store: Option<&Arc<MemoryStore>>) -> ComponentContext {
+fn context(route_table: &MemoryRouteTable, store: Option<&Arc<MemoryStore>>) -> ComponentContext {
     let process = Process {
         gateway_id: GatewayId([9; 8]),
         store: store.map(|store| Arc::clone(store) as Arc<dyn Store>),
@@ -127,13 +128,13 @@ fn context(fabric: &MemoryFabric, store: Option<&Arc<MemoryStore>>) -> Component
     };
     ComponentContext {
         process: Arc::new(process),
-        ..fabric.context()
+        ..route_table.context()
     }
 }
 
 /// Reads the sessions with broker `b`, as a new process does.
 async fn stored(store: &Arc<MemoryStore>) -> StoredBroker {
-    let cx = context(&MemoryFabric::new(), Some(store));
+    let cx = context(&MemoryRouteTable::new(), Some(store));
     lease_broker(&cx, &"b".into()).await.unwrap().unwrap().0
 }
 
@@ -146,8 +147,8 @@ fn envelope(topic: &str, payload: &str) -> Envelope {
 const CONNECTED: Option<ConnectionState> = Some(ConnectionState::Connected);
 
 /// Pushes messages of one topic into a route. They are tagged 0, 1, 2 and so on.
-fn feed(fabric: &MemoryFabric, route: &str, payloads: &[&str]) -> SourceHandle {
-    let mut source = fabric.source(&route.into()).unwrap();
+fn feed(route_table: &MemoryRouteTable, route: &str, payloads: &[&str]) -> SourceHandle {
+    let mut source = route_table.source(&route.into()).unwrap();
     for (tag, payload) in (0..).zip(payloads) {
         source.push(Some(tag), envelope("a", payload));
     }
@@ -157,62 +158,63 @@ fn feed(fabric: &MemoryFabric, route: &str, payloads: &[&str]) -> SourceHandle {
     source
 }
 
-impl World {
-    /// The routes have to be in the fabric already.
+impl Fixture {
+    /// Starts the link. The routes must already be in the route table.
     fn start(
         broker: Broker,
-        fabric: MemoryFabric,
+        route_table: MemoryRouteTable,
         sources: Vec<BrokerSource>,
         sinks: Vec<BrokerSink>,
     ) -> Self {
-        Self::start_with(broker, fabric, sources, sinks, None)
+        Self::start_with(broker, route_table, sources, sinks, None)
     }
 
-    /// The same on what an earlier one left in a store.
-    async fn start_on(
+    /// Starts the link with the sessions in `store`.
+    async fn start_with_store(
         store: &Arc<MemoryStore>,
         broker: Broker,
-        fabric: MemoryFabric,
+        route_table: MemoryRouteTable,
         sources: Vec<BrokerSource>,
         sinks: Vec<BrokerSink>,
     ) -> Self {
         let stored = stored(store).await;
-        Self::start_with(broker, fabric, sources, sinks, Some(stored))
+        Self::start_with(broker, route_table, sources, sinks, Some(stored))
     }
 
     fn start_with(
         broker: Broker,
-        fabric: MemoryFabric,
+        route_table: MemoryRouteTable,
         sources: Vec<BrokerSource>,
         sinks: Vec<BrokerSink>,
         mut stored: Option<StoredBroker>,
     ) -> Self {
         let (sender, streams) = mpsc::channel(16);
-        let dialled = Arc::new(AtomicUsize::new(0));
-        let wire = || Wire {
+        let dials = Arc::new(AtomicUsize::new(0));
+        let dial = || MemoryDial {
             streams: sender.clone(),
-            dialled: Arc::clone(&dialled),
+            dials: Arc::clone(&dials),
         };
-        let (config, cx) = (config(broker, sources, sinks), context(&fabric, None));
+        let (config, cx) = (config(broker, sources, sinks), context(&route_table, None));
         let (client, mut links) =
-            MqttClient::with_links(&config, &cx, stored.as_mut(), wire).unwrap();
+            MqttClient::with_links(&config, &cx, stored.as_mut(), dial).unwrap();
         let stop = CancellationToken::new();
-        let (mut tasks, mut writing) = (JoinSet::new(), JoinSet::new());
+        let (mut tasks, mut writer_task) = (JoinSet::new(), JoinSet::new());
         if let Some(StoredBroker { writer, .. }) = stored {
             let never = CancellationToken::new();
-            writing.spawn(async move { writer.run(Bodies::default(), never).await.unwrap() });
+            writer_task
+                .spawn(async move { writer.run(BodyRefCounts::default(), never).await.unwrap() });
         }
         let link = links.remove(0);
         tasks.spawn(link.run(stop.clone()));
         Self {
-            fabric,
+            route_table,
             metrics: Arc::clone(client.metrics()),
             client,
             streams,
-            dialled,
+            dials,
             stop,
             tasks,
-            writing,
+            writer_task,
         }
     }
 
@@ -225,15 +227,15 @@ impl World {
     fn reload(&self, sources: Vec<BrokerSource>, sinks: Vec<BrokerSink>, unchanged: &[&str]) {
         let (next, cx) = (
             config(broker(), sources, sinks),
-            context(&self.fabric, None),
+            context(&self.route_table, None),
         );
         let unchanged = unchanged.iter().map(|&route| route.into()).collect();
         self.client.prepare(&next, &cx, unchanged).unwrap()();
     }
 
-    /// Returns why a route's end is not connected.
+    /// Returns why a route's endpoint is not connected.
     fn reason_of(&self, route: &str) -> String {
-        match self.fabric.state_of(route).unwrap() {
+        match self.route_table.state_of(route).unwrap() {
             ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => {
                 reason.into()
             }
@@ -241,29 +243,29 @@ impl World {
         }
     }
 
-    /// The process is killed: what is not in the store now never will be.
+    /// Simulates a crash: uncommitted store writes are lost.
     async fn kill(mut self) {
-        self.writing.shutdown().await;
+        self.writer_task.shutdown().await;
         self.tasks.shutdown().await;
     }
 
-    /// The broker's end of the next connection, before CONNECT was read.
-    async fn dialled(&mut self) -> (BrokerUrl, Peer) {
+    /// Returns the broker's end of the next connection, before CONNECT is read.
+    async fn next_dial(&mut self) -> (BrokerUrl, ScriptedBroker) {
         let hour = Duration::from_secs(3600);
         let (addr, stream) = timeout(hour, self.streams.recv()).await.unwrap().unwrap();
-        (addr, Peer::new(stream))
+        (addr, ScriptedBroker::new(stream))
     }
 
-    /// The next connection, let in with every filter granted.
-    async fn connected(&mut self, session_present: bool) -> Peer {
-        let (_, mut peer) = self.dialled().await;
+    /// Accepts the next connection.
+    async fn connected(&mut self, session_present: bool) -> ScriptedBroker {
+        let (_, mut peer) = self.next_dial().await;
         peer.accept(session_present).await;
         peer
     }
 
     async fn stop(mut self) {
         self.stop.cancel();
-        let ended = timeout(Duration::from_secs(60), self.tasks.join_next()).await;
-        ended.unwrap().unwrap().unwrap();
+        let result = timeout(Duration::from_secs(60), self.tasks.join_next()).await;
+        result.unwrap().unwrap().unwrap();
     }
 }

@@ -1,28 +1,28 @@
-//! PUBACK, PUBREC, PUBREL, PUBCOMP: four packets of one shape. [MQTT5 3.4] [MQTT5 3.5] [MQTT5 3.6] [MQTT5 3.7]
+//! PUBACK, PUBREC, PUBREL and PUBCOMP, which share one layout. [MQTT5 3.4] to [MQTT5 3.7]
 //!
 //! ```text
 //! | packet identifier (2) | reason code (1)? | property length, properties? |
 //!                          ^ 0x00 when left out   ^ none when left out
 //! ```
 
-use super::encoder::{Extras, Sink};
-use super::properties::{self, Place};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, OptionalProperties};
+use super::properties::{self, PropertyLocation};
+use super::reader::{DecodeContext, Reader};
 use super::{PacketId, PacketType, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
 
-/// Body of an acknowledgement; [`Packet`](super::Packet) says which of the four.
+/// The body of a PUBACK, PUBREC, PUBREL or PUBCOMP packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
-    /// The exchange it belongs to.
+    /// Packet Identifier of the acknowledged message.
     pub packet_id: PacketId,
-    /// How it went; always Success in 3.1.1.
+    /// Reason code. Always Success in 3.1.1.
     pub reason: ReasonCode,
     /// Diagnostics; empty in 3.1.1.
     pub properties: AckProperties,
 }
 
 impl Ack {
-    /// Without diagnostics.
+    /// Creates an acknowledgement without properties.
     #[must_use]
     pub fn new(packet_id: PacketId, reason: ReasonCode) -> Self {
         Self {
@@ -35,7 +35,7 @@ impl Ack {
     pub(super) fn decode(
         packet: PacketType,
         mut reader: Reader,
-        context: &Context,
+        context: &DecodeContext,
     ) -> Result<Self, Violation> {
         let packet_id = reader.packet_id(packet)?;
         let mut ack = Self::new(packet_id, ReasonCode::Success);
@@ -49,26 +49,31 @@ impl Ack {
         Ok(ack)
     }
 
-    pub(super) fn write(&self, version: Version, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(
+        &self,
+        version: Version,
+        optional: OptionalProperties,
+        sink: &mut dyn ByteSink,
+    ) {
         sink.u16(self.packet_id.get());
         if !version.is_v5() {
             return;
         }
-        let bare = self.properties.is_bare(extras);
-        if bare && self.reason == ReasonCode::Success {
+        let no_properties = self.properties.is_empty_with(optional);
+        if no_properties && self.reason == ReasonCode::Success {
             return;
         }
         sink.u8(self.reason.code());
-        if !bare {
-            self.properties.write(extras, sink);
+        if !no_properties {
+            self.properties.write(optional, sink);
         }
     }
 }
 
-/// Reason String and User Properties: of acknowledgements, SUBACK and UNSUBACK. [MQTT5 3.4.2.2]
+/// Properties of a publish acknowledgement, SUBACK or UNSUBACK. [MQTT5 3.4.2.2]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AckProperties {
-    /// Text for a person's log; ours are constants and never echo input.
+    /// Reason String. This crate only sends constants and never echoes peer input.
     pub reason_string: Option<Utf8Bytes>,
     /// User Properties.
     pub user_properties: UserProperties,
@@ -78,36 +83,36 @@ impl AckProperties {
     pub(super) fn decode(
         reader: &mut Reader,
         packet: PacketType,
-        context: &Context,
+        context: &DecodeContext,
     ) -> Result<Self, Violation> {
-        let mut this = Self::default();
+        let mut decoded = Self::default();
         properties::read_block(
             reader,
-            Place::Packet(packet),
+            PropertyLocation::Packet(packet),
             context,
             |property, reader| {
                 properties::read_diagnostics(
                     property,
                     reader,
-                    &mut this.reason_string,
-                    &mut this.user_properties,
+                    &mut decoded.reason_string,
+                    &mut decoded.user_properties,
                 )
             },
         )?;
-        Ok(this)
+        Ok(decoded)
     }
 
-    /// Whether nothing would be written.
-    fn is_bare(&self, extras: Extras) -> bool {
-        (self.reason_string.is_none() || !extras.reason_string)
-            && (self.user_properties.is_empty() || !extras.user_properties)
+    /// Returns whether no property would be written.
+    fn is_empty_with(&self, optional: OptionalProperties) -> bool {
+        (self.reason_string.is_none() || !optional.reason_string)
+            && (self.user_properties.is_empty() || !optional.user_properties)
     }
 
-    pub(super) fn write(&self, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(&self, optional: OptionalProperties, sink: &mut dyn ByteSink) {
         properties::write_block(sink, |sink| {
             properties::write_diagnostics(
                 sink,
-                extras,
+                optional,
                 self.reason_string.as_ref(),
                 &self.user_properties,
             );
@@ -115,21 +120,21 @@ impl AckProperties {
     }
 }
 
-/// A reason code that this packet may carry.
+/// Reads a reason code and checks that it is valid for this packet type and sender.
 pub(super) fn read_reason(
     reader: &mut Reader,
     packet: PacketType,
-    context: &Context,
+    context: &DecodeContext,
 ) -> Result<ReasonCode, Violation> {
     let code = reader.u8()?;
     ReasonCode::from_code(code)
         .filter(|reason| {
-            // Mosquitto refuses a message above `message_size_limit` with this code.
+            // Mosquitto rejects messages above `message_size_limit` with this code.
             let is_tolerated = *reason == ReasonCode::PacketTooLarge
                 && matches!(packet, PacketType::PubAck | PacketType::PubRec)
                 && context.sender() == super::Role::Server
                 && !reader.is_strict();
-            is_tolerated || reason.may_stand_in(packet, context.sender())
+            is_tolerated || reason.is_valid_in(packet, context.sender())
         })
         .ok_or(Violation::AckCode { packet, code })
 }

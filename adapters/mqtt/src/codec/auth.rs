@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 use super::ack::read_reason;
-use super::encoder::{EncodeError, Extras, Sink, check_field};
-use super::properties::{self, Place};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, EncodeError, OptionalProperties, check_field};
+use super::properties::{self, PropertyLocation};
+use super::reader::{DecodeContext, Reader};
 use super::{PacketType, PropertyId, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
 
-/// One step of the method that CONNECT named.
+/// An AUTH packet: one step of the authentication method named in CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Auth {
     /// Success (server), continue (both), re-authenticate (client).
@@ -18,13 +18,12 @@ pub struct Auth {
 }
 
 impl Auth {
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet = PacketType::Auth;
         if reader.is_empty() {
-            // Success without properties may leave everything out; no client ever has that to say.
-            // [MQTT5 3.15.2.1]
+            // An empty body means Success, which only a server may send. [MQTT5 3.15.2.1]
             let code = ReasonCode::Success;
-            return if code.may_stand_in(packet, context.sender()) {
+            return if code.is_valid_in(packet, context.sender()) {
                 Ok(Self::default())
             } else {
                 Err(Violation::AckCode {
@@ -51,19 +50,19 @@ impl Auth {
         }
     }
 
-    pub(super) fn write(&self, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(&self, optional: OptionalProperties, sink: &mut dyn ByteSink) {
         if *self == Self::default() {
             return;
         }
         sink.u8(self.reason.code());
-        properties::write_block(sink, |sink| self.properties.write(extras, sink));
+        properties::write_block(sink, |sink| self.properties.write(optional, sink));
     }
 }
 
 /// Properties of AUTH. [MQTT5 3.15.2.2]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AuthProperties {
-    /// Authentication Method: there whenever anything is. [MQTT5 3.15.2.2.2]
+    /// Authentication Method. Required unless the packet body is empty. [MQTT5 3.15.2.2.2]
     pub method: Option<Utf8Bytes>,
     /// Authentication Data.
     pub data: Option<Bytes>,
@@ -74,29 +73,29 @@ pub struct AuthProperties {
 }
 
 impl AuthProperties {
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
-        let place = Place::Packet(PacketType::Auth);
-        properties::read_block(reader, place, context, |property, reader| {
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
+        let location = PropertyLocation::Packet(PacketType::Auth);
+        properties::read_block(reader, location, context, |property, reader| {
             match property {
-                PropertyId::AuthenticationMethod => this.method = Some(reader.text()?),
-                PropertyId::AuthenticationData => this.data = Some(reader.binary()?),
+                PropertyId::AuthenticationMethod => decoded.method = Some(reader.text()?),
+                PropertyId::AuthenticationData => decoded.data = Some(reader.binary()?),
                 _ => properties::read_diagnostics(
                     property,
                     reader,
-                    &mut this.reason_string,
-                    &mut this.user_properties,
+                    &mut decoded.reason_string,
+                    &mut decoded.user_properties,
                 )?,
             }
             Ok(())
         })?;
-        if this.method.is_none() {
+        if decoded.method.is_none() {
             return Err(Violation::AuthMethodMissing);
         }
-        Ok(this)
+        Ok(decoded)
     }
 
-    fn write(&self, extras: Extras, sink: &mut dyn Sink) {
+    fn write(&self, optional: OptionalProperties, sink: &mut dyn ByteSink) {
         if let Some(method) = &self.method {
             sink.property_binary(PropertyId::AuthenticationMethod, method.as_bytes());
         }
@@ -105,7 +104,7 @@ impl AuthProperties {
         }
         properties::write_diagnostics(
             sink,
-            extras,
+            optional,
             self.reason_string.as_ref(),
             &self.user_properties,
         );

@@ -1,4 +1,4 @@
-//! What few messages have costs the others one pointer.
+//! Boxed message properties, so that a message without properties pays for one pointer only.
 
 use std::ops::{Deref, DerefMut};
 
@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{MessageProperties, UserProperties};
 
-/// The [`MessageProperties`] of a PUBLISH.
+/// The [`MessageProperties`] of a PUBLISH, allocated on demand.
 ///
-/// Reads like them. Nothing is allocated while there are none, which is so for every message of 3.1.1, so a
-/// [`Publish`](super::Publish) is small and cheap to hand on.
+/// Dereferences to `MessageProperties`. A message without properties, such as any 3.1.1 message,
+/// allocates nothing, which keeps [`Publish`](super::Publish) small and cheap to move.
 #[derive(Debug, Clone, Default)]
 pub struct BoxedProperties(Option<Box<MessageProperties>>);
 
@@ -23,14 +23,14 @@ static NONE: MessageProperties = MessageProperties {
 };
 
 impl BoxedProperties {
-    /// Whether there are none for sure: nothing is looked at then.
+    /// Returns `true` if no properties are allocated. Allocated properties may still be empty.
     #[must_use]
     pub const fn is_absent(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The properties, when there are some: changing them allocates nothing.
-    pub fn present(&mut self) -> Option<&mut MessageProperties> {
+    /// Returns the properties if they are allocated. Never allocates.
+    pub fn allocated_mut(&mut self) -> Option<&mut MessageProperties> {
         self.0.as_deref_mut()
     }
 }
@@ -43,7 +43,7 @@ impl Deref for BoxedProperties {
     }
 }
 
-/// Makes room for properties; [`present`](BoxedProperties::present) does not.
+/// Allocates the properties if needed, unlike [`allocated_mut`](BoxedProperties::allocated_mut).
 impl DerefMut for BoxedProperties {
     fn deref_mut(&mut self) -> &mut MessageProperties {
         self.0.get_or_insert_default()
@@ -76,14 +76,14 @@ mod tests {
 
     #[test]
     fn absent_and_empty_are_the_same() {
-        let mut made = BoxedProperties::default();
-        assert_eq!(made.user_properties.pairs(), 0);
-        made.content_type.take();
-        assert!(!made.is_absent());
-        assert_eq!(made, BoxedProperties::default());
-        assert_eq!(*made, MessageProperties::default());
+        let mut properties = BoxedProperties::default();
+        assert_eq!(properties.user_properties.pairs(), 0);
+        properties.content_type.take();
+        assert!(!properties.is_absent());
+        assert_eq!(properties, BoxedProperties::default());
+        assert_eq!(*properties, MessageProperties::default());
         assert!(BoxedProperties::from(MessageProperties::default()).is_absent());
-        made.message_expiry_secs = Some(1);
-        assert_ne!(made, BoxedProperties::default());
+        properties.message_expiry_secs = Some(1);
+        assert_ne!(properties, BoxedProperties::default());
     }
 }

@@ -1,4 +1,4 @@
-//! CONNACK: the server's answer to CONNECT. [MQTT5 3.2] [MQTT311 3.2]
+//! CONNACK: the server's response to CONNECT. [MQTT5 3.2] [MQTT311 3.2]
 //!
 //! ```text
 //! | 0000000 session present | reason code / return code (1) | properties (5.0) |
@@ -9,27 +9,27 @@ use std::num::{NonZeroU16, NonZeroU32};
 use bytes::Bytes;
 
 use super::ack::read_reason;
-use super::encoder::{EncodeError, Extras, Sink, check_field};
-use super::properties::{self, Place, read_bool};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, EncodeError, OptionalProperties, check_field};
+use super::properties::{self, PropertyLocation, read_bool};
+use super::reader::{DecodeContext, Reader};
 use super::{
     ClientId, PacketType, PropertyId, QoS, ReasonCode, UserProperties, Utf8Bytes, Version,
     Violation,
 };
 
-/// Whether the client is in, and under which conditions.
+/// A CONNACK packet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Connack {
-    /// A stored session is continued; never beside a refusal.
+    /// Whether an existing session is resumed. Always `false` if the connection is refused.
     pub session_present: bool,
-    /// Success or why not. In 3.1.1 it becomes the return code that says the same.
+    /// Connect Reason Code. Mapped to the equivalent return code in 3.1.1.
     pub reason: ReasonCode,
     /// Properties; at their default in 3.1.1.
     pub properties: ConnackProperties,
 }
 
 impl Connack {
-    /// A refusal without properties.
+    /// Creates a CONNACK without properties that refuses the connection.
     #[must_use]
     pub fn refusal(reason: ReasonCode) -> Self {
         Self {
@@ -39,7 +39,7 @@ impl Connack {
         }
     }
 
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet = PacketType::Connack;
         let flags = reader.u8()?;
         let session_present = flags == 1;
@@ -78,7 +78,12 @@ impl Connack {
         }
     }
 
-    pub(super) fn write(&self, version: Version, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(
+        &self,
+        version: Version,
+        optional: OptionalProperties,
+        sink: &mut dyn ByteSink,
+    ) {
         sink.u8(u8::from(
             self.session_present && self.reason == ReasonCode::Success,
         ));
@@ -86,16 +91,16 @@ impl Connack {
             Version::V311 => sink.u8(self.reason.connect_return_code().unwrap_or(3)),
             Version::V5 => {
                 sink.u8(self.reason.code());
-                properties::write_block(sink, |sink| self.properties.write(extras, sink));
+                properties::write_block(sink, |sink| self.properties.write(optional, sink));
             }
         }
     }
 }
 
-/// Properties of CONNACK: what the server grants and forbids. [MQTT5 3.2.2.3]
+/// Properties of CONNACK. [MQTT5 3.2.2.3]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConnackProperties {
-    /// Session Expiry Interval in seconds, when it differs from what was asked.
+    /// Session Expiry Interval in seconds, if it differs from the requested one.
     pub session_expiry_secs: Option<u32>,
     /// Receive Maximum; absent means 65 535.
     pub receive_maximum: Option<NonZeroU16>,
@@ -117,7 +122,7 @@ pub struct ConnackProperties {
     pub subscription_id_available: Option<bool>,
     /// Shared Subscription Available; absent means true.
     pub shared_subscription_available: Option<bool>,
-    /// Server Keep Alive in seconds; overrules the client's.
+    /// Server Keep Alive in seconds. Overrides the client's value.
     pub server_keep_alive_secs: Option<u16>,
     /// Response Information.
     pub response_information: Option<Utf8Bytes>,
@@ -125,23 +130,23 @@ pub struct ConnackProperties {
     pub server_reference: Option<Utf8Bytes>,
     /// Authentication Method.
     pub authentication_method: Option<Utf8Bytes>,
-    /// Authentication Data, only beside a method.
+    /// Authentication Data. Requires an Authentication Method.
     pub authentication_data: Option<Bytes>,
     /// User Properties.
     pub user_properties: UserProperties,
 }
 
 impl ConnackProperties {
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
-        let place = Place::Packet(PacketType::Connack);
-        properties::read_block(reader, place, context, |property, reader| {
-            this.read(property, reader)
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
+        let location = PropertyLocation::Packet(PacketType::Connack);
+        properties::read_block(reader, location, context, |property, reader| {
+            decoded.read(property, reader)
         })?;
-        if this.authentication_data.is_some() && this.authentication_method.is_none() {
+        if decoded.authentication_data.is_some() && decoded.authentication_method.is_none() {
             return Err(Violation::AuthMethodMissing);
         }
-        Ok(this)
+        Ok(decoded)
     }
 
     fn read(&mut self, property: PropertyId, reader: &mut Reader) -> Result<(), Violation> {
@@ -152,8 +157,8 @@ impl ConnackProperties {
                 self.receive_maximum = Some(NonZeroU16::new(reader.u16()?).ok_or(illegal)?);
             }
             PropertyId::MaximumQos => {
-                let below = read_bool(reader, property)?;
-                self.maximum_qos = QoS::from_bits(u8::from(below));
+                let allows_qos1 = read_bool(reader, property)?;
+                self.maximum_qos = QoS::from_bits(u8::from(allows_qos1));
             }
             PropertyId::RetainAvailable => {
                 self.retain_available = Some(read_bool(reader, property)?);
@@ -189,7 +194,7 @@ impl ConnackProperties {
         Ok(())
     }
 
-    fn write(&self, extras: Extras, sink: &mut dyn Sink) {
+    fn write(&self, optional: OptionalProperties, sink: &mut dyn ByteSink) {
         let flags = [
             (PropertyId::RetainAvailable, self.retain_available),
             (
@@ -229,7 +234,7 @@ impl ConnackProperties {
         if let Some(maximum) = self.receive_maximum {
             sink.property_u16(PropertyId::ReceiveMaximum, maximum.get());
         }
-        // 2 is what absence means, and writing it would be a protocol error. [MQTT5 3.2.2.3.4]
+        // QoS 2 is implied by absence; sending it is a protocol error. [MQTT5 3.2.2.3.4]
         if let Some(qos) = self.maximum_qos.filter(|qos| *qos != QoS::ExactlyOnce) {
             sink.property_u8(PropertyId::MaximumQos, qos.bits());
         }
@@ -257,7 +262,7 @@ impl ConnackProperties {
         }
         properties::write_diagnostics(
             sink,
-            extras,
+            optional,
             self.reason_string.as_ref(),
             &self.user_properties,
         );

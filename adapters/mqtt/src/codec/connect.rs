@@ -10,15 +10,15 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::Bytes;
 
-use super::encoder::{EncodeError, Sink, check_field};
-use super::properties::{self, Place, read_bool};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, EncodeError, check_field};
+use super::properties::{self, PropertyLocation, read_bool};
+use super::reader::{DecodeContext, Reader};
 use super::{
     ClientId, MessageProperties, PacketType, Password, PropertyId, QoS, Role, TopicName, UserName,
     UserProperties, Utf8Bytes, Version, Violation,
 };
 
-/// What a client asks for. Everything in it is a claim until somebody has authenticated it.
+/// A CONNECT packet. Its contents are untrusted until the client is authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connect {
     /// Version of this and every later packet.
@@ -27,11 +27,11 @@ pub struct Connect {
     pub clean_start: bool,
     /// Keep Alive in seconds, 0 for none. [MQTT5 3.1.2.10]
     pub keep_alive_secs: u16,
-    /// The label the client gives itself; empty asks for one.
+    /// Client Identifier. If it is empty, the server assigns one.
     pub client_id: ClientId,
-    /// Message to publish when the connection ends badly.
+    /// Will Message, published if the connection closes abnormally.
     pub will: Option<Will>,
-    /// User name, as claimed.
+    /// User name, not yet verified.
     pub user_name: Option<UserName>,
     /// Password.
     pub password: Option<Password>,
@@ -40,7 +40,7 @@ pub struct Connect {
 }
 
 impl Connect {
-    /// A plain CONNECT, Clean Start set, for the client role.
+    /// Creates a minimal CONNECT with Clean Start set.
     #[must_use]
     pub fn new(version: Version, client_id: ClientId) -> Self {
         Self {
@@ -55,7 +55,7 @@ impl Connect {
         }
     }
 
-    /// Reads name and level: the version decides how everything else is read.
+    /// Reads the protocol name and level, which determine how the rest is decoded.
     pub(super) fn decode_version(reader: &mut Reader) -> Result<Version, Violation> {
         let start = reader.skip_text().map_err(|violation| match violation {
             Violation::Text(_) => Violation::UnknownProtocol,
@@ -73,9 +73,9 @@ impl Connect {
         }
     }
 
-    /// Reads what follows the level.
+    /// Reads the fields after the protocol level.
     pub(super) fn decode_rest(mut reader: Reader, version: Version) -> Result<Self, Violation> {
-        let context = Context {
+        let context = DecodeContext {
             role: Role::Server,
             version,
         };
@@ -130,7 +130,7 @@ impl Connect {
         Ok(())
     }
 
-    pub(super) fn write(&self, sink: &mut dyn Sink) {
+    pub(super) fn write(&self, sink: &mut dyn ByteSink) {
         sink.text(b"MQTT");
         sink.u8(self.version.level());
         sink.u8(self.flags());
@@ -175,23 +175,23 @@ impl Connect {
     }
 }
 
-/// The message that is published when the connection ends badly. [MQTT5 3.1.2.5]
+/// A Will Message, published if the connection closes abnormally. [MQTT5 3.1.2.5]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Will {
-    /// Its topic.
+    /// Will Topic.
     pub topic: TopicName,
-    /// Its bytes, at most 65 535.
+    /// Will Payload, at most 65 535 bytes.
     pub payload: Bytes,
-    /// Its quality of service.
+    /// Will QoS.
     pub qos: QoS,
-    /// Whether it is to be retained.
+    /// Will Retain.
     pub retain: bool,
-    /// Its properties.
+    /// Will Properties.
     pub properties: WillProperties,
 }
 
 impl Will {
-    fn decode(flags: u8, reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
+    fn decode(flags: u8, reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let qos = QoS::from_bits((flags >> 3) & 0b11).ok_or(Violation::WillFlags { flags })?;
         let properties = WillProperties::decode(reader, context)?;
         let topic = TopicName::from_text(reader.text()?).map_err(|_| Violation::WillTopic)?;
@@ -214,29 +214,29 @@ impl Will {
 pub struct WillProperties {
     /// Will Delay Interval in seconds; absent means 0.
     pub delay_secs: Option<u32>,
-    /// What the published message will carry.
+    /// Properties of the published message.
     pub message: MessageProperties,
 }
 
 impl WillProperties {
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
         properties::read_block(
             reader,
-            Place::Will,
+            PropertyLocation::Will,
             context,
             |property, reader| match property {
                 PropertyId::WillDelayInterval => {
-                    this.delay_secs = Some(reader.u32()?);
+                    decoded.delay_secs = Some(reader.u32()?);
                     Ok(())
                 }
-                _ => this.message.read(property, reader),
+                _ => decoded.message.read(property, reader),
             },
         )?;
-        Ok(this)
+        Ok(decoded)
     }
 
-    fn write(&self, sink: &mut dyn Sink) {
+    fn write(&self, sink: &mut dyn ByteSink) {
         if let Some(secs) = self.delay_secs {
             sink.property_u32(PropertyId::WillDelayInterval, secs);
         }
@@ -247,7 +247,7 @@ impl WillProperties {
 /// Properties of CONNECT. [MQTT5 3.1.2.11]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConnectProperties {
-    /// Session Expiry Interval in seconds; absent means 0, `u32::MAX` never.
+    /// Session Expiry Interval in seconds; absent means 0, `u32::MAX_TOPICS` never.
     pub session_expiry_secs: Option<u32>,
     /// Receive Maximum; absent means 65 535.
     pub receive_maximum: Option<NonZeroU16>,
@@ -261,54 +261,54 @@ pub struct ConnectProperties {
     pub request_problem_information: Option<bool>,
     /// Authentication Method.
     pub authentication_method: Option<Utf8Bytes>,
-    /// Authentication Data, only beside a method.
+    /// Authentication Data. Requires an Authentication Method.
     pub authentication_data: Option<Bytes>,
     /// User Properties.
     pub user_properties: UserProperties,
 }
 
 impl ConnectProperties {
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
-        let place = Place::Packet(PacketType::Connect);
-        properties::read_block(reader, place, context, |property, reader| {
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
+        let location = PropertyLocation::Packet(PacketType::Connect);
+        properties::read_block(reader, location, context, |property, reader| {
             let illegal = Violation::PropertyValue { property };
             match property {
                 PropertyId::SessionExpiryInterval => {
-                    this.session_expiry_secs = Some(reader.u32()?);
+                    decoded.session_expiry_secs = Some(reader.u32()?);
                 }
                 PropertyId::ReceiveMaximum => {
-                    this.receive_maximum = Some(NonZeroU16::new(reader.u16()?).ok_or(illegal)?);
+                    decoded.receive_maximum = Some(NonZeroU16::new(reader.u16()?).ok_or(illegal)?);
                 }
                 PropertyId::MaximumPacketSize => {
-                    this.maximum_packet_bytes =
+                    decoded.maximum_packet_bytes =
                         Some(NonZeroU32::new(reader.u32()?).ok_or(illegal)?);
                 }
-                PropertyId::TopicAliasMaximum => this.topic_alias_maximum = Some(reader.u16()?),
+                PropertyId::TopicAliasMaximum => decoded.topic_alias_maximum = Some(reader.u16()?),
                 PropertyId::RequestResponseInformation => {
-                    this.request_response_information = Some(read_bool(reader, property)?);
+                    decoded.request_response_information = Some(read_bool(reader, property)?);
                 }
                 PropertyId::RequestProblemInformation => {
-                    this.request_problem_information = Some(read_bool(reader, property)?);
+                    decoded.request_problem_information = Some(read_bool(reader, property)?);
                 }
                 PropertyId::AuthenticationMethod => {
-                    this.authentication_method = Some(reader.text()?);
+                    decoded.authentication_method = Some(reader.text()?);
                 }
                 PropertyId::AuthenticationData => {
-                    this.authentication_data = Some(reader.binary()?);
+                    decoded.authentication_data = Some(reader.binary()?);
                 }
-                PropertyId::UserProperty => this.user_properties.read(reader)?,
+                PropertyId::UserProperty => decoded.user_properties.read(reader)?,
                 _ => return Err(Violation::PropertyMisplaced { property }),
             }
             Ok(())
         })?;
-        if this.authentication_data.is_some() && this.authentication_method.is_none() {
+        if decoded.authentication_data.is_some() && decoded.authentication_method.is_none() {
             return Err(Violation::AuthMethodMissing);
         }
-        Ok(this)
+        Ok(decoded)
     }
 
-    fn write(&self, sink: &mut dyn Sink) {
+    fn write(&self, sink: &mut dyn ByteSink) {
         if let Some(secs) = self.session_expiry_secs {
             sink.property_u32(PropertyId::SessionExpiryInterval, secs);
         }

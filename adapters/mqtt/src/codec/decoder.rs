@@ -1,37 +1,37 @@
-//! The incremental decoder: bytes in, whole packets out, nothing held that was not asked for.
+//! Incremental packet decoder.
 
 use bytes::{Buf, BytesMut};
 
 use super::fixed_header::parse_first_byte;
-use super::reader::{Context, Reader};
+use super::reader::{DecodeContext, Reader};
 use super::{
     Ack, Auth, Connack, Connect, Disconnect, Limits, Packet, PacketId, PacketType, Publish,
     ReasonCode, Role, Suback, Subscribe, Unsuback, Unsubscribe, Version, Violation, ping, varint,
 };
 
-/// What [`Decoder::decode`] found.
+/// The result of [`Decoder::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decoded {
-    /// A whole packet, taken off the buffer.
+    /// A complete packet, removed from the buffer.
     Packet(Packet),
-    /// At least this many bytes are missing. A packet of that size is within the limits, but nothing says that it will
-    /// ever come: let the buffer grow with what arrives, not by this number.
+    /// At least this many more bytes are needed. The peer may never send them, so grow the buffer
+    /// as data arrives instead of reserving this amount.
     NeedMore(usize),
 }
 
-/// Takes packets off the front of a read buffer, for one connection.
+/// Decodes the packets of one connection from a read buffer.
 ///
 /// ```text
 ///            CONNECT                     DISCONNECT
 /// Handshake ---------> Open(version) ----------------> Ended: bytes are discarded
 ///     |                   |
-///     +---- Violation ----+--> Failed: the same Violation for ever
+///     +---- Violation ----+--> Failed: every call returns the same Violation
 /// ```
 ///
-/// A server's decoder learns the version from CONNECT; a client's is told. The declared length is compared with the
-/// cap before anything is buffered: [`Limits::max_connect_bytes`] until CONNECT, then [`Limits::max_packet_bytes`].
-/// The first byte alone decides what can be decided by it, so a peer that opens with anything but CONNECT is refused
-/// at once.
+/// A server decoder takes the version from CONNECT; a client decoder is created with it. The
+/// Remaining Length is checked before the body is buffered, against [`Limits::max_connect_bytes`]
+/// until CONNECT and [`Limits::max_packet_bytes`] afterwards. The packet type is validated on the
+/// first byte, so a peer that does not start with CONNECT is rejected immediately.
 ///
 /// ```
 /// use bytes::BytesMut;
@@ -49,8 +49,8 @@ pub struct Decoder {
     role: Role,
     limits: Limits,
     phase: Phase,
-    /// Version to answer in, once CONNECT told it, even if it was refused.
-    answer_version: Option<Version>,
+    /// Version for replies. Set from CONNECT, even if that is rejected.
+    reply_version: Option<Version>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,36 +62,35 @@ enum Phase {
 }
 
 impl Decoder {
-    /// For a connection that we accepted.
+    /// Creates a decoder for an accepted connection.
     #[must_use]
     pub const fn server(limits: Limits) -> Self {
         Self {
             role: Role::Server,
             limits,
             phase: Phase::Handshake,
-            answer_version: None,
+            reply_version: None,
         }
     }
 
-    /// For a connection that we opened and sent a CONNECT of `version` on.
+    /// Creates a decoder for an outgoing connection that uses `version`.
     #[must_use]
     pub const fn client(version: Version, limits: Limits) -> Self {
         Self {
             role: Role::Client,
             limits,
             phase: Phase::Open(version),
-            answer_version: Some(version),
+            reply_version: Some(version),
         }
     }
 
-    /// Takes the next packet off the front of `src`.
+    /// Decodes the next packet from the front of `src`.
     ///
     /// # Errors
     ///
-    /// The [`Violation`] that ends the connection; asked again it says the same. Nothing that [`reach`]es less than the
-    /// connection is reported here: bad filters and oversized topics are found in a packet that decodes.
-    ///
-    /// [`reach`]: Violation::reach
+    /// Returns the [`Violation`] that closes the connection; later calls return the same error.
+    /// Violations with a narrower [scope](Violation::scope), such as an invalid filter or an
+    /// oversized topic, are not reported here: their packet decodes successfully.
     pub fn decode(&mut self, src: &mut BytesMut) -> Result<Decoded, Violation> {
         match self.phase {
             Phase::Failed(violation) => {
@@ -99,7 +98,7 @@ impl Decoder {
                 Err(violation)
             }
             Phase::Ended => {
-                // Whatever follows DISCONNECT is nobody's. [mqtt 3.5]
+                // Bytes after DISCONNECT are ignored.
                 src.clear();
                 Ok(Decoded::NeedMore(1))
             }
@@ -113,23 +112,23 @@ impl Decoder {
         }
     }
 
-    /// The connection's version, once known.
+    /// Returns the connection's protocol version, once it is known.
     #[must_use]
     pub const fn version(&self) -> Option<Version> {
         match self.phase {
             Phase::Open(version) => Some(version),
-            Phase::Handshake | Phase::Ended | Phase::Failed(_) => self.answer_version,
+            Phase::Handshake | Phase::Ended | Phase::Failed(_) => self.reply_version,
         }
     }
 
-    /// In which version a refusal of CONNECT can be told, or `None` for a close without an answer. Level 3 hears the
-    /// form it shares with 3.1.1, levels above 5 that of 5.0. [mqtt 3.1]
+    /// Returns the version in which to refuse a CONNECT, or `None` to close without a CONNACK.
+    /// Protocol level 3 gets the 3.1.1 format and levels above 5 get the 5.0 format.
     #[must_use]
-    pub const fn answer_version(&self) -> Option<Version> {
-        self.answer_version
+    pub const fn reply_version(&self) -> Option<Version> {
+        self.reply_version
     }
 
-    /// Tightens or widens the packet cap, as when the state machine knows the listener's limits.
+    /// Sets the maximum packet size.
     pub const fn set_max_packet_bytes(&mut self, max_packet_bytes: u32) {
         self.limits.max_packet_bytes = max_packet_bytes;
     }
@@ -174,7 +173,7 @@ impl Decoder {
         self.decode_body(packet, flags, reader).map(Decoded::Packet)
     }
 
-    /// Everything the first byte gives away.
+    /// Validates the packet type and flags.
     #[inline]
     fn check_first_byte(&self, first: u8) -> Result<(PacketType, u8), Violation> {
         let type_bits = first >> 4;
@@ -185,7 +184,7 @@ impl Decoder {
                 if packet == PacketType::Auth && version == Version::V311 {
                     return Err(Violation::ReservedPacketType { type_bits });
                 }
-                if !packet.may_reach(self.role, version) {
+                if !packet.is_valid_for(self.role, version) {
                     return Err(Violation::WrongDirection { packet });
                 }
                 if packet == PacketType::Connect {
@@ -210,7 +209,7 @@ impl Decoder {
         let Phase::Open(version) = self.phase else {
             return self.decode_connect(reader);
         };
-        let context = Context {
+        let context = DecodeContext {
             role: self.role,
             version,
         };
@@ -228,7 +227,7 @@ impl Decoder {
             PacketType::Pingreq | PacketType::Pingresp => ping::decode(packet, &reader)?,
             PacketType::Disconnect => {
                 let disconnect = Disconnect::decode(reader, context)?;
-                self.answer_version = Some(version);
+                self.reply_version = Some(version);
                 self.phase = Phase::Ended;
                 Packet::Disconnect(disconnect)
             }
@@ -241,21 +240,21 @@ impl Decoder {
     fn decode_connect(&mut self, mut reader: Reader) -> Result<Packet, Violation> {
         let version = Connect::decode_version(&mut reader).inspect_err(|violation| {
             if let Violation::UnsupportedVersion { level } = violation {
-                self.answer_version = Some(if *level <= 4 {
+                self.reply_version = Some(if *level <= 4 {
                     Version::V311
                 } else {
                     Version::V5
                 });
             }
         })?;
-        self.answer_version = Some(version);
+        self.reply_version = Some(version);
         let connect = Connect::decode_rest(reader, version)?;
         self.phase = Phase::Open(version);
         Ok(Packet::Connect(Box::new(connect)))
     }
 }
 
-/// An acknowledgement of two bytes, which nearly all are: no reference to the read buffer is made for it.
+/// Fast path for an acknowledgement with a two-byte body. Takes no reference to the read buffer.
 #[inline]
 fn short_ack(
     packet: PacketType,
@@ -266,7 +265,7 @@ fn short_ack(
     let &[high, low] = src.get(header_bytes..total)? else {
         return None;
     };
-    let of = match packet {
+    let to_packet = match packet {
         PacketType::PubAck => Packet::PubAck,
         PacketType::PubRec => Packet::PubRec,
         PacketType::PubRel => Packet::PubRel,
@@ -274,6 +273,6 @@ fn short_ack(
         _ => return None,
     };
     let packet_id = PacketId::new(u16::from_be_bytes([high, low]));
-    let ack = packet_id.map(|packet_id| of(Ack::new(packet_id, ReasonCode::Success)));
+    let ack = packet_id.map(|packet_id| to_packet(Ack::new(packet_id, ReasonCode::Success)));
     Some(ack.ok_or(Violation::PacketIdZero { packet }))
 }

@@ -1,16 +1,16 @@
-//! DISCONNECT: the end, on purpose. [MQTT5 3.14] [MQTT311 3.14]
+//! DISCONNECT: the last packet of a connection. [MQTT5 3.14] [MQTT311 3.14]
 //!
 //! ```text
 //! | reason code (1)? | property length, properties? |     5.0; 0x00 when left out
 //! ```
 
 use super::ack::read_reason;
-use super::encoder::{Extras, Sink, counted};
-use super::properties::{self, Place};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, OptionalProperties, count_bytes};
+use super::properties::{self, PropertyLocation};
+use super::reader::{DecodeContext, Reader};
 use super::{PacketType, PropertyId, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
 
-/// Why a connection ends.
+/// A DISCONNECT packet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Disconnect {
     /// The reason; Success (normal disconnection) in 3.1.1.
@@ -20,7 +20,7 @@ pub struct Disconnect {
 }
 
 impl Disconnect {
-    /// Without properties.
+    /// Creates a DISCONNECT without properties.
     #[must_use]
     pub fn new(reason: ReasonCode) -> Self {
         Self {
@@ -29,30 +29,35 @@ impl Disconnect {
         }
     }
 
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet = PacketType::Disconnect;
-        let mut this = Self::default();
+        let mut decoded = Self::default();
         if context.version.is_v5() && !reader.is_empty() {
-            this.reason = read_reason(&mut reader, packet, context)?;
+            decoded.reason = read_reason(&mut reader, packet, context)?;
             if !reader.is_empty() {
-                this.properties = DisconnectProperties::decode(&mut reader, context)?;
+                decoded.properties = DisconnectProperties::decode(&mut reader, context)?;
             }
         }
         reader.finish()?;
-        Ok(this)
+        Ok(decoded)
     }
 
-    pub(super) fn write(&self, version: Version, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(
+        &self,
+        version: Version,
+        optional: OptionalProperties,
+        sink: &mut dyn ByteSink,
+    ) {
         if !version.is_v5() {
             return;
         }
-        let bare = counted(&|sink| self.properties.write(extras, sink)) == 0;
-        if bare && self.reason == ReasonCode::Success {
+        let no_properties = count_bytes(&|sink| self.properties.write(optional, sink)) == 0;
+        if no_properties && self.reason == ReasonCode::Success {
             return;
         }
         sink.u8(self.reason.code());
-        if !bare {
-            properties::write_block(sink, |sink| self.properties.write(extras, sink));
+        if !no_properties {
+            properties::write_block(sink, |sink| self.properties.write(optional, sink));
         }
     }
 }
@@ -60,43 +65,43 @@ impl Disconnect {
 /// Properties of DISCONNECT. [MQTT5 3.14.2.2]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DisconnectProperties {
-    /// New Session Expiry Interval in seconds; a client's only.
+    /// New Session Expiry Interval in seconds. Only a client may send it.
     pub session_expiry_secs: Option<u32>,
     /// Reason String.
     pub reason_string: Option<Utf8Bytes>,
-    /// Server Reference; a server's only.
+    /// Server Reference. Only a server may send it.
     pub server_reference: Option<Utf8Bytes>,
     /// User Properties.
     pub user_properties: UserProperties,
 }
 
 impl DisconnectProperties {
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
-        let place = Place::Packet(PacketType::Disconnect);
-        properties::read_block(reader, place, context, |property, reader| {
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
+        let location = PropertyLocation::Packet(PacketType::Disconnect);
+        properties::read_block(reader, location, context, |property, reader| {
             match property {
                 PropertyId::SessionExpiryInterval => {
-                    // Only a client knows when it wants its session to end. [MQTT-3.14.2-2]
+                    // A server must not send this property. [MQTT-3.14.2-2]
                     if context.sender() == super::Role::Server {
                         return Err(Violation::PropertyValue { property });
                     }
-                    this.session_expiry_secs = Some(reader.u32()?);
+                    decoded.session_expiry_secs = Some(reader.u32()?);
                 }
-                PropertyId::ServerReference => this.server_reference = Some(reader.text()?),
+                PropertyId::ServerReference => decoded.server_reference = Some(reader.text()?),
                 _ => properties::read_diagnostics(
                     property,
                     reader,
-                    &mut this.reason_string,
-                    &mut this.user_properties,
+                    &mut decoded.reason_string,
+                    &mut decoded.user_properties,
                 )?,
             }
             Ok(())
         })?;
-        Ok(this)
+        Ok(decoded)
     }
 
-    fn write(&self, extras: Extras, sink: &mut dyn Sink) {
+    fn write(&self, optional: OptionalProperties, sink: &mut dyn ByteSink) {
         if let Some(secs) = self.session_expiry_secs {
             sink.property_u32(PropertyId::SessionExpiryInterval, secs);
         }
@@ -105,7 +110,7 @@ impl DisconnectProperties {
         }
         properties::write_diagnostics(
             sink,
-            extras,
+            optional,
             self.reason_string.as_ref(),
             &self.user_properties,
         );

@@ -1,25 +1,28 @@
-//! Packets to bytes: the length is known before the first byte is written.
+//! Packet encoder. Computes a packet's length before writing its first byte.
 
 use bytes::{BufMut, BytesMut};
 
-use super::{Ack, Hop, MAX_VARINT, Packet, PacketType, PropertyId, ReasonCode, Version, varint};
+use super::{
+    Ack, MAX_VARINT, Packet, PacketType, PropertyId, PublishRef, ReasonCode, Version, varint,
+};
 
-/// Writes packets for one connection in its version and within the peer's Maximum Packet Size.
+/// Encodes the packets of one connection, within the peer's Maximum Packet Size.
 ///
-/// Reason String and User Properties of everything but PUBLISH are left out when they would not fit
-/// [MQTT-3.4.2-2], or when the client asked for no problem information [MQTT5 3.1.2.11.7].
+/// Except in PUBLISH, Reason String and User Properties are omitted if they do not fit
+/// [MQTT-3.4.2-2] or if the client disabled Request Problem Information [MQTT5 3.1.2.11.7].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Encoder {
     /// Version of the connection.
     pub version: Version,
-    /// The peer's Maximum Packet Size, fixed header included; no limit unless it named one. [MQTT5 3.1.2.11.4]
+    /// The peer's Maximum Packet Size, including the fixed header. `u32::MAX` if the peer set none.
+    /// [MQTT5 3.1.2.11.4]
     pub peer_max_packet_bytes: u32,
     /// Request Problem Information of the client, default true.
     pub problem_information: bool,
 }
 
 impl Encoder {
-    /// Without a limit from the peer.
+    /// Creates an encoder without a packet size limit.
     #[must_use]
     pub const fn new(version: Version) -> Self {
         Self {
@@ -33,8 +36,8 @@ impl Encoder {
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`] when it does not fit the peer even without its optional properties,
-    /// [`EncodeError::NotInVersion`] when the version has no such packet or code,
+    /// [`EncodeError::TooLarge`] when it does not fit the peer even without its optional
+    /// properties, [`EncodeError::NotInVersion`] when the version has no such packet or code,
     /// [`EncodeError::FieldTooLong`] when a field has more than 65 535 bytes.
     pub fn encode(&self, packet: &Packet, dst: &mut BytesMut) -> Result<usize, EncodeError> {
         if let Packet::Publish(publish) = packet {
@@ -45,42 +48,42 @@ impl Encoder {
             return Ok(short.len());
         }
         check(packet, self.version)?;
-        let mut extras = Extras::ALL;
+        let mut optional = OptionalProperties::ALL;
         if !self.problem_information
             && !matches!(packet, Packet::Connack(_) | Packet::Disconnect(_))
         {
-            extras = Extras::NONE;
+            optional = OptionalProperties::NONE;
         }
-        let mut body_bytes = self.body_bytes(packet, extras);
+        let mut body_bytes = self.body_bytes(packet, optional);
         for smaller in [
-            Extras {
+            OptionalProperties {
                 reason_string: true,
                 user_properties: false,
             },
-            Extras::NONE,
+            OptionalProperties::NONE,
         ] {
             if fits(body_bytes, self.peer_max_packet_bytes) {
                 break;
             }
-            extras = smaller.and(extras);
-            body_bytes = self.body_bytes(packet, extras);
+            optional = smaller.and(optional);
+            body_bytes = self.body_bytes(packet, optional);
         }
         let total = self.check_size(body_bytes)?;
         dst.reserve(total);
         dst.put_u8(packet.packet_type().first_byte(flags(packet)));
-        Sink::varint(dst, body_bytes);
-        write_body(packet, self.version, extras, dst);
+        ByteSink::varint(dst, body_bytes);
+        write_body(packet, self.version, optional, dst);
         Ok(total)
     }
 
-    /// [`encode`](Self::encode) for the packet that matters most.
+    /// Appends a PUBLISH to `dst`, like [`encode`](Self::encode).
     ///
     /// # Errors
     ///
-    /// As [`encode`](Self::encode).
+    /// See [`encode`](Self::encode).
     pub fn encode_publish<'a>(
         &self,
-        publish: impl Into<Hop<'a>>,
+        publish: impl Into<PublishRef<'a>>,
         dst: &mut BytesMut,
     ) -> Result<usize, EncodeError> {
         let publish = publish.into();
@@ -90,25 +93,25 @@ impl Encoder {
         let total = self.check_size(body_bytes)?;
         dst.reserve(total);
         dst.put_u8(PacketType::Publish.first_byte(publish.flags()));
-        Sink::varint(dst, body_bytes);
-        publish.write_head(self.version, property_bytes, dst);
+        ByteSink::varint(dst, body_bytes);
+        publish.write_variable_header(self.version, property_bytes, dst);
         dst.put_slice(publish.payload);
         Ok(total)
     }
 
-    /// Bytes that `packet` takes with all its properties.
+    /// Returns the encoded size of `packet` with all its properties.
     #[must_use]
     pub fn encoded_len(&self, packet: &Packet) -> usize {
-        total_bytes(self.body_bytes(packet, Extras::ALL))
+        total_bytes(self.body_bytes(packet, OptionalProperties::ALL))
     }
 
-    /// Bytes that `publish` takes.
+    /// Returns the encoded size of `publish`.
     #[must_use]
-    pub fn publish_len<'a>(&self, publish: impl Into<Hop<'a>>) -> usize {
+    pub fn publish_len<'a>(&self, publish: impl Into<PublishRef<'a>>) -> usize {
         total_bytes(publish.into().body_bytes(self.version))
     }
 
-    /// The four bytes of an acknowledgement that says yes and nothing else: nearly all are of this kind.
+    /// Fast path: returns the four bytes of a successful acknowledgement without properties.
     fn short_ack(&self, packet: &Packet) -> Option<[u8; 4]> {
         let (Packet::PubAck(ack)
         | Packet::PubRec(ack)
@@ -134,11 +137,11 @@ impl Encoder {
         Some([first, 2, high, low])
     }
 
-    fn body_bytes(&self, packet: &Packet, extras: Extras) -> u32 {
+    fn body_bytes(&self, packet: &Packet, optional: OptionalProperties) -> u32 {
         if let Packet::Publish(publish) = packet {
-            return Hop::from(publish).body_bytes(self.version);
+            return PublishRef::from(publish).body_bytes(self.version);
         }
-        counted(&|sink: &mut dyn Sink| write_body(packet, self.version, extras, sink))
+        count_bytes(&|sink: &mut dyn ByteSink| write_body(packet, self.version, optional, sink))
     }
 
     fn check_size(&self, body_bytes: u32) -> Result<usize, EncodeError> {
@@ -152,11 +155,11 @@ impl Encoder {
     }
 }
 
-/// Why a packet cannot be written to this peer.
+/// An error encoding a packet for a particular peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// Above the peer's Maximum Packet Size, or above what four length bytes can say.
+    /// The packet exceeds the peer's Maximum Packet Size or the maximum Remaining Length.
     #[error("packet of {got_bytes} bytes exceeds the peer's maximum of {max_bytes}")]
     TooLarge {
         /// Size of the packet in its smallest form.
@@ -164,33 +167,33 @@ pub enum EncodeError {
         /// The peer's limit.
         max_bytes: u32,
     },
-    /// A field longer than its two-byte length can say.
+    /// A field is too long for its two-byte length prefix.
     #[error("{field} of {got_bytes} bytes exceeds the maximum of 65535")]
     FieldTooLong {
-        /// Which one.
+        /// Name of the field.
         field: &'static str,
-        /// Its length.
+        /// Length of the field.
         got_bytes: usize,
     },
-    /// The version has no such packet, or no such reason code: 3.1.1 only has a close there.
+    /// The packet type or reason code does not exist in the connection's version.
     #[error("this {packet} cannot be encoded in the connection's MQTT version")]
     NotInVersion {
         /// The packet.
         packet: PacketType,
     },
-    /// A PUBLISH whose Packet Identifier does not go with its QoS.
+    /// A PUBLISH has a Packet Identifier at QoS 0, or none at QoS 1 or 2.
     #[error("QoS 1 and 2 require a packet identifier, and QoS 0 must not have one")]
     PacketId,
 }
 
-/// Which optional diagnostics are written.
+/// Selects which diagnostic properties are written.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Extras {
+pub(super) struct OptionalProperties {
     pub(super) reason_string: bool,
     pub(super) user_properties: bool,
 }
 
-impl Extras {
+impl OptionalProperties {
     const ALL: Self = Self {
         reason_string: true,
         user_properties: true,
@@ -222,7 +225,7 @@ fn total_bytes(body_bytes: u32) -> usize {
 
 fn flags(packet: &Packet) -> u8 {
     match packet {
-        Packet::Publish(publish) => Hop::from(publish).flags(),
+        Packet::Publish(publish) => PublishRef::from(publish).flags(),
         other => other.packet_type().fixed_flags().unwrap_or_default(),
     }
 }
@@ -232,36 +235,41 @@ fn check(packet: &Packet, version: Version) -> Result<(), EncodeError> {
         Packet::Connect(connect) => connect.check(),
         Packet::Connack(connack) => connack.check(version),
         Packet::Auth(auth) => auth.check(version),
-        Packet::Publish(publish) => Hop::from(publish).check(version),
+        Packet::Publish(publish) => PublishRef::from(publish).check(version),
         _ => Ok(()),
     }
 }
 
-fn write_body(packet: &Packet, version: Version, extras: Extras, sink: &mut dyn Sink) {
+fn write_body(
+    packet: &Packet,
+    version: Version,
+    optional: OptionalProperties,
+    sink: &mut dyn ByteSink,
+) {
     match packet {
         Packet::Connect(connect) => connect.write(sink),
-        Packet::Connack(connack) => connack.write(version, extras, sink),
+        Packet::Connack(connack) => connack.write(version, optional, sink),
         Packet::Publish(publish) => {
-            let publish = Hop::from(publish);
-            publish.write_head(version, publish.property_bytes(version), sink);
+            let publish = PublishRef::from(publish);
+            publish.write_variable_header(version, publish.property_bytes(version), sink);
             sink.bytes(publish.payload);
         }
         Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubRel(ack) | Packet::PubComp(ack) => {
-            ack.write(version, extras, sink);
+            ack.write(version, optional, sink);
         }
         Packet::Subscribe(subscribe) => subscribe.write(version, sink),
-        Packet::Suback(suback) => suback.write(version, extras, sink),
+        Packet::Suback(suback) => suback.write(version, optional, sink),
         Packet::Unsubscribe(unsubscribe) => unsubscribe.write(version, sink),
-        Packet::Unsuback(unsuback) => unsuback.write(version, extras, sink),
+        Packet::Unsuback(unsuback) => unsuback.write(version, optional, sink),
         Packet::Pingreq | Packet::Pingresp => {}
-        Packet::Disconnect(disconnect) => disconnect.write(version, extras, sink),
-        Packet::Auth(auth) => auth.write(extras, sink),
+        Packet::Disconnect(disconnect) => disconnect.write(version, optional, sink),
+        Packet::Auth(auth) => auth.write(optional, sink),
     }
 }
 
-/// Where encoded bytes go: a buffer, or a counter that only adds up. One writer serves both, so length and content
-/// cannot disagree.
-pub(super) trait Sink {
+/// A destination for encoded bytes: a buffer or a byte counter. The same code writes to both, so
+/// the computed length always matches the content.
+pub(super) trait ByteSink {
     fn bytes(&mut self, bytes: &[u8]);
 
     fn u8(&mut self, value: u8) {
@@ -281,7 +289,7 @@ pub(super) trait Sink {
         self.bytes(bytes.get(..count).unwrap_or_default());
     }
 
-    /// Two-byte length and content; checked before to be short enough.
+    /// Writes a two-byte length and the content. The caller has checked the length.
     fn text(&mut self, bytes: &[u8]) {
         self.u16(u16::try_from(bytes.len()).unwrap_or(u16::MAX));
         self.bytes(bytes);
@@ -307,29 +315,29 @@ pub(super) trait Sink {
     }
 }
 
-impl Sink for BytesMut {
+impl ByteSink for BytesMut {
     fn bytes(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
 }
 
-struct Counter(u32);
+struct ByteCounter(u32);
 
-impl Sink for Counter {
+impl ByteSink for ByteCounter {
     fn bytes(&mut self, bytes: &[u8]) {
         let count = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         self.0 = self.0.saturating_add(count);
     }
 }
 
-/// How many bytes `write` would write.
-pub(super) fn counted(write: &impl Fn(&mut dyn Sink)) -> u32 {
-    let mut counter = Counter(0);
+/// Returns the number of bytes that `write` produces.
+pub(super) fn count_bytes(write: &impl Fn(&mut dyn ByteSink)) -> u32 {
+    let mut counter = ByteCounter(0);
     write(&mut counter);
     counter.0
 }
 
-/// A binary field must fit its two-byte length.
+/// Checks that a binary field fits its two-byte length prefix.
 pub(super) fn check_field(field: &'static str, bytes: &[u8]) -> Result<(), EncodeError> {
     if bytes.len() > usize::from(u16::MAX) {
         return Err(EncodeError::FieldTooLong {

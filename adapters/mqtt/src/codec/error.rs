@@ -1,35 +1,38 @@
-//! What a peer did wrong, as a fact that knows its answer. [mqtt 3.5]
+//! Protocol violations, with their reason codes and scopes.
 
 use super::{FilterError, PacketId, PacketType, PropertyId, QoS, ReasonCode, TextError};
 
-/// How far a [`Violation`] reaches.
+/// The scope that a [`Violation`] affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Reach {
-    /// One message: its PUBACK or PUBREC carries the code; a 3.1.1 connection follows `v3_deny_action`.
+pub enum ViolationScope {
+    /// One message. Its PUBACK or PUBREC carries the reason code; for 3.1.1, `v3_deny_action`
+    /// applies.
     Message,
-    /// One filter: its SUBACK or UNSUBACK code says so.
+    /// One topic filter. SUBACK or UNSUBACK carries the reason code.
     Subscription,
-    /// The connection: CONNACK (before it was answered) or DISCONNECT with the code on 5.0, then close.
+    /// The connection, which is closed. In 5.0, CONNACK or DISCONNECT carries the reason code.
     Connection,
 }
 
-/// A broken rule of MQTT: [`reason_code`](Self::reason_code) is what 5.0 hears, [`reach`](Self::reach) how far it
-/// goes, [`rule`](Self::rule) the row of the bad-input table. [mqtt 3.5]
+/// A violation of the MQTT protocol or of a configured limit.
+///
+/// [`reason_code`](Self::reason_code) returns the code to send to a 5.0 peer, and
+/// [`scope`](Self::scope) the affected scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Violation {
     /// A Variable Byte Integer of more than four bytes.
     #[error("variable byte integer longer than four bytes")]
     VarintTooLong,
-    /// A Variable Byte Integer with a needless last group.
+    /// A Variable Byte Integer that is not minimally encoded.
     #[error("variable byte integer is not minimal")]
     VarintNotMinimal,
-    /// The declared length is above our maximum; the body was never read.
+    /// The declared packet size exceeds the maximum. The body was not read.
     #[error("packet of {got_bytes} bytes exceeds the maximum of {max_bytes}")]
     PacketTooLarge {
         /// Declared size, fixed header included.
         got_bytes: u32,
-        /// What we announced, or the cap before CONNECT.
+        /// The advertised maximum, or the limit that applies before CONNECT.
         max_bytes: u32,
     },
     /// Fixed-header flags other than the ones the type prescribes.
@@ -46,21 +49,21 @@ pub enum Violation {
         /// The upper four bits.
         type_bits: u8,
     },
-    /// A field ends behind the end of the packet.
-    #[error("truncated packet: a field needs {wanted_bytes} bytes, but {left_bytes} remain")]
+    /// A field extends past the end of the packet.
+    #[error("truncated packet: a field needs {needed_bytes} bytes, but {left_bytes} remain")]
     Truncated {
-        /// What the field needs.
-        wanted_bytes: usize,
-        /// What the packet has.
+        /// Bytes that the field needs.
+        needed_bytes: usize,
+        /// Bytes left in the packet.
         left_bytes: usize,
     },
-    /// Bytes behind the last field.
+    /// Bytes follow the last field.
     #[error("{extra_bytes} trailing bytes after the last field")]
     TrailingBytes {
-        /// How many.
+        /// Number of trailing bytes.
         extra_bytes: usize,
     },
-    /// Bit 0 of the CONNECT flags.
+    /// The reserved bit of the CONNECT flags is set.
     #[error("reserved connect flag is set")]
     ConnectReservedFlag,
     /// Will QoS 3, or will QoS or retain without a will.
@@ -72,51 +75,51 @@ pub enum Violation {
     /// 3.1.1: a password without a user name.
     #[error("password without user name")]
     PasswordWithoutUserName,
-    /// A will topic that no message may be published under.
+    /// A Will Topic that is empty or contains a wildcard.
     #[error("will topic is empty or contains a wildcard")]
     WillTopic,
-    /// CONNECT came again.
+    /// A second CONNECT.
     #[error("second CONNECT")]
     SecondConnect,
-    /// Something came before CONNECT (or, to a client, before CONNACK).
+    /// A packet before CONNECT or, for a client, before CONNACK.
     #[error("{packet} before the connection is established")]
     BeforeConnect {
-        /// What came.
+        /// The received packet type.
         packet: PacketType,
     },
-    /// A protocol name that is not MQTT's; closed without an answer.
+    /// An unknown protocol name. The connection is closed without a CONNACK.
     #[error("unknown protocol name")]
     UnknownProtocol,
-    /// MQTT of a version we do not speak.
+    /// An unsupported protocol version.
     #[error("unsupported protocol level {level}")]
     UnsupportedVersion {
         /// The level byte.
         level: u8,
     },
-    /// Text that is not UTF-8, holds U+0000, or, in strict mode, a character the standard advises against.
+    /// A string that is not UTF-8, contains U+0000 or, in strict mode, a discouraged character.
     #[error("invalid string")]
     Text(#[source] TextError),
-    /// A property number the standard does not know.
+    /// An unknown property identifier.
     #[error("unknown property {id}")]
     UnknownProperty {
         /// The number.
         id: u32,
     },
-    /// A property in a packet where it has no place.
+    /// A property that is not allowed in this packet type.
     #[error("property {property:?} is not allowed in this packet")]
     PropertyMisplaced {
         /// The property.
         property: PropertyId,
     },
-    /// A property or the property block itself ends behind its end.
-    #[error("truncated property: it needs {wanted_bytes} bytes, but {left_bytes} remain")]
+    /// A property or the property block is truncated.
+    #[error("truncated property: it needs {needed_bytes} bytes, but {left_bytes} remain")]
     PropertyLength {
-        /// What it needs.
-        wanted_bytes: usize,
-        /// What there is.
+        /// Bytes that the property needs.
+        needed_bytes: usize,
+        /// Bytes left.
         left_bytes: usize,
     },
-    /// A property that may stand once came again.
+    /// A duplicate of a property that may appear only once.
     #[error("property {property:?} is repeated")]
     PropertyRepeated {
         /// The property.
@@ -152,12 +155,12 @@ pub enum Violation {
     /// PUBLISH without topic and without alias.
     #[error("PUBLISH has neither a topic nor a topic alias")]
     EmptyTopic,
-    /// Topic Alias 0 or above what we announced.
+    /// A Topic Alias of 0 or above the advertised maximum.
     #[error("topic alias {alias} is out of range (maximum {max_alias})")]
     TopicAliasRange {
         /// The alias.
         alias: u16,
-        /// Our Topic Alias Maximum.
+        /// The advertised Topic Alias Maximum.
         max_alias: u16,
     },
     /// Topic Alias that no earlier packet of this connection set.
@@ -172,7 +175,7 @@ pub enum Violation {
     /// QoS above the announced Maximum QoS.
     #[error("QoS exceeds the maximum {max_qos:?}")]
     QosNotSupported {
-        /// What we announced.
+        /// The advertised Maximum QoS.
         max_qos: QoS,
     },
     /// RETAIN where retained messages are unavailable.
@@ -193,7 +196,7 @@ pub enum Violation {
     /// Retain Handling 3.
     #[error("invalid retain handling value 3")]
     RetainHandling,
-    /// A filter that is none: answered in SUBACK or UNSUBACK.
+    /// An invalid topic filter, reported in SUBACK or UNSUBACK.
     #[error("invalid topic filter")]
     Filter(#[source] FilterError),
     /// A shared subscription with No Local.
@@ -207,13 +210,13 @@ pub enum Violation {
         /// The code.
         code: u8,
     },
-    /// CONNACK whose session-present byte is not 0 or 1, or claims a session beside a refusal.
+    /// CONNACK with reserved flags set, or with Session Present and an error code.
     #[error("invalid CONNACK flags {flags:#010b}")]
     ConnackFlags {
         /// The byte.
         flags: u8,
     },
-    /// A packet that only the other side may send.
+    /// A packet type that the peer's role may not send.
     #[error("{packet} is not allowed in this direction")]
     WrongDirection {
         /// The packet.
@@ -225,29 +228,29 @@ pub enum Violation {
     /// DISCONNECT raises a Session Expiry Interval of 0.
     #[error("DISCONNECT sets a session expiry, but the expiry in CONNECT was 0")]
     SessionExpiryRaised,
-    /// A topic with more levels or bytes than we take.
+    /// A topic with too many levels or bytes.
     #[error("topic of {got} {unit} exceeds the maximum of {max}")]
     TopicTooBig {
-        /// What it has.
+        /// Size of the topic.
         got: usize,
-        /// What we take.
+        /// The limit.
         max: usize,
         /// `levels` or `bytes`.
         unit: &'static str,
-        /// Identifier to answer with; `None` at QoS 0.
+        /// Packet Identifier of the message; `None` at QoS 0.
         packet_id: Option<PacketId>,
     },
-    /// More bytes of User Properties than we take on a message.
+    /// A message whose User Properties exceed the size limit.
     #[error("{got} bytes of user properties exceed the maximum of {max}")]
     UserPropertyQuota {
-        /// What it has.
+        /// Size of the User Properties in bytes.
         got: usize,
-        /// What we take.
+        /// The limit in bytes.
         max: usize,
-        /// Identifier to answer with; `None` at QoS 0.
+        /// Packet Identifier of the message; `None` at QoS 0.
         packet_id: Option<PacketId>,
     },
-    /// A Packet Identifier whose exchange is unfinished.
+    /// A Packet Identifier that is still in use.
     #[error("packet identifier {packet_id} is in use")]
     PacketIdInUse {
         /// The identifier.
@@ -256,16 +259,16 @@ pub enum Violation {
     /// More unacknowledged QoS 1 and 2 messages than our Receive Maximum.
     #[error("receive maximum {max} exceeded")]
     ReceiveMaximumExceeded {
-        /// What we announced.
+        /// The advertised Receive Maximum.
         max: u16,
     },
     /// Nothing arrived for one and a half times the Keep Alive.
     #[error("keep alive expired")]
     KeepAliveTimeout,
-    /// No CONNECT within the handshake deadline; closed without an answer.
+    /// No CONNECT before the handshake deadline. The connection is closed without a CONNACK.
     #[error("timed out waiting for CONNECT")]
     ConnectTimeout,
-    /// CONNECT names an Authentication Method that we do not serve.
+    /// CONNECT names an unsupported Authentication Method.
     #[error("unsupported authentication method")]
     AuthMethodUnsupported,
     /// 3.1.1: empty ClientID without Clean Session.
@@ -274,7 +277,7 @@ pub enum Violation {
 }
 
 impl Violation {
-    /// What a 5.0 peer hears. Before CONNACK it goes there, later on DISCONNECT, PUBACK, PUBREC or SUBACK.
+    /// Returns the reason code to send to a 5.0 peer.
     #[must_use]
     pub const fn reason_code(&self) -> ReasonCode {
         match self {
@@ -331,19 +334,19 @@ impl Violation {
         }
     }
 
-    /// How far it goes.
+    /// Returns the scope that the violation affects.
     #[must_use]
-    pub const fn reach(&self) -> Reach {
+    pub const fn scope(&self) -> ViolationScope {
         match self {
-            Self::Filter(_) => Reach::Subscription,
+            Self::Filter(_) => ViolationScope::Subscription,
             Self::TopicTooBig { .. }
             | Self::UserPropertyQuota { .. }
-            | Self::PacketIdInUse { .. } => Reach::Message,
-            _ => Reach::Connection,
+            | Self::PacketIdInUse { .. } => ViolationScope::Message,
+            _ => ViolationScope::Connection,
         }
     }
 
-    /// The identifier of the message a [`Reach::Message`] is about; `None` at QoS 0.
+    /// Returns the Packet Identifier for a [`ViolationScope::Message`] violation; `None` at QoS 0.
     #[must_use]
     pub const fn packet_id(&self) -> Option<PacketId> {
         match self {
@@ -355,9 +358,9 @@ impl Violation {
         }
     }
 
-    /// The same fact about the message with this identifier.
+    /// Attaches the Packet Identifier of the offending message.
     #[must_use]
-    pub(crate) const fn about(mut self, id: Option<PacketId>) -> Self {
+    pub(crate) const fn with_packet_id(mut self, id: Option<PacketId>) -> Self {
         if let Self::TopicTooBig { packet_id, .. } | Self::UserPropertyQuota { packet_id, .. } =
             &mut self
         {
@@ -366,7 +369,7 @@ impl Violation {
         self
     }
 
-    /// Stable id of the rule: `mqtt_3_5_NN` is row NN of the bad-input table, the others name their section.
+    /// Returns a stable code for the violated rule, for logs and metrics.
     #[must_use]
     pub const fn rule(&self) -> &'static str {
         match self {

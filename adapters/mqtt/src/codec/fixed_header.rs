@@ -60,7 +60,7 @@ impl PacketType {
         Self::Auth,
     ];
 
-    /// From the upper four bits; 0 is reserved.
+    /// Returns the type for the upper four bits of the first byte, or `None` for the reserved 0.
     #[must_use]
     pub const fn from_bits(bits: u8) -> Option<Self> {
         Some(match bits {
@@ -83,13 +83,13 @@ impl PacketType {
         })
     }
 
-    /// The first byte of a packet of this type with these flags.
+    /// Returns the first byte of a packet of this type with these flags.
     #[must_use]
     pub const fn first_byte(self, flags: u8) -> u8 {
         ((self as u8) << 4) | (flags & 0x0f)
     }
 
-    /// The only legal flag bits, or `None` for PUBLISH, whose flags are data. [MQTT5 2.1.3]
+    /// Returns the required flag bits, or `None` for PUBLISH, whose flags vary. [MQTT5 2.1.3]
     #[must_use]
     pub const fn fixed_flags(self) -> Option<u8> {
         match self {
@@ -109,19 +109,19 @@ impl PacketType {
         }
     }
 
-    /// Whether a peer may send this type to somebody in the role `ours`. [MQTT5 2.1.2]
+    /// Returns whether an endpoint in role `receiver` may receive this type. [MQTT5 2.1.2]
     #[must_use]
-    pub const fn may_reach(self, ours: Role, version: Version) -> bool {
+    pub const fn is_valid_for(self, receiver: Role, version: Version) -> bool {
         match self {
             Self::Connect | Self::Subscribe | Self::Unsubscribe | Self::Pingreq => {
-                matches!(ours, Role::Server)
+                matches!(receiver, Role::Server)
             }
             Self::Connack | Self::Suback | Self::Unsuback | Self::Pingresp => {
-                matches!(ours, Role::Client)
+                matches!(receiver, Role::Client)
             }
             Self::Publish | Self::PubAck | Self::PubRec | Self::PubRel | Self::PubComp => true,
             // A 3.1.1 server never sends DISCONNECT. [MQTT311 3.14]
-            Self::Disconnect => matches!(ours, Role::Server) || version.is_v5(),
+            Self::Disconnect => matches!(receiver, Role::Server) || version.is_v5(),
             Self::Auth => version.is_v5(),
         }
     }

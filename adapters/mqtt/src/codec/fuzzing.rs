@@ -1,20 +1,22 @@
-//! Bodies of the fuzz targets: each takes any bytes and panics only when a law of the codec is broken.
+//! Bodies of the fuzz targets. Each accepts arbitrary bytes and panics only if a codec invariant is
+//! broken.
 
 use bytes::BytesMut;
 
 use super::{Decoded, Decoder, Encoder, Limits, Packet, Role, Version};
 
-/// Any bytes as 3.1.1, to a server and to a client.
+/// Decodes `data` as 3.1.1, in the server and the client role.
 pub fn mqtt_decode_v4(data: &[u8]) {
     decode_all(data, Version::V311);
 }
 
-/// Any bytes as 5.0, to a server and to a client.
+/// Decodes `data` as 5.0, in the server and the client role.
 pub fn mqtt_decode_v5(data: &[u8]) {
     decode_all(data, Version::V5);
 }
 
-/// Whatever decodes is written and decodes to the same again. The first byte chooses version and role.
+/// Checks that every decoded packet survives an encode/decode round trip. The first byte selects
+/// the version and role.
 pub fn mqtt_roundtrip(data: &[u8]) {
     let Some((&choice, data)) = data.split_first() else {
         return;
@@ -32,16 +34,16 @@ pub fn mqtt_roundtrip(data: &[u8]) {
     let mut decoder = decoder(role, version);
     let mut buffer = BytesMut::from(data);
     while let Ok(Decoded::Packet(packet)) = decoder.decode(&mut buffer) {
-        walk(&packet);
+        visit_lazy_fields(&packet);
         let mut wire = BytesMut::new();
         let encoder = Encoder::new(version);
         let written = encoder
             .encode(&packet, &mut wire)
             .expect("a decoded packet can be encoded");
         assert_eq!(written, wire.len(), "encode returns the written length");
-        let mut again = self::decoder(role, version);
+        let mut second_decoder = self::decoder(role, version);
         assert_eq!(
-            again.decode(&mut wire),
+            second_decoder.decode(&mut wire),
             Ok(Decoded::Packet(packet)),
             "round trip preserves the packet"
         );
@@ -54,7 +56,7 @@ fn decode_all(data: &[u8], version: Version) {
         let mut decoder = decoder(role, version);
         let mut buffer = BytesMut::from(data);
         while let Ok(Decoded::Packet(packet)) = decoder.decode(&mut buffer) {
-            walk(&packet);
+            visit_lazy_fields(&packet);
         }
         assert!(
             buffer.len() <= data.len(),
@@ -64,12 +66,12 @@ fn decode_all(data: &[u8], version: Version) {
     let mut first = Decoder::server(LIMITS);
     let mut buffer = BytesMut::from(data);
     while let Ok(Decoded::Packet(packet)) = first.decode(&mut buffer) {
-        walk(&packet);
+        visit_lazy_fields(&packet);
     }
 }
 
-/// Touches what is only unpacked when somebody looks.
-fn walk(packet: &Packet) {
+/// Exercises the lazily decoded parts of a packet.
+fn visit_lazy_fields(packet: &Packet) {
     match packet {
         Packet::Subscribe(subscribe) => {
             assert_eq!(subscribe.filters.iter().count(), subscribe.filters.count());

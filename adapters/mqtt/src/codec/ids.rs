@@ -1,4 +1,5 @@
-//! Numbers and labels that packets carry. The labels are claims: nothing here can become an identity.
+//! Packet, subscription and client identifiers, and credentials. Names sent by a client are
+//! untrusted.
 
 use std::fmt;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -12,7 +13,7 @@ use super::{MAX_VARINT, TextError, Utf8Bytes};
 pub struct PacketId(NonZeroU16);
 
 impl PacketId {
-    /// `None` for zero, which no packet may carry.
+    /// Returns `None` for zero, which is not a valid identifier.
     #[must_use]
     pub const fn new(value: u16) -> Option<Self> {
         match NonZeroU16::new(value) {
@@ -21,7 +22,7 @@ impl PacketId {
         }
     }
 
-    /// The number on the wire.
+    /// Returns the numeric value.
     #[must_use]
     pub const fn get(self) -> u16 {
         self.0.get()
@@ -39,7 +40,7 @@ impl fmt::Display for PacketId {
 pub struct SubscriptionId(NonZeroU32);
 
 impl SubscriptionId {
-    /// `None` for zero and for what 28 bits cannot hold.
+    /// Returns `None` for zero and for values above 28 bits.
     #[must_use]
     pub const fn new(value: u32) -> Option<Self> {
         if value > MAX_VARINT {
@@ -51,26 +52,25 @@ impl SubscriptionId {
         }
     }
 
-    /// The number on the wire.
+    /// Returns the numeric value.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0.get()
     }
 }
 
-macro_rules! claim {
+macro_rules! untrusted_string {
     ($(#[$meta:meta])* $name:ident) => {
         $(#[$meta])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         pub struct $name(Utf8Bytes);
 
         impl $name {
-            /// The label for a packet *we* write: our own in a client's CONNECT, one that our server assigns, or a
-            /// configured one to compare with.
+            /// Validates and copies a locally generated or configured value.
             ///
             /// # Errors
             ///
-            /// [`TextError`] when the text cannot stand in an MQTT string.
+            /// Returns [`TextError`] if `text` is not a valid MQTT string.
             pub fn parse(text: &str) -> Result<Self, TextError> {
                 Utf8Bytes::parse(text).map(Self)
             }
@@ -79,25 +79,25 @@ macro_rules! claim {
                 Self(text)
             }
 
-            /// What the client wrote.
+            /// Returns the value as a string.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 self.0.as_str()
             }
 
-            /// The same as bytes, without looking at them again.
+            /// Returns the value as bytes, without revalidating it.
             #[must_use]
             pub fn as_bytes(&self) -> &[u8] {
                 self.0.as_bytes()
             }
 
-            /// Whether nothing was written.
+            /// Returns whether the value is empty.
             #[must_use]
             pub fn is_empty(&self) -> bool {
                 self.0.is_empty()
             }
 
-            /// A copy that does not keep the read buffer alive.
+            /// Returns a copy that does not keep the read buffer alive.
             #[must_use]
             pub fn detached(&self) -> Self {
                 Self(self.0.detached())
@@ -118,8 +118,9 @@ macro_rules! claim {
     };
 }
 
-claim! {
-    /// Client Identifier: what a client says it is called. A session label, never an identity. [MQTT5 3.1.3.1]
+untrusted_string! {
+    /// A Client Identifier. It selects a session and does not authenticate the client.
+    /// [MQTT5 3.1.3.1]
     ///
     /// ```
     /// let id = weida_mqtt::codec::ClientId::parse("sensor-7")?;
@@ -129,23 +130,23 @@ claim! {
     ClientId
 }
 
-claim! {
-    /// User Name of a CONNECT, as claimed; a principal exists only after authentication. [MQTT5 3.1.3.5]
+untrusted_string! {
+    /// The unverified User Name of a CONNECT. [MQTT5 3.1.3.5]
     UserName
 }
 
-/// Password of a CONNECT: bytes that are never printed. [MQTT5 3.1.3.6]
+/// The Password of a CONNECT. `Debug` does not print it. [MQTT5 3.1.3.6]
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Password(Bytes);
 
 impl Password {
-    /// For a CONNECT that we write.
+    /// Wraps a password.
     #[must_use]
     pub const fn new(secret: Bytes) -> Self {
         Self(secret)
     }
 
-    /// The secret itself.
+    /// Returns the secret bytes.
     #[must_use]
     pub fn expose(&self) -> &[u8] {
         &self.0

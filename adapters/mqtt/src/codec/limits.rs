@@ -1,15 +1,17 @@
-//! The bounds of one decoder.
+//! Decoder limits.
 
-/// What a [`Decoder`](super::Decoder) accepts at most. [MQTT5 3.1.2.11.4]
+/// Limits on the input that a [`Decoder`](super::Decoder) accepts. [MQTT5 3.1.2.11.4]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest whole packet, fixed header included. Default 1 MiB + 64 KiB. Checked against the declared
-    /// Remaining Length before a byte of the body is buffered.
+    /// Largest whole packet, fixed header included. Default 1 MiB + 64 KiB. Checked against the
+    /// declared Remaining Length before a byte of the body is buffered.
     pub max_packet_bytes: u32,
-    /// Largest CONNECT, fixed header included: an unauthenticated peer cannot make us hold more. Default 64 KiB.
+    /// Largest CONNECT, including the fixed header. Bounds the memory used by an unauthenticated
+    /// peer. Default 64 KiB.
     pub max_connect_bytes: u32,
-    /// Refuse control characters and noncharacters in text, beyond what the standard demands. Default on: it protects
-    /// subscribers that validate. [MQTT5 1.5.4] [MQTT5 5.4.9.2]
+    /// Whether to reject control characters and noncharacters in strings, which the standard only
+    /// discourages. On by default, to protect subscribers that validate strictly. [MQTT5 1.5.4]
+    /// [MQTT5 5.4.9.2]
     pub strict_utf8: bool,
 }
 

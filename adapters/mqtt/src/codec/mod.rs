@@ -1,18 +1,15 @@
-//! Bytes to MQTT control packets and back, for 3.1.1 and 5.0, in the server and in the client role.
+//! Encoding and decoding of MQTT 3.1.1 and 5.0 control packets, for servers and clients.
 //!
-//! Floor 1: total, bounded and pure. Nothing here knows a clock, a socket, a task or a session; `bytes` is the only
-//! dependency. One file per control packet, and beside them what the packets share:
+//! The codec performs no I/O, never panics on input and bounds its allocations. There is one file
+//! per control packet type. The main entry points are:
 //!
-//! | File | Holds |
-//! | --- | --- |
-//! | [`decoder`](Decoder) | the incremental decoder: packet, "need more", or [`Violation`] |
-//! | [`encoder`](Encoder) | length first, then bytes; obeys the peer's Maximum Packet Size |
-//! | `error` | [`Violation`], which knows its reason code, its reach and its row of the bad-input table |
-//! | `text`, `topic` | [`Utf8Bytes`], [`TopicName`], [`TopicFilter`] |
-//! | `properties`, `varint`, `fixed_header`, `reason`, `limits` | what the names say |
+//! - [`Decoder`]: decodes packets incrementally from a read buffer.
+//! - [`Encoder`]: encodes packets within the peer's Maximum Packet Size.
+//! - [`Violation`]: a protocol violation, with its reason code and scope.
+//! - [`Utf8Bytes`], [`TopicName`], [`TopicFilter`]: validated strings.
 //!
-//! Everything that came from a peer is a slice of the read buffer: a packet costs no copy of its topic or payload.
-//! Whoever keeps a small field for long calls `detached()` first, so that it does not hold the whole buffer alive.
+//! Decoded fields are slices of the read buffer, so topics and payloads are not copied. Call
+//! `detached()` on a small field before storing it, or it keeps the whole buffer alive.
 
 #![warn(
     clippy::indexing_slicing,
@@ -32,20 +29,20 @@ mod error;
 mod fixed_header;
 #[doc(hidden)]
 pub mod fuzzing;
-mod hop;
 mod ids;
 mod limits;
+mod oversized;
 mod packet;
 mod ping;
 mod properties;
 mod publish;
+mod publish_ref;
 mod reader;
 mod reason;
 mod suback;
 mod subscribe;
 mod text;
 mod topic;
-mod trim;
 mod unsuback;
 mod unsubscribe;
 mod varint;
@@ -58,14 +55,15 @@ pub use self::connect::{Connect, ConnectProperties, Will, WillProperties};
 pub use self::decoder::{Decoded, Decoder};
 pub use self::disconnect::{Disconnect, DisconnectProperties};
 pub use self::encoder::{EncodeError, Encoder};
-pub use self::error::{Reach, Violation};
+pub use self::error::{Violation, ViolationScope};
 pub use self::fixed_header::PacketType;
-pub use self::hop::Hop;
 pub use self::ids::{ClientId, PacketId, Password, SubscriptionId, UserName};
 pub use self::limits::Limits;
+pub(crate) use self::oversized::{PayloadSkipper, SizeCheck};
 pub use self::packet::{Packet, QoS, Role, Version};
 pub use self::properties::{MessageProperties, PropertyId, UserProperties, UserPropertiesIter};
 pub use self::publish::{Publish, PublishProperties, SubscriptionIds};
+pub use self::publish_ref::PublishRef;
 pub use self::reason::ReasonCode;
 pub use self::suback::Suback;
 pub use self::subscribe::{
@@ -73,9 +71,8 @@ pub use self::subscribe::{
     Subscription,
 };
 pub use self::text::{TextError, Utf8Bytes};
-pub(crate) use self::topic::SAID_BY_ALIAS;
+pub(crate) use self::topic::EMPTY_TOPIC;
 pub use self::topic::{FilterError, InvalidFilter, MAX_LEVELS, TopicError, TopicFilter, TopicName};
-pub(crate) use self::trim::{Head, Trim};
 pub use self::unsuback::Unsuback;
 pub use self::unsubscribe::{Unsubscribe, UnsubscribeFilters};
 pub use self::varint::MAX_VARINT;

@@ -1,51 +1,50 @@
-//! The packet sum type and the three small words every packet uses: version, role, quality of service.
+//! The [`Packet`] enum and the protocol version, role and QoS types.
 
 use super::{
     Ack, Auth, Connack, Connect, Disconnect, PacketType, Publish, Suback, Subscribe, Unsuback,
     Unsubscribe,
 };
 
-/// One MQTT control packet of either version. [MQTT5 2.1.2]
+/// An MQTT control packet of either version. [MQTT5 2.1.2]
 ///
-/// One model serves both versions: what 3.1.1 does not have is at its default after decoding and is left out when
-/// encoding.
+/// Fields that 3.1.1 lacks have their default value after decoding and are omitted when encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Packet {
-    /// Client asks to connect.
+    /// Connection request.
     Connect(Box<Connect>),
-    /// Server answers a CONNECT.
+    /// Connect acknowledgement.
     Connack(Box<Connack>),
-    /// An application message, either way.
+    /// Application Message.
     Publish(Publish),
     /// QoS 1 acknowledgement.
     PubAck(Ack),
-    /// QoS 2, first answer.
+    /// Publish received (QoS 2, part 1).
     PubRec(Ack),
-    /// QoS 2, release.
+    /// Publish release (QoS 2, part 2).
     PubRel(Ack),
-    /// QoS 2, completion.
+    /// Publish complete (QoS 2, part 3).
     PubComp(Ack),
-    /// Client asks for subscriptions.
+    /// Subscribe request.
     Subscribe(Subscribe),
-    /// Server answers each filter of a SUBSCRIBE.
+    /// Subscribe acknowledgement.
     Suback(Suback),
-    /// Client gives subscriptions up.
+    /// Unsubscribe request.
     Unsubscribe(Unsubscribe),
-    /// Server answers an UNSUBSCRIBE.
+    /// Unsubscribe acknowledgement.
     Unsuback(Unsuback),
-    /// Client shows that it lives.
+    /// Ping request.
     Pingreq,
-    /// Server answers a PINGREQ.
+    /// Ping response.
     Pingresp,
-    /// The connection ends on purpose.
+    /// Disconnect notification.
     Disconnect(Disconnect),
     /// A step of enhanced authentication; 5.0 only.
     Auth(Auth),
 }
 
 impl Packet {
-    /// Which of the fifteen kinds this is.
+    /// Returns the packet's type.
     #[must_use]
     pub const fn packet_type(&self) -> PacketType {
         match self {
@@ -78,7 +77,7 @@ pub enum Version {
 }
 
 impl Version {
-    /// The protocol level byte of CONNECT. [MQTT5 3.1.2.2]
+    /// Returns the protocol level byte of CONNECT. [MQTT5 3.1.2.2]
     #[must_use]
     pub const fn level(self) -> u8 {
         match self {
@@ -87,23 +86,23 @@ impl Version {
         }
     }
 
-    /// Whether packets of this version carry properties and reason codes.
+    /// Returns whether this is 5.0, whose packets carry properties and reason codes.
     #[must_use]
     pub const fn is_v5(self) -> bool {
         matches!(self, Self::V5)
     }
 }
 
-/// Which side of the connection *we* are; the peer's packets are checked for the opposite direction.
+/// The local role in a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// We accepted the connection: the listener.
+    /// The endpoint that accepted the connection.
     Server,
-    /// We opened it: the connector.
+    /// The endpoint that opened the connection.
     Client,
 }
 
-/// Quality of service of a message or the most a subscription takes. [MQTT5 4.3]
+/// Quality of service of a message, or the maximum of a subscription. [MQTT5 4.3]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum QoS {
     /// QoS 0.
@@ -116,7 +115,7 @@ pub enum QoS {
 }
 
 impl QoS {
-    /// From the two wire bits; 3 has no meaning.
+    /// Returns the QoS for the two wire bits, or `None` for 3.
     #[must_use]
     pub const fn from_bits(bits: u8) -> Option<Self> {
         match bits {
@@ -127,7 +126,7 @@ impl QoS {
         }
     }
 
-    /// The two wire bits.
+    /// Returns the two wire bits.
     #[must_use]
     pub const fn bits(self) -> u8 {
         match self {

@@ -1,12 +1,13 @@
-//! Properties of 5.0: the numbers, where each may stand, and the two groups that several packets share. [MQTT5 2.2.2]
+//! MQTT 5.0 properties: identifiers, validation and the groups that several packets share.
+//! [MQTT5 2.2.2]
 
 use std::fmt;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::encoder::{Extras, Sink, counted};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, OptionalProperties, count_bytes};
+use super::reader::{DecodeContext, Reader};
 use super::{PacketType, Role, TopicName, Utf8Bytes, Version, Violation};
 
 /// The property identifiers. [MQTT5 2.2.2.2]
@@ -77,26 +78,26 @@ impl PropertyId {
         })
     }
 
-    /// The number on the wire.
+    /// Returns the identifier's numeric value.
     #[must_use]
     pub const fn number(self) -> u8 {
         self as u8
     }
 }
 
-/// Where a property block stands. Will properties are the only ones not named by their packet.
+/// The location of a property block: a packet's variable header or the Will Properties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PropertyLocation {
     Packet(PacketType),
     Will,
 }
 
-/// Whether `property` may stand in a block at `place`. [MQTT5 2.2.2.2 table 2-4]
-const fn belongs(property: PropertyId, place: Place) -> bool {
+/// Returns whether `property` is allowed at `location`. [MQTT5 2.2.2.2 table 2-4]
+const fn is_allowed_at(property: PropertyId, location: PropertyLocation) -> bool {
     use PacketType as T;
     use PropertyId as P;
-    let packet = match place {
-        Place::Will => {
+    let packet = match location {
+        PropertyLocation::Will => {
             return matches!(
                 property,
                 P::PayloadFormatIndicator
@@ -108,7 +109,7 @@ const fn belongs(property: PropertyId, place: Place) -> bool {
                     | P::UserProperty
             );
         }
-        Place::Packet(packet) => packet,
+        PropertyLocation::Packet(packet) => packet,
     };
     match property {
         P::PayloadFormatIndicator
@@ -154,40 +155,47 @@ const fn belongs(property: PropertyId, place: Place) -> bool {
     }
 }
 
-/// Walks one property block: knows the numbers, the places and the repeats; the caller reads the values.
+/// Iterates over a property block and rejects unknown, misplaced and repeated properties. The
+/// caller reads the values.
 #[derive(Debug)]
-pub(super) struct Block {
-    place: Place,
+pub(super) struct PropertyBlock {
+    location: PropertyLocation,
     /// One bit per property seen.
     seen: u64,
     repeatable: u64,
 }
 
-impl Block {
-    /// Opens the block. `sender` decides whether a PUBLISH may carry several Subscription Identifiers.
-    pub(super) fn open(reader: &mut Reader, place: Place, sender: Role) -> Result<Self, Violation> {
-        reader.open()?;
+impl PropertyBlock {
+    /// Opens the block. `sender` decides whether a PUBLISH may carry several Subscription
+    /// Identifiers.
+    pub(super) fn open(
+        reader: &mut Reader,
+        location: PropertyLocation,
+        sender: Role,
+    ) -> Result<Self, Violation> {
+        reader.enter_properties()?;
         let mut repeatable = bit(PropertyId::UserProperty);
-        if place == Place::Packet(PacketType::Publish) && sender == Role::Server {
+        if location == PropertyLocation::Packet(PacketType::Publish) && sender == Role::Server {
             repeatable |= bit(PropertyId::SubscriptionIdentifier);
         }
         Ok(Self {
-            place,
+            location,
             seen: 0,
             repeatable,
         })
     }
 
-    /// The next property, whose value the reader then stands at; closes the block behind the last one.
+    /// Returns the next property and leaves the reader at its value. Closes the block after the
+    /// last one.
     pub(super) fn next(&mut self, reader: &mut Reader) -> Result<Option<PropertyId>, Violation> {
         if reader.is_empty() {
-            reader.close();
+            reader.leave_properties();
             return Ok(None);
         }
         let number = reader.varint()?;
         let property =
             PropertyId::from_number(number).ok_or(Violation::UnknownProperty { id: number })?;
-        if !belongs(property, self.place) {
+        if !is_allowed_at(property, self.location) {
             return Err(Violation::PropertyMisplaced { property });
         }
         let bit = bit(property);
@@ -203,7 +211,7 @@ const fn bit(property: PropertyId) -> u64 {
     1u64.wrapping_shl(property.number() as u32)
 }
 
-/// A byte that is 0 or 1.
+/// Reads a byte that must be 0 or 1.
 pub(super) fn read_bool(reader: &mut Reader, property: PropertyId) -> Result<bool, Violation> {
     match reader.u8()? {
         0 => Ok(false),
@@ -212,13 +220,14 @@ pub(super) fn read_bool(reader: &mut Reader, property: PropertyId) -> Result<boo
     }
 }
 
-/// The group of properties that a PUBLISH and a Will share: they belong to the message, not to the hop.
-/// [MQTT5 3.3.2.3] [MQTT5 3.1.3.2]
+/// The properties of an Application Message, shared by PUBLISH and the Will and forwarded end to
+/// end. [MQTT5 3.3.2.3] [MQTT5 3.1.3.2]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MessageProperties {
-    /// Payload Format Indicator: `Some(true)` says the payload is UTF-8. Forwarded unchanged.
+    /// Payload Format Indicator; `Some(true)` marks the payload as UTF-8. Forwarded unchanged.
     pub payload_is_utf8: Option<bool>,
-    /// Message Expiry Interval in seconds. 0 is legal: expired unless deliverable at once.
+    /// Message Expiry Interval in seconds. 0 means the message expires unless it is delivered
+    /// immediately.
     pub message_expiry_secs: Option<u32>,
     /// Content Type.
     pub content_type: Option<Utf8Bytes>,
@@ -231,15 +240,15 @@ pub struct MessageProperties {
 }
 
 impl MessageProperties {
-    /// How long the message may wait for its receivers. 0 means now or never, and the interval knows nothing shorter than a
-    /// second.
+    /// Returns how long the message may be queued. An interval of 0 is rounded up to one second,
+    /// the property's resolution.
     #[must_use]
     pub fn lifetime(&self) -> Option<Duration> {
         let secs = self.message_expiry_secs?;
         Some(Duration::from_secs(secs.max(1).into()))
     }
 
-    /// Reads `property` when it is one of the group.
+    /// Reads the value of `property`, which must be a message property.
     pub(super) fn read(
         &mut self,
         property: PropertyId,
@@ -266,8 +275,10 @@ impl MessageProperties {
         Ok(())
     }
 
-    /// As [`read`](Self::read), for a message that a server hands on: servers exist that let through what no client may send.
-    /// Closing over it would bring the same message again. Gives false for a property that is left out.
+    /// Like [`read`](Self::read), but drops an invalid value and returns `false` instead of
+    /// failing.
+    ///
+    /// Some brokers forward invalid properties, and disconnecting would only cause a redelivery.
     pub(super) fn read_lenient(
         &mut self,
         property: PropertyId,
@@ -288,8 +299,8 @@ impl MessageProperties {
         }
     }
 
-    /// With so many seconds left to live, if it does not live for ever.
-    pub(super) fn write<S: Sink + ?Sized>(&self, expiry_secs: Option<u32>, sink: &mut S) {
+    /// Writes the properties, with `expiry_secs` as the Message Expiry Interval.
+    pub(super) fn write<S: ByteSink + ?Sized>(&self, expiry_secs: Option<u32>, sink: &mut S) {
         if let Some(utf8) = self.payload_is_utf8 {
             sink.property_u8(PropertyId::PayloadFormatIndicator, u8::from(utf8));
         }
@@ -309,10 +320,10 @@ impl MessageProperties {
     }
 }
 
-/// User Properties of one packet, kept as their own checked wire form.
+/// The User Properties of a packet, stored in validated wire format.
 ///
-/// One slice of the read buffer instead of a vector of pairs: nothing is allocated per pair, whatever the peer sends,
-/// and forwarding is one copy. [MQTT5 3.3.2.3.7]
+/// A single slice of the read buffer avoids an allocation per pair and makes forwarding a single
+/// copy. [MQTT5 3.3.2.3.7]
 ///
 /// ```
 /// use weida_mqtt::codec::{UserProperties, Utf8Bytes};
@@ -332,16 +343,16 @@ impl UserProperties {
         Self { wire }
     }
 
-    /// Appends a pair; copies what is there, so collect pairs before a hot path.
+    /// Appends a pair. Copies the existing pairs, so avoid it on hot paths.
     pub fn push(&mut self, name: &Utf8Bytes, value: &Utf8Bytes) {
-        let room = self
+        let capacity = self
             .wire
             .len()
             .saturating_add(name.len())
             .saturating_add(value.len());
-        let mut wire = BytesMut::with_capacity(room.saturating_add(5));
+        let mut wire = BytesMut::with_capacity(capacity.saturating_add(5));
         wire.put_slice(&self.wire);
-        Sink::u8(&mut wire, PropertyId::UserProperty.number());
+        ByteSink::u8(&mut wire, PropertyId::UserProperty.number());
         wire.text(name.as_bytes());
         wire.text(value.as_bytes());
         self.wire = wire.freeze();
@@ -351,65 +362,65 @@ impl UserProperties {
     pub(crate) fn from_valid<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut wire = BytesMut::new();
         for (name, value) in pairs {
-            Sink::u8(&mut wire, PropertyId::UserProperty.number());
+            ByteSink::u8(&mut wire, PropertyId::UserProperty.number());
             wire.text(name.as_bytes());
             wire.text(value.as_bytes());
         }
         Self::from_wire(wire.freeze())
     }
 
-    /// Reads one pair; the reader stands behind the property number.
+    /// Reads one pair. The reader is positioned after the property identifier.
     pub(super) fn read(&mut self, reader: &mut Reader) -> Result<(), Violation> {
-        // The number was minimal, so it was one byte.
+        // The identifier is minimally encoded, so it is one byte long.
         let start = reader.position().saturating_sub(1);
         reader.skip_text()?;
         reader.skip_text()?;
         let end = reader.position();
         if self.wire.is_empty() {
             self.wire = reader.slice(start, end);
-        } else if let Some(joined) = self.joined(reader, start, end) {
+        } else if let Some(joined) = self.extend_adjacent(reader, start, end) {
             self.wire = joined;
         } else {
-            // Pairs with something between them: rare, and bounded by the packet.
+            // Non-adjacent pairs need a copy. This is rare and bounded by the packet size.
             let mut wire = BytesMut::from(std::mem::take(&mut self.wire));
-            wire.put_slice(reader.walked(start, end));
+            wire.put_slice(reader.consumed(start, end));
             self.wire = wire.freeze();
         }
         Ok(())
     }
 
-    /// When the new pair stands right behind the last one, the slice simply grows.
-    fn joined(&self, reader: &Reader, start: usize, end: usize) -> Option<Bytes> {
+    /// Extends the slice if the new pair directly follows the previous one.
+    fn extend_adjacent(&self, reader: &Reader, start: usize, end: usize) -> Option<Bytes> {
         let from = start.checked_sub(self.wire.len())?;
-        let before = reader.walked(from, start);
+        let before = reader.consumed(from, start);
         (before.as_ptr() == self.wire.as_ptr()).then(|| reader.slice(from, end))
     }
 
-    /// The pairs in the order they were sent.
+    /// Returns the pairs in wire order.
     #[must_use]
     pub fn iter(&self) -> UserPropertiesIter<'_> {
         UserPropertiesIter { rest: &self.wire }
     }
 
-    /// Number of pairs; walks them.
+    /// Counts the pairs in linear time.
     #[must_use]
     pub fn pairs(&self) -> usize {
         self.iter().count()
     }
 
-    /// Bytes on the wire.
+    /// Returns the encoded size in bytes.
     #[must_use]
     pub fn wire_bytes(&self) -> usize {
         self.wire.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no pairs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.wire.is_empty()
     }
 
-    /// A copy that does not keep the read buffer alive.
+    /// Returns a copy that does not keep the read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self {
@@ -455,14 +466,14 @@ impl<'a> Iterator for UserPropertiesIter<'a> {
     }
 }
 
-/// A two-byte length and that much text off the front.
+/// Splits a length-prefixed string off the front of `bytes`.
 pub(super) fn split_text(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<2>()?;
     let (text, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
     Some((std::str::from_utf8(text).ok()?, rest))
 }
 
-/// Reason String and User Properties: what every acknowledging packet has. Reads one of the two.
+/// Reads a Reason String or a User Property.
 pub(super) fn read_diagnostics(
     property: PropertyId,
     reader: &mut Reader,
@@ -477,39 +488,39 @@ pub(super) fn read_diagnostics(
     Ok(())
 }
 
-/// Writes the two, as far as `extras` lets them through.
+/// Writes the Reason String and User Properties, as far as `optional` allows.
 pub(super) fn write_diagnostics(
-    sink: &mut dyn Sink,
-    extras: Extras,
+    sink: &mut dyn ByteSink,
+    optional: OptionalProperties,
     reason_string: Option<&Utf8Bytes>,
     user_properties: &UserProperties,
 ) {
-    if let Some(text) = reason_string.filter(|_| extras.reason_string) {
+    if let Some(text) = reason_string.filter(|_| optional.reason_string) {
         sink.property_binary(PropertyId::ReasonString, text.as_bytes());
     }
-    if extras.user_properties {
+    if optional.user_properties {
         sink.bytes(user_properties.as_wire());
     }
 }
 
-/// Writes a property block: its length first.
-pub(super) fn write_block(sink: &mut dyn Sink, write: impl Fn(&mut dyn Sink)) {
-    sink.varint(counted(&write));
+/// Writes a property block with its length prefix.
+pub(super) fn write_block(sink: &mut dyn ByteSink, write: impl Fn(&mut dyn ByteSink)) {
+    sink.varint(count_bytes(&write));
     write(sink);
 }
 
-/// Reads the block at `place` when the version has properties, handing each property to `read`.
+/// Reads a property block and calls `read` for each property. Does nothing for 3.1.1.
 #[inline]
 pub(super) fn read_block(
     reader: &mut Reader,
-    place: Place,
-    context: &Context,
+    location: PropertyLocation,
+    context: &DecodeContext,
     mut read: impl FnMut(PropertyId, &mut Reader) -> Result<(), Violation>,
 ) -> Result<(), Violation> {
     if context.version == Version::V311 {
         return Ok(());
     }
-    let mut block = Block::open(reader, place, context.sender())?;
+    let mut block = PropertyBlock::open(reader, location, context.sender())?;
     while let Some(property) = block.next(reader)? {
         read(property, reader)?;
     }

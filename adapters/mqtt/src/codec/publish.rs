@@ -10,29 +10,29 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::properties::{self, Place};
-use super::reader::{Context, Reader};
+use super::properties::{self, PropertyLocation};
+use super::reader::{DecodeContext, Reader};
 use super::{
     BoxedProperties, PacketId, PacketType, PropertyId, QoS, Role, SubscriptionId, TopicName,
     Violation,
 };
 
-/// An application message on its way over one hop.
+/// A PUBLISH packet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Publish {
-    /// Sent before; never set at QoS 0. Means this hop only and is never forwarded. [MQTT5 3.3.1.1]
+    /// DUP flag. Never set at QoS 0 and never forwarded. [MQTT5 3.3.1.1]
     pub dup: bool,
-    /// Quality of service of this hop.
+    /// QoS of this delivery.
     pub qos: QoS,
     /// RETAIN flag.
     pub retain: bool,
-    /// Where it goes; empty when an alias says it.
+    /// Topic Name. Empty if a Topic Alias replaces it.
     pub topic: TopicName,
-    /// There exactly when the QoS is above 0.
+    /// Packet Identifier. Present if and only if the QoS is above 0.
     pub packet_id: Option<PacketId>,
     /// Properties; at their default in 3.1.1.
     pub properties: PublishProperties,
-    /// The application's bytes: a slice of the read buffer.
+    /// Payload, a slice of the read buffer.
     pub payload: Bytes,
 }
 
@@ -41,7 +41,7 @@ impl Publish {
     pub(super) fn decode(
         flags: u8,
         mut reader: Reader,
-        context: &Context,
+        context: &DecodeContext,
     ) -> Result<Self, Violation> {
         let qos = QoS::from_bits((flags >> 1) & 0b11).ok_or(Violation::PublishQos3)?;
         let dup = flags & 0b1000 != 0;
@@ -76,52 +76,60 @@ impl Publish {
 pub struct PublishProperties {
     /// Topic Alias, never 0; belongs to one direction of one connection.
     pub topic_alias: Option<NonZeroU16>,
-    /// Identifiers of the subscriptions that this copy answers; server to client only.
+    /// Identifiers of the matching subscriptions. Server to client only.
     pub subscription_ids: SubscriptionIds,
-    /// What belongs to the message and is forwarded.
+    /// Message properties, which are forwarded to subscribers.
     pub message: BoxedProperties,
-    /// Properties that a server should have refused and handed on; they are not here.
-    pub left_out: u8,
+    /// Number of invalid properties from a server that were dropped during decoding.
+    pub dropped_properties: u8,
 }
 
 impl PublishProperties {
     #[inline]
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
-        let place = Place::Packet(PacketType::Publish);
-        properties::read_block(reader, place, context, |property, reader| match property {
-            PropertyId::TopicAlias => {
-                let alias = reader.u16()?;
-                this.topic_alias = Some(NonZeroU16::new(alias).ok_or(
-                    // The maximum is the state machine's knowledge; 0 is wrong under any.
-                    Violation::TopicAliasRange {
-                        alias,
-                        max_alias: u16::MAX,
-                    },
-                )?);
-                Ok(())
-            }
-            PropertyId::SubscriptionIdentifier => {
-                let value = reader.varint()?;
-                if context.role == Role::Server {
-                    return Err(Violation::SubscriptionIdFromClient);
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
+        let location = PropertyLocation::Packet(PacketType::Publish);
+        properties::read_block(
+            reader,
+            location,
+            context,
+            |property, reader| match property {
+                PropertyId::TopicAlias => {
+                    let alias = reader.u16()?;
+                    decoded.topic_alias = Some(NonZeroU16::new(alias).ok_or(
+                        // The codec does not know the negotiated maximum, but 0 is always invalid.
+                        Violation::TopicAliasRange {
+                            alias,
+                            max_alias: u16::MAX,
+                        },
+                    )?);
+                    Ok(())
                 }
-                let id = SubscriptionId::new(value).ok_or(Violation::PropertyValue { property })?;
-                this.subscription_ids.push(id);
-                Ok(())
-            }
-            _ if context.role == Role::Client && !reader.is_strict() => {
-                let legal = this.message.read_lenient(property, reader)?;
-                this.left_out = this.left_out.saturating_add(u8::from(!legal));
-                Ok(())
-            }
-            _ => this.message.read(property, reader),
-        })?;
-        Ok(this)
+                PropertyId::SubscriptionIdentifier => {
+                    let value = reader.varint()?;
+                    if context.role == Role::Server {
+                        return Err(Violation::SubscriptionIdFromClient);
+                    }
+                    let id =
+                        SubscriptionId::new(value).ok_or(Violation::PropertyValue { property })?;
+                    decoded.subscription_ids.push(id);
+                    Ok(())
+                }
+                _ if context.role == Role::Client && !reader.is_strict() => {
+                    let valid = decoded.message.read_lenient(property, reader)?;
+                    decoded.dropped_properties =
+                        decoded.dropped_properties.saturating_add(u8::from(!valid));
+                    Ok(())
+                }
+                _ => decoded.message.read(property, reader),
+            },
+        )?;
+        Ok(decoded)
     }
 }
 
-/// Subscription Identifiers of one copy: none and one cost no allocation, more are shared when cloned.
+/// The Subscription Identifiers of a PUBLISH. Up to one needs no allocation; clones share a longer
+/// list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SubscriptionIds(Ids);
 
@@ -152,7 +160,7 @@ impl Ids {
 }
 
 impl SubscriptionIds {
-    /// Adds one at the end.
+    /// Appends an identifier.
     pub fn push(&mut self, id: SubscriptionId) {
         match &mut self.0 {
             Ids::None => self.0 = Ids::One(id),
@@ -161,13 +169,13 @@ impl SubscriptionIds {
         }
     }
 
-    /// All of them, in order.
+    /// Returns the identifiers in order.
     #[must_use]
     pub fn as_slice(&self) -> &[SubscriptionId] {
         self.0.as_slice()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no identifiers.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         matches!(self.0, Ids::None)
@@ -176,10 +184,10 @@ impl SubscriptionIds {
 
 impl FromIterator<SubscriptionId> for SubscriptionIds {
     fn from_iter<I: IntoIterator<Item = SubscriptionId>>(ids: I) -> Self {
-        let mut this = Self::default();
+        let mut collected = Self::default();
         for id in ids {
-            this.push(id);
+            collected.push(id);
         }
-        this
+        collected
     }
 }

@@ -4,15 +4,15 @@ use bytes::{Buf, Bytes};
 
 use super::{PacketId, PacketType, Role, Utf8Bytes, Version, Violation, text, varint};
 
-/// What the packet decoders need to know about the connection.
+/// Connection parameters that affect decoding.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Context {
+pub(super) struct DecodeContext {
     pub(super) role: Role,
     pub(super) version: Version,
 }
 
-impl Context {
-    /// The role of whoever sent what we decode.
+impl DecodeContext {
+    /// Returns the role of the peer that sent the packet.
     pub(super) const fn sender(&self) -> Role {
         match self.role {
             Role::Server => Role::Client,
@@ -32,7 +32,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Whether text that the standard advises against is refused.
+    /// Returns whether discouraged characters are rejected.
     pub(super) const fn is_strict(&self) -> bool {
         self.strict
     }
@@ -48,28 +48,28 @@ impl Reader {
         }
     }
 
-    pub(super) const fn left(&self) -> usize {
+    pub(super) const fn remaining(&self) -> usize {
         self.end.saturating_sub(self.position)
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.left() == 0
+        self.remaining() == 0
     }
 
     pub(super) const fn position(&self) -> usize {
         self.position
     }
 
-    fn short(&self, wanted_bytes: usize) -> Violation {
-        let left_bytes = self.left();
+    fn truncated(&self, needed_bytes: usize) -> Violation {
+        let left_bytes = self.remaining();
         if self.in_properties {
             Violation::PropertyLength {
-                wanted_bytes,
+                needed_bytes,
                 left_bytes,
             }
         } else {
             Violation::Truncated {
-                wanted_bytes,
+                needed_bytes,
                 left_bytes,
             }
         }
@@ -77,8 +77,8 @@ impl Reader {
 
     #[inline]
     fn take(&mut self, count: usize) -> Result<&[u8], Violation> {
-        if count > self.left() {
-            return Err(self.short(count));
+        if count > self.remaining() {
+            return Err(self.truncated(count));
         }
         let start = self.position;
         self.position = start.saturating_add(count);
@@ -89,7 +89,7 @@ impl Reader {
     pub(super) fn u8(&mut self) -> Result<u8, Violation> {
         match *self.take(1)? {
             [byte] => Ok(byte),
-            _ => Err(self.short(1)),
+            _ => Err(self.truncated(1)),
         }
     }
 
@@ -97,24 +97,24 @@ impl Reader {
     pub(super) fn u16(&mut self) -> Result<u16, Violation> {
         match *self.take(2)? {
             [a, b] => Ok(u16::from_be_bytes([a, b])),
-            _ => Err(self.short(2)),
+            _ => Err(self.truncated(2)),
         }
     }
 
     pub(super) fn u32(&mut self) -> Result<u32, Violation> {
         match *self.take(4)? {
             [a, b, c, d] => Ok(u32::from_be_bytes([a, b, c, d])),
-            _ => Err(self.short(4)),
+            _ => Err(self.truncated(4)),
         }
     }
 
     #[inline]
     pub(super) fn varint(&mut self) -> Result<u32, Violation> {
         let rest = self.frame.get(self.position..self.end).unwrap_or_default();
-        let Some((value, taken)) = varint::decode(rest)? else {
-            return Err(self.short(rest.len().saturating_add(1)));
+        let Some((value, len)) = varint::decode(rest)? else {
+            return Err(self.truncated(rest.len().saturating_add(1)));
         };
-        self.position = self.position.saturating_add(taken);
+        self.position = self.position.saturating_add(len);
         Ok(value)
     }
 
@@ -122,7 +122,7 @@ impl Reader {
         PacketId::new(self.u16()?).ok_or(Violation::PacketIdZero { packet })
     }
 
-    /// Two-byte length, then that many bytes, as a slice of the frame. [MQTT5 1.5.6]
+    /// Reads Binary Data as a slice of the frame. [MQTT5 1.5.6]
     pub(super) fn binary(&mut self) -> Result<Bytes, Violation> {
         let count = usize::from(self.u16()?);
         let start = self.position;
@@ -130,14 +130,14 @@ impl Reader {
         Ok(self.slice(start, self.position))
     }
 
-    /// Two-byte length, then legal text. [MQTT5 1.5.4]
+    /// Reads and validates a UTF-8 Encoded String. [MQTT5 1.5.4]
     #[inline]
     pub(super) fn text(&mut self) -> Result<Utf8Bytes, Violation> {
         let start = self.skip_text()?;
-        Ok(Utf8Bytes::trusted(self.slice(start, self.position)))
+        Ok(Utf8Bytes::from_validated(self.slice(start, self.position)))
     }
 
-    /// Checks a text and steps over it; returns where its first character stands.
+    /// Validates and skips a string. Returns the offset of its first byte.
     #[inline]
     pub(super) fn skip_text(&mut self) -> Result<usize, Violation> {
         let count = usize::from(self.u16()?);
@@ -147,7 +147,7 @@ impl Reader {
         Ok(start)
     }
 
-    /// A part of the frame that was walked over already.
+    /// Returns an already consumed range of the frame.
     #[inline]
     pub(super) fn slice(&self, from: usize, to: usize) -> Bytes {
         if from >= to {
@@ -157,18 +157,19 @@ impl Reader {
         self.frame.slice(from..to)
     }
 
-    pub(super) fn walked(&self, from: usize, to: usize) -> &[u8] {
+    pub(super) fn consumed(&self, from: usize, to: usize) -> &[u8] {
         self.frame.get(from..to).unwrap_or_default()
     }
 
-    /// Opens a property block: reads end with it until [`close`](Self::close).
+    /// Limits reads to a property block until [`leave_properties`](Self::leave_properties) is
+    /// called.
     #[inline]
-    pub(super) fn open(&mut self) -> Result<(), Violation> {
+    pub(super) fn enter_properties(&mut self) -> Result<(), Violation> {
         let count = usize::try_from(self.varint()?).unwrap_or(usize::MAX);
-        if count > self.left() {
+        if count > self.remaining() {
             return Err(Violation::PropertyLength {
-                wanted_bytes: count,
-                left_bytes: self.left(),
+                needed_bytes: count,
+                left_bytes: self.remaining(),
             });
         }
         self.end = self.position.saturating_add(count);
@@ -176,13 +177,13 @@ impl Reader {
         Ok(())
     }
 
-    /// Back to the whole frame.
-    pub(super) fn close(&mut self) {
+    /// Leaves the property block.
+    pub(super) fn leave_properties(&mut self) {
         self.end = self.frame.len();
         self.in_properties = false;
     }
 
-    /// Everything that is left, without another reference to the frame.
+    /// Returns the remaining bytes without cloning the frame.
     #[inline]
     pub(super) fn into_rest(mut self) -> Bytes {
         if self.is_empty() {
@@ -192,9 +193,9 @@ impl Reader {
         self.frame
     }
 
-    /// All fields are read: nothing may follow.
+    /// Checks that no bytes remain.
     pub(super) const fn finish(&self) -> Result<(), Violation> {
-        match self.left() {
+        match self.remaining() {
             0 => Ok(()),
             extra_bytes => Err(Violation::TrailingBytes { extra_bytes }),
         }

@@ -4,10 +4,10 @@ use super::{PacketType, Role, Version};
 
 macro_rules! reason_codes {
     ($($(#[$meta:meta])* $name:ident = $code:literal,)+) => {
-        /// One byte that says how something went; 0x80 and above is a refusal. [MQTT5 2.4]
+        /// The result of an operation. Codes of 0x80 and above are errors. [MQTT5 2.4]
         ///
-        /// Named by its first meaning where several packets share a number: 0x00 is *Success*, *Normal disconnection*
-        /// and *Granted QoS 0*.
+        /// A code with several meanings is named after the first: 0x00 is *Success*, *Normal
+        /// disconnection* and *Granted QoS 0*.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
         #[repr(u8)]
         pub enum ReasonCode {
@@ -15,10 +15,10 @@ macro_rules! reason_codes {
         }
 
         impl ReasonCode {
-            /// Every code the standard knows.
+            /// All codes defined by the standard.
             pub const ALL: &'static [Self] = &[$(Self::$name,)+];
 
-            /// `None` for a number without a meaning.
+            /// Returns `None` for an undefined code.
             #[must_use]
             pub const fn from_code(code: u8) -> Option<Self> {
                 match code {
@@ -121,22 +121,23 @@ reason_codes! {
 }
 
 impl ReasonCode {
-    /// The byte on the wire.
+    /// Returns the wire value.
     #[must_use]
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// Whether this is a refusal.
+    /// Returns whether the code indicates an error.
     #[must_use]
     pub const fn is_error(self) -> bool {
         self.code() >= 0x80
     }
 
-    /// Whether a 5.0 packet of this type, sent by somebody in the role `sender`, may carry the code.
-    /// [MQTT5 3.2.2.2] [MQTT5 3.4.2.1] [MQTT5 3.6.2.1] [MQTT5 3.9.3] [MQTT5 3.11.3] [MQTT5 3.14.2.1] [MQTT5 3.15.2.1]
+    /// Returns whether a 5.0 `packet` from `sender` may carry this code. [MQTT5 3.2.2.2]
+    /// [MQTT5 3.4.2.1] [MQTT5 3.6.2.1] [MQTT5 3.9.3] [MQTT5 3.11.3] [MQTT5 3.14.2.1]
+    /// [MQTT5 3.15.2.1]
     #[must_use]
-    pub const fn may_stand_in(self, packet: PacketType, sender: Role) -> bool {
+    pub const fn is_valid_in(self, packet: PacketType, sender: Role) -> bool {
         let code = self.code();
         match packet {
             PacketType::Connack => matches!(
@@ -179,8 +180,8 @@ impl ReasonCode {
         }
     }
 
-    /// The CONNACK return code that tells a 3.1.1 client the same, or `None` where 3.1.1 only has a close.
-    /// [MQTT311 3.2.2.3]
+    /// Returns the equivalent 3.1.1 CONNACK return code, or `None` if 3.1.1 can only close the
+    /// connection. [MQTT311 3.2.2.3]
     #[must_use]
     pub const fn connect_return_code(self) -> Option<u8> {
         match self {
@@ -194,7 +195,7 @@ impl ReasonCode {
         }
     }
 
-    /// The code that a 3.1.1 CONNACK return code stands for. [MQTT311 3.2.2.3]
+    /// Maps a 3.1.1 CONNACK return code to a reason code. [MQTT311 3.2.2.3]
     pub(super) const fn from_connect_return_code(code: u8) -> Option<Self> {
         Some(match code {
             0 => Self::Success,
@@ -207,7 +208,7 @@ impl ReasonCode {
         })
     }
 
-    /// The byte of a SUBACK code in `version`: 3.1.1 knows one refusal only. [MQTT311 3.9.3]
+    /// Returns the SUBACK byte for `version`. 3.1.1 has a single failure code. [MQTT311 3.9.3]
     pub(super) const fn suback_byte(self, version: Version) -> u8 {
         match version {
             Version::V5 => self.code(),

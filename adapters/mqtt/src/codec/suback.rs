@@ -1,23 +1,23 @@
 //! SUBACK: one code per filter, in order. [MQTT5 3.9] [MQTT311 3.9]
 
 use super::ack::AckProperties;
-use super::encoder::{Extras, Sink};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, OptionalProperties};
+use super::reader::{DecodeContext, Reader};
 use super::{PacketId, PacketType, ReasonCode, Version, Violation};
 
-/// The server's answer to each filter of a SUBSCRIBE.
+/// A SUBACK packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suback {
     /// Identifier of the SUBSCRIBE.
     pub packet_id: PacketId,
     /// Diagnostics; empty in 3.1.1.
     pub properties: AckProperties,
-    /// One per filter, in order. 3.1.1 knows one refusal only and is told 0x80 for each.
+    /// One code per filter, in order. 3.1.1 encodes every error as 0x80.
     pub codes: Vec<ReasonCode>,
 }
 
 impl Suback {
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet = PacketType::Suback;
         let packet_id = reader.packet_id(packet)?;
         let properties = AckProperties::decode(&mut reader, packet, context)?;
@@ -29,10 +29,15 @@ impl Suback {
         })
     }
 
-    pub(super) fn write(&self, version: Version, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(
+        &self,
+        version: Version,
+        optional: OptionalProperties,
+        sink: &mut dyn ByteSink,
+    ) {
         sink.u16(self.packet_id.get());
         if version.is_v5() {
-            self.properties.write(extras, sink);
+            self.properties.write(optional, sink);
         }
         for code in &self.codes {
             sink.u8(code.suback_byte(version));
@@ -40,16 +45,16 @@ impl Suback {
     }
 }
 
-/// The rest of the packet as codes: at least one, each from the packet's set.
+/// Decodes the rest of the packet as one or more reason codes.
 pub(super) fn decode_codes(
     reader: Reader,
     packet: PacketType,
-    context: &Context,
+    context: &DecodeContext,
 ) -> Result<Vec<ReasonCode>, Violation> {
     let codes = reader.into_rest();
     if codes.is_empty() {
         return Err(Violation::Truncated {
-            wanted_bytes: 1,
+            needed_bytes: 1,
             left_bytes: 0,
         });
     }
@@ -58,7 +63,7 @@ pub(super) fn decode_codes(
         .map(|&code| {
             ReasonCode::from_code(code)
                 .filter(|reason| match context.version {
-                    Version::V5 => reason.may_stand_in(packet, context.sender()),
+                    Version::V5 => reason.is_valid_in(packet, context.sender()),
                     Version::V311 => matches!(code, 0..=2 | 0x80),
                 })
                 .ok_or(Violation::AckCode { packet, code })

@@ -7,18 +7,18 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::encoder::Sink;
-use super::properties::{self, Place, split_text};
-use super::reader::{Context, Reader};
+use super::encoder::ByteSink;
+use super::properties::{self, PropertyLocation, split_text};
+use super::reader::{DecodeContext, Reader};
 use super::{
     InvalidFilter, PacketId, PacketType, PropertyId, QoS, SubscriptionId, TopicFilter,
     UserProperties, Utf8Bytes, Version, Violation,
 };
 
-/// A client asks for subscriptions.
+/// A SUBSCRIBE packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscribe {
-    /// What SUBACK will carry.
+    /// Packet Identifier, echoed in SUBACK.
     pub packet_id: PacketId,
     /// Properties; at their default in 3.1.1.
     pub properties: SubscribeProperties,
@@ -27,7 +27,7 @@ pub struct Subscribe {
 }
 
 impl Subscribe {
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet_id = reader.packet_id(PacketType::Subscribe)?;
         let properties = SubscribeProperties::decode(&mut reader, context)?;
         let filters = SubscribeFilters::decode(reader, context.version)?;
@@ -38,7 +38,7 @@ impl Subscribe {
         })
     }
 
-    pub(super) fn write(&self, version: Version, sink: &mut dyn Sink) {
+    pub(super) fn write(&self, version: Version, sink: &mut dyn ByteSink) {
         sink.u16(self.packet_id.get());
         if version.is_v5() {
             properties::write_block(sink, |sink| self.properties.write(sink));
@@ -65,26 +65,26 @@ pub struct SubscribeProperties {
 }
 
 impl SubscribeProperties {
-    fn decode(reader: &mut Reader, context: &Context) -> Result<Self, Violation> {
-        let mut this = Self::default();
-        let place = Place::Packet(PacketType::Subscribe);
-        properties::read_block(reader, place, context, |property, reader| {
+    fn decode(reader: &mut Reader, context: &DecodeContext) -> Result<Self, Violation> {
+        let mut decoded = Self::default();
+        let location = PropertyLocation::Packet(PacketType::Subscribe);
+        properties::read_block(reader, location, context, |property, reader| {
             match property {
                 PropertyId::SubscriptionIdentifier => {
-                    this.subscription_id = Some(
+                    decoded.subscription_id = Some(
                         SubscriptionId::new(reader.varint()?)
                             .ok_or(Violation::PropertyValue { property })?,
                     );
                 }
-                PropertyId::UserProperty => this.user_properties.read(reader)?,
+                PropertyId::UserProperty => decoded.user_properties.read(reader)?,
                 _ => return Err(Violation::PropertyMisplaced { property }),
             }
             Ok(())
         })?;
-        Ok(this)
+        Ok(decoded)
     }
 
-    fn write(&self, sink: &mut dyn Sink) {
+    fn write(&self, sink: &mut dyn ByteSink) {
         if let Some(id) = self.subscription_id {
             sink.u8(PropertyId::SubscriptionIdentifier.number());
             sink.varint(id.get());
@@ -96,18 +96,18 @@ impl SubscribeProperties {
 /// One filter of a SUBSCRIBE with its options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscription {
-    /// The filter, or what is wrong with it: answered 0x8F (3.1.1: 0x80) in its own SUBACK code.
+    /// The filter. An invalid one gets 0x8F (3.1.1: 0x80) in SUBACK.
     pub filter: Result<TopicFilter, InvalidFilter>,
-    /// How copies are to be delivered.
+    /// Subscription Options.
     pub options: SubscribeOptions,
 }
 
-/// The option byte. [MQTT5 3.8.3.1]
+/// Subscription Options. [MQTT5 3.8.3.1]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SubscribeOptions {
-    /// Highest QoS of a delivered copy.
+    /// Maximum QoS of delivered messages.
     pub max_qos: QoS,
-    /// Do not send me what I published.
+    /// No Local: excludes the subscriber's own messages.
     pub no_local: bool,
     /// Keep the RETAIN flag as it was published.
     pub retain_as_published: bool,
@@ -116,7 +116,7 @@ pub struct SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// Only a QoS: all that 3.1.1 can say.
+    /// Creates options with only a QoS, as in 3.1.1.
     #[must_use]
     pub const fn new(max_qos: QoS) -> Self {
         Self {
@@ -170,8 +170,8 @@ pub enum RetainHandling {
     DoNotSend = 2,
 }
 
-/// The filters of one SUBSCRIBE, kept as their checked wire form: nothing is allocated per filter, whatever the peer
-/// sends. Iterate to get [`Subscription`]s.
+/// The filters of a SUBSCRIBE, stored in validated wire format to avoid an allocation per filter.
+/// Iterating yields [`Subscription`]s.
 ///
 /// ```
 /// use weida_mqtt::codec::{QoS, SubscribeFilters, SubscribeOptions, TopicFilter};
@@ -196,7 +196,7 @@ impl SubscribeFilters {
             let start = reader.skip_text()?;
             let end = reader.position();
             let options = SubscribeOptions::from_byte(reader.u8()?, version)?;
-            if options.no_local && reader.walked(start, end).starts_with(b"$share/") {
+            if options.no_local && reader.consumed(start, end).starts_with(b"$share/") {
                 return Err(Violation::SharedNoLocal);
             }
             count = count.saturating_add(1);
@@ -213,14 +213,14 @@ impl SubscribeFilters {
         })
     }
 
-    /// The filters in the order they were sent, each judged on its own.
+    /// Returns the filters in wire order, each validated separately.
     pub fn iter(&self) -> impl Iterator<Item = Subscription> + '_ {
         let mut rest: &[u8] = &self.wire;
         std::iter::from_fn(move || {
             let (text, tail) = split_text(rest)?;
             let (&options, tail) = tail.split_first()?;
             rest = tail;
-            let text = Utf8Bytes::trusted(self.wire.slice_ref(text.as_bytes()));
+            let text = Utf8Bytes::from_validated(self.wire.slice_ref(text.as_bytes()));
             Some(Subscription {
                 filter: TopicFilter::from_text(text),
                 options: SubscribeOptions::from_byte(options, Version::V5).ok()?,
@@ -228,7 +228,7 @@ impl SubscribeFilters {
         })
     }
 
-    /// How many there are: as many codes go into SUBACK.
+    /// Returns the number of filters.
     #[must_use]
     pub const fn count(&self) -> usize {
         self.count

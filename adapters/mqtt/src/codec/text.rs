@@ -5,11 +5,11 @@ use std::fmt;
 
 use bytes::Bytes;
 
-/// Text that is known to be a legal MQTT string: UTF-8, no U+0000, at most 65 535 bytes.
+/// A valid MQTT string: UTF-8, no U+0000, at most 65 535 bytes.
 ///
-/// A slice of whatever buffer it was read from. Comparing, hashing and ordering go by bytes.
-/// [`as_bytes`](Self::as_bytes) is free; [`as_str`](Self::as_str) walks the text once, because this workspace forbids
-/// the unsafe shortcut.
+/// It shares the buffer it was decoded from. Comparison, hashing and ordering are bytewise.
+/// [`as_bytes`](Self::as_bytes) is O(1); [`as_str`](Self::as_str) revalidates the text because the
+/// workspace forbids unsafe code.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Utf8Bytes(Bytes);
 
@@ -23,37 +23,37 @@ impl Utf8Bytes {
         Self::from_bytes(Bytes::copy_from_slice(text.as_bytes()), false)
     }
 
-    /// Copies text that is sent to others: no control character and no noncharacter either, because a receiver may
-    /// close its connection over one. [MQTT5 1.5.4]
+    /// Copies `text`, also rejecting control characters and noncharacters, for which a receiver may
+    /// close its connection. [MQTT5 1.5.4]
     ///
     /// # Errors
     ///
     /// As [`parse`](Self::parse), and [`TextError::Disallowed`].
-    pub fn for_others(text: &str) -> Result<Self, TextError> {
+    pub fn parse_strict(text: &str) -> Result<Self, TextError> {
         Self::from_bytes(Bytes::copy_from_slice(text.as_bytes()), true)
     }
 
-    /// Returns whether [`for_others`](Self::for_others) accepts `text`, without copying it.
-    pub(crate) fn is_valid_for_others(text: &str) -> bool {
+    /// Returns whether [`parse_strict`](Self::parse_strict) accepts `text`, without copying it.
+    pub(crate) fn is_valid_strict(text: &str) -> bool {
         u16::try_from(text.len()).is_ok() && check(text.as_bytes(), true).is_ok()
     }
 
-    /// A constant of this program, such as a Reason String.
+    /// Wraps a constant, such as a Reason String.
     ///
     /// # Panics
     ///
-    /// When the constant is no legal MQTT string.
+    /// Panics if `text` is not a valid MQTT string.
     #[must_use]
     pub fn from_static(text: &'static str) -> Self {
         Self::from_bytes(Bytes::from_static(text.as_bytes()), false)
             .expect("constants are legal strings")
     }
 
-    /// Takes bytes over when they are a legal string; `strict` also refuses control characters and noncharacters.
+    /// Validates and wraps `bytes`. `strict` also rejects control characters and noncharacters.
     ///
     /// # Errors
     ///
-    /// [`TextError`] names the first thing that is wrong.
+    /// Returns the first [`TextError`] found.
     pub fn from_bytes(bytes: Bytes, strict: bool) -> Result<Self, TextError> {
         if bytes.len() > usize::from(u16::MAX) {
             return Err(TextError::TooLong {
@@ -64,55 +64,55 @@ impl Utf8Bytes {
         Ok(Self(bytes))
     }
 
-    /// The bytes are checked already.
-    pub(super) const fn trusted(bytes: Bytes) -> Self {
+    /// Wraps bytes that are already validated.
+    pub(super) const fn from_validated(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The text.
+    /// Returns the string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).expect("checked when it was built")
     }
 
-    /// The text's bytes.
+    /// Returns the string's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The shared buffer behind the text.
+    /// Returns the underlying buffer.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
 
-    /// Length in bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is no text.
+    /// Returns whether the string is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A copy of its own, for whoever keeps a short text longer than the read buffer it came in.
+    /// Returns a copy that does not keep the read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 }
 
-/// Checks without building: the one text rule of the codec. [MQTT-1.5.4-1] [MQTT-1.5.4-2]
+/// Validates an MQTT string. [MQTT-1.5.4-1] [MQTT-1.5.4-2]
 pub(super) fn check(bytes: &[u8], strict: bool) -> Result<(), TextError> {
-    // Nearly every name is printable ASCII; this loop has no early exit, so it runs on vectors.
-    let odd = bytes
-        .iter()
-        .fold(false, |odd, &b| odd | (b.wrapping_sub(0x20) >= 0x5f));
-    if !odd {
+    // Fast path for printable ASCII. The loop has no early exit, so it vectorizes.
+    let needs_full_check = bytes.iter().fold(false, |needs_full_check, &b| {
+        needs_full_check | (b.wrapping_sub(0x20) >= 0x5f)
+    });
+    if !needs_full_check {
         return Ok(());
     }
     let text = std::str::from_utf8(bytes).map_err(|e| TextError::NotUtf8 {
@@ -131,19 +131,19 @@ pub(super) fn check(bytes: &[u8], strict: bool) -> Result<(), TextError> {
     Ok(())
 }
 
-/// Control characters and noncharacters that the standard advises against. [MQTT5 1.5.4]
+/// Returns whether `c` is a control character or noncharacter. [MQTT5 1.5.4]
 fn is_disallowed(c: char) -> bool {
     c.is_control() || ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
 }
 
-/// Why bytes are no MQTT string.
+/// An invalid MQTT string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TextError {
-    /// Not UTF-8 (surrogates included), from this byte on.
+    /// Invalid UTF-8, which includes surrogates.
     #[error("invalid UTF-8 after {valid_bytes} bytes")]
     NotUtf8 {
-        /// Bytes before the fault.
+        /// Length of the valid prefix.
         valid_bytes: usize,
     },
     /// U+0000 is forbidden everywhere.
@@ -155,7 +155,7 @@ pub enum TextError {
         /// The character's code point.
         code_point: u32,
     },
-    /// Longer than a two-byte length can say.
+    /// Longer than 65 535 bytes.
     #[error("string of {got_bytes} bytes exceeds the maximum of 65535")]
     TooLong {
         /// Its length.

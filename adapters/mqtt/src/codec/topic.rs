@@ -1,6 +1,6 @@
-//! Topic Names and Topic Filters: validity, matching, containment. [MQTT5 4.7] [MQTT5 4.8.2]
+//! Topic Names and Topic Filters: validation, matching and containment. [MQTT5 4.7] [MQTT5 4.8.2]
 //!
-//! Everything walks levels with an iterator: no recursion, no allocation, whatever the peer wrote.
+//! All operations iterate over the levels without recursion or allocation.
 
 use std::fmt;
 
@@ -8,25 +8,25 @@ use bytes::Bytes;
 
 use super::{TextError, Utf8Bytes};
 
-/// Deepest topic or filter that anything in this crate will look at.
+/// Maximum number of levels in a topic or filter.
 pub const MAX_LEVELS: usize = 128;
 
-/// The name a message is published under: no wildcard.
+/// A Topic Name, which contains no wildcards.
 ///
-/// Empty only in a [`Publish`](super::Publish) that names its topic by alias; the state machine fills it in before
-/// anybody above sees it.
+/// It is empty only in a [`Publish`](super::Publish) that uses a Topic Alias. The connection state
+/// machine resolves the alias before it passes the message on.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct TopicName(Utf8Bytes);
 
-/// What stands in a PUBLISH whose topic its alias says.
-pub(crate) static SAID_BY_ALIAS: TopicName = TopicName(Utf8Bytes::trusted(Bytes::new()));
+/// The empty Topic Name of a PUBLISH that uses an established Topic Alias.
+pub(crate) static EMPTY_TOPIC: TopicName = TopicName(Utf8Bytes::from_validated(Bytes::new()));
 
 impl TopicName {
-    /// Checks a name that did not come off the wire.
+    /// Validates and copies a Topic Name.
     ///
     /// # Errors
     ///
-    /// [`TopicError`]: empty, too long, U+0000 or a wildcard.
+    /// Returns [`TopicError`] if `text` is empty, too long, or contains U+0000 or a wildcard.
     pub fn parse(text: &str) -> Result<Self, TopicError> {
         if text.is_empty() {
             return Err(TopicError::Empty);
@@ -34,20 +34,20 @@ impl TopicName {
         Self::from_text(Utf8Bytes::parse(text)?)
     }
 
-    /// Checks a name that this side makes up for others to read: besides the rules of [`parse`](Self::parse) no control
-    /// character and no noncharacter, because a receiver may close its connection over one. [MQTT-1.5.4-2] [MQTT5 1.5.4]
+    /// Like [`parse`](Self::parse), but also rejects control characters and noncharacters, for
+    /// which a receiver may close its connection. [MQTT-1.5.4-2] [MQTT5 1.5.4]
     ///
     /// # Errors
     ///
-    /// [`TopicError`]: as `parse`, and [`TextError::Disallowed`].
-    pub fn for_others(text: &str) -> Result<Self, TopicError> {
+    /// As `parse`, and [`TextError::Disallowed`].
+    pub fn parse_strict(text: &str) -> Result<Self, TopicError> {
         if text.is_empty() {
             return Err(TopicError::Empty);
         }
-        Self::from_text(Utf8Bytes::for_others(text)?)
+        Self::from_text(Utf8Bytes::parse_strict(text)?)
     }
 
-    /// Takes validated text over; empty text passes, see the type.
+    /// Wraps a validated string, which may be empty.
     pub(super) fn from_text(text: Utf8Bytes) -> Result<Self, TopicError> {
         if text.as_bytes().iter().any(|&b| b == b'+' || b == b'#') {
             return Err(TopicError::Wildcard);
@@ -55,43 +55,44 @@ impl TopicName {
         Ok(Self(text))
     }
 
-    /// The name.
+    /// Returns the topic as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
 
-    /// The name's bytes, free of charge.
+    /// Returns the topic as bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 
-    /// Length in bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether an alias stands for the name.
+    /// Returns whether the topic is empty, that is, replaced by a Topic Alias.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Number of levels: separators plus one.
+    /// Returns the number of levels.
     #[must_use]
     pub fn levels(&self) -> usize {
         count_levels(self.as_bytes())
     }
 
-    /// Whether the first character is `$`, which leading wildcards do not match. [MQTT5 4.7.2]
+    /// Returns whether the topic starts with `$`, which leading wildcards do not match.
+    /// [MQTT5 4.7.2]
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         self.as_bytes().first() == Some(&b'$')
     }
 
-    /// A copy that does not keep the read buffer alive.
+    /// Returns a copy that does not keep the read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(self.0.detached())
@@ -117,20 +118,20 @@ pub struct TopicFilter {
 }
 
 impl TopicFilter {
-    /// Checks and copies a filter that did not come off the wire.
+    /// Validates and copies a Topic Filter.
     ///
     /// # Errors
     ///
-    /// [`FilterError`] names the rule.
+    /// Returns [`FilterError`] if `text` is not a valid filter.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         Self::from_text(Utf8Bytes::parse(text)?).map_err(|invalid| invalid.error)
     }
 
-    /// Takes validated text over, or hands it back with the reason.
+    /// Validates `text` as a Topic Filter.
     ///
     /// # Errors
     ///
-    /// [`InvalidFilter`] with the text and the rule it breaks.
+    /// Returns [`InvalidFilter`] with the text and the cause.
     pub fn from_text(text: Utf8Bytes) -> Result<Self, InvalidFilter> {
         match check(text.as_bytes()) {
             Ok(prefix_bytes) => Ok(Self { text, prefix_bytes }),
@@ -138,19 +139,19 @@ impl TopicFilter {
         }
     }
 
-    /// The whole filter as the client wrote it, `$share` included.
+    /// Returns the whole filter, including any `$share` prefix.
     #[must_use]
     pub fn as_str(&self) -> &str {
         self.text.as_str()
     }
 
-    /// The same as bytes.
+    /// Returns the whole filter as bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.text.as_bytes()
     }
 
-    /// The part that topics are matched against: everything behind `$share/{name}/`.
+    /// Returns the filter without its `$share/{name}/` prefix.
     #[must_use]
     pub fn pattern(&self) -> &[u8] {
         self.as_bytes()
@@ -158,7 +159,7 @@ impl TopicFilter {
             .unwrap_or_default()
     }
 
-    /// Name of the shared subscription, when it is one. [MQTT5 4.8.2]
+    /// Returns the ShareName of a shared subscription. [MQTT5 4.8.2]
     #[must_use]
     pub fn share_name(&self) -> Option<&str> {
         let prefix = self.as_bytes().get(..usize::from(self.prefix_bytes))?;
@@ -166,37 +167,37 @@ impl TopicFilter {
         std::str::from_utf8(name).ok()
     }
 
-    /// Whether this is a shared subscription.
+    /// Returns whether this is a shared subscription.
     #[must_use]
     pub const fn is_shared(&self) -> bool {
         self.prefix_bytes != 0
     }
 
-    /// Whether the pattern has a wildcard in it.
+    /// Returns whether the pattern contains a wildcard.
     #[must_use]
     pub fn has_wildcard(&self) -> bool {
         self.pattern().iter().any(|&b| b == b'+' || b == b'#')
     }
 
-    /// Levels of the pattern.
+    /// Returns the number of levels in the pattern.
     #[must_use]
     pub fn levels(&self) -> usize {
         count_levels(self.pattern())
     }
 
-    /// Whether a message under `topic` belongs to this filter. [MQTT5 4.7.1] [MQTT5 4.7.2]
+    /// Returns whether the filter matches `topic`. [MQTT5 4.7.1] [MQTT5 4.7.2]
     #[must_use]
     pub fn matches(&self, topic: &TopicName) -> bool {
         matches(self.pattern(), topic.as_bytes())
     }
 
-    /// Whether every topic that `other` matches is matched by this filter too; share names do not count.
+    /// Returns whether this filter matches every topic that `other` matches. Ignores share names.
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         contains(self.pattern(), other.pattern())
     }
 
-    /// A copy that does not keep the read buffer alive.
+    /// Returns a copy that does not keep the read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self {
@@ -233,8 +234,8 @@ fn check(text: &[u8]) -> Result<u16, FilterError> {
         if pattern.is_empty() {
             return Err(FilterError::ShareWithoutFilter);
         }
-        let taken = text.len().saturating_sub(pattern.len());
-        prefix_bytes = u16::try_from(taken).map_err(|_| FilterError::ShareWithoutFilter)?;
+        let prefix_len = text.len().saturating_sub(pattern.len());
+        prefix_bytes = u16::try_from(prefix_len).map_err(|_| FilterError::ShareWithoutFilter)?;
     }
     if pattern.is_empty() {
         return Err(FilterError::Empty);
@@ -273,22 +274,22 @@ fn count_levels(text: &[u8]) -> usize {
         .saturating_add(1)
 }
 
-fn starts_wild(pattern: &[u8]) -> bool {
+fn starts_with_wildcard(pattern: &[u8]) -> bool {
     matches!(pattern.first(), Some(b'+' | b'#'))
 }
 
 fn matches(pattern: &[u8], topic: &[u8]) -> bool {
-    if topic.first() == Some(&b'$') && starts_wild(pattern) {
+    if topic.first() == Some(&b'$') && starts_with_wildcard(pattern) {
         return false;
     }
     let mut levels = split(topic);
-    for wanted in split(pattern) {
-        if wanted == b"#" {
+    for filter_level in split(pattern) {
+        if filter_level == b"#" {
             // Also with no level left: `sport/#` matches `sport`.
             return true;
         }
         match levels.next() {
-            Some(level) if wanted == b"+" || wanted == level => {}
+            Some(level) if filter_level == b"+" || filter_level == level => {}
             Some(_) | None => return false,
         }
     }
@@ -296,7 +297,7 @@ fn matches(pattern: &[u8], topic: &[u8]) -> bool {
 }
 
 fn contains(outer: &[u8], inner: &[u8]) -> bool {
-    if inner.first() == Some(&b'$') && starts_wild(outer) {
+    if inner.first() == Some(&b'$') && starts_with_wildcard(outer) {
         return false;
     }
     if inner == b"#" {
@@ -304,19 +305,19 @@ fn contains(outer: &[u8], inner: &[u8]) -> bool {
         return outer == b"#" || outer == b"+/#";
     }
     let mut levels = split(inner);
-    for wanted in split(outer) {
-        if wanted == b"#" {
+    for filter_level in split(outer) {
+        if filter_level == b"#" {
             return true;
         }
         match levels.next() {
-            Some(level) if level != b"#" && (wanted == b"+" || wanted == level) => {}
+            Some(level) if level != b"#" && (filter_level == b"+" || filter_level == level) => {}
             Some(_) | None => return false,
         }
     }
     levels.next().is_none()
 }
 
-/// Why text is no Topic Name.
+/// An invalid Topic Name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TopicError {
@@ -326,19 +327,19 @@ pub enum TopicError {
     /// `+` or `#`.
     #[error("topic contains a wildcard")]
     Wildcard,
-    /// No MQTT string at all.
+    /// Not a valid MQTT string.
     #[error("topic is not a valid MQTT string")]
     Text(#[from] TextError),
 }
 
-/// Why text is no Topic Filter.
+/// An invalid Topic Filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FilterError {
     /// No characters.
     #[error("filter is empty")]
     Empty,
-    /// `#` stands before the last level.
+    /// `#` is not the last level.
     #[error("# is not the last level")]
     HashNotLast,
     /// `+` or `#` shares its level with other characters.
@@ -356,10 +357,10 @@ pub enum FilterError {
     /// `+` or `#` in the share name.
     #[error("share name contains a wildcard")]
     ShareNameWildcard,
-    /// `$share/name` with nothing behind it.
+    /// `$share/name` without a filter.
     #[error("shared subscription without a filter")]
     ShareWithoutFilter,
-    /// More levels than anything here looks at.
+    /// More than [`MAX_LEVELS`] levels.
     #[error("filter of {levels} levels exceeds the maximum of {max_levels}")]
     TooDeep {
         /// Levels counted.
@@ -367,18 +368,19 @@ pub enum FilterError {
         /// The cap.
         max_levels: usize,
     },
-    /// No MQTT string at all.
+    /// Not a valid MQTT string.
     #[error("filter is not a valid MQTT string")]
     Text(#[from] TextError),
 }
 
-/// A filter as it came, and what is wrong with it: answered by its own code in SUBACK, never by a close.
+/// An invalid filter as received. It is reported in SUBACK or UNSUBACK and does not close the
+/// connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid filter")]
 pub struct InvalidFilter {
-    /// What the client wrote.
+    /// The received text.
     pub text: Utf8Bytes,
-    /// The rule it breaks.
+    /// The cause.
     #[source]
     pub error: FilterError,
 }

@@ -1,12 +1,13 @@
-//! UNSUBACK: one code per filter in 5.0, nothing but the identifier in 3.1.1. [MQTT5 3.11] [MQTT311 3.11]
+//! UNSUBACK: one code per filter in 5.0, nothing but the identifier in 3.1.1. [MQTT5 3.11]
+//! [MQTT311 3.11]
 
 use super::ack::AckProperties;
-use super::encoder::{Extras, Sink};
-use super::reader::{Context, Reader};
+use super::encoder::{ByteSink, OptionalProperties};
+use super::reader::{DecodeContext, Reader};
 use super::suback::decode_codes;
 use super::{PacketId, PacketType, ReasonCode, Version, Violation};
 
-/// The server's answer to an UNSUBSCRIBE.
+/// An UNSUBACK packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unsuback {
     /// Identifier of the UNSUBSCRIBE.
@@ -18,7 +19,7 @@ pub struct Unsuback {
 }
 
 impl Unsuback {
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet = PacketType::Unsuback;
         let packet_id = reader.packet_id(packet)?;
         let properties = AckProperties::decode(&mut reader, packet, context)?;
@@ -36,10 +37,15 @@ impl Unsuback {
         })
     }
 
-    pub(super) fn write(&self, version: Version, extras: Extras, sink: &mut dyn Sink) {
+    pub(super) fn write(
+        &self,
+        version: Version,
+        optional: OptionalProperties,
+        sink: &mut dyn ByteSink,
+    ) {
         sink.u16(self.packet_id.get());
         if version.is_v5() {
-            self.properties.write(extras, sink);
+            self.properties.write(optional, sink);
             for code in &self.codes {
                 sink.u8(code.code());
             }

@@ -1,4 +1,4 @@
-//! UNSUBSCRIBE: filters to give up. [MQTT5 3.10] [MQTT311 3.10]
+//! UNSUBSCRIBE: the filters to remove. [MQTT5 3.10] [MQTT311 3.10]
 //!
 //! ```text
 //! | packet identifier (2) | properties (5.0) | filter 1..n |
@@ -6,18 +6,18 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::encoder::Sink;
-use super::properties::{self, Place, split_text};
-use super::reader::{Context, Reader};
+use super::encoder::ByteSink;
+use super::properties::{self, PropertyLocation, split_text};
+use super::reader::{DecodeContext, Reader};
 use super::{
     InvalidFilter, PacketId, PacketType, PropertyId, TopicFilter, UserProperties, Utf8Bytes,
     Version, Violation,
 };
 
-/// A client gives subscriptions up.
+/// An UNSUBSCRIBE packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unsubscribe {
-    /// What UNSUBACK will carry.
+    /// Packet Identifier, echoed in UNSUBACK.
     pub packet_id: PacketId,
     /// User Properties; empty in 3.1.1.
     pub user_properties: UserProperties,
@@ -26,13 +26,13 @@ pub struct Unsubscribe {
 }
 
 impl Unsubscribe {
-    pub(super) fn decode(mut reader: Reader, context: &Context) -> Result<Self, Violation> {
+    pub(super) fn decode(mut reader: Reader, context: &DecodeContext) -> Result<Self, Violation> {
         let packet = PacketType::Unsubscribe;
         let packet_id = reader.packet_id(packet)?;
         let mut user_properties = UserProperties::default();
         properties::read_block(
             &mut reader,
-            Place::Packet(packet),
+            PropertyLocation::Packet(packet),
             context,
             |property, reader| match property {
                 PropertyId::UserProperty => user_properties.read(reader),
@@ -47,7 +47,7 @@ impl Unsubscribe {
         })
     }
 
-    pub(super) fn write(&self, version: Version, sink: &mut dyn Sink) {
+    pub(super) fn write(&self, version: Version, sink: &mut dyn ByteSink) {
         sink.u16(self.packet_id.get());
         if version.is_v5() {
             properties::write_block(sink, |sink| sink.bytes(self.user_properties.as_wire()));
@@ -56,7 +56,7 @@ impl Unsubscribe {
     }
 }
 
-/// The filters of one UNSUBSCRIBE, kept as their checked wire form.
+/// The filters of an UNSUBSCRIBE, stored in validated wire format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnsubscribeFilters {
     wire: Bytes,
@@ -83,18 +83,18 @@ impl UnsubscribeFilters {
         })
     }
 
-    /// The filters in the order they were sent; a bad one is answered 0x8F in its own UNSUBACK code.
+    /// Returns the filters in wire order. An invalid one gets 0x8F in UNSUBACK.
     pub fn iter(&self) -> impl Iterator<Item = Result<TopicFilter, InvalidFilter>> + '_ {
         let mut rest: &[u8] = &self.wire;
         std::iter::from_fn(move || {
             let (text, tail) = split_text(rest)?;
             rest = tail;
-            let text = Utf8Bytes::trusted(self.wire.slice_ref(text.as_bytes()));
+            let text = Utf8Bytes::from_validated(self.wire.slice_ref(text.as_bytes()));
             Some(TopicFilter::from_text(text))
         })
     }
 
-    /// How many there are: as many codes go into a 5.0 UNSUBACK.
+    /// Returns the number of filters.
     #[must_use]
     pub const fn count(&self) -> usize {
         self.count

@@ -1,4 +1,5 @@
-//! Variable Byte Integers: seven bits a byte, low group first, at most four bytes, minimal. [MQTT5 1.5.5]
+//! Variable Byte Integers: seven bits a byte, low group first, at most four bytes, minimal.
+//! [MQTT5 1.5.5]
 
 use super::Violation;
 
@@ -11,8 +12,8 @@ pub const MAX_VARINT: u32 = 268_435_455;
 ///
 /// # Errors
 ///
-/// [`Violation::VarintTooLong`] as soon as the fourth byte says that a fifth follows, [`Violation::VarintNotMinimal`]
-/// when the last group adds nothing. [MQTT-1.5.5-1]
+/// [`Violation::VarintTooLong`] as soon as the fourth byte has its continuation bit set,
+/// [`Violation::VarintNotMinimal`] when the last group adds nothing. [MQTT-1.5.5-1]
 pub(super) fn decode(bytes: &[u8]) -> Result<Option<(u32, usize)>, Violation> {
     let mut value = 0u32;
     let mut shift = 0u32;
@@ -32,7 +33,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Option<(u32, usize)>, Violation> {
     Ok(None)
 }
 
-/// Bytes that `value` takes on the wire: 1 to 4.
+/// Returns the encoded size of `value`: 1 to 4 bytes.
 pub(super) const fn encoded_len(value: u32) -> usize {
     match value {
         0..=0x7f => 1,
@@ -42,10 +43,10 @@ pub(super) const fn encoded_len(value: u32) -> usize {
     }
 }
 
-/// The wire form: the bytes and how many of them count. `value` is at most [`MAX_VARINT`].
+/// Returns the encoded bytes and their count. `value` must not exceed [`MAX_VARINT`].
 pub(super) const fn encode(value: u32) -> ([u8; 4], usize) {
     debug_assert!(value <= MAX_VARINT, "a variable byte integer has 28 bits");
-    // The low bytes of the shifted words, so that no cast can lose a bit that matters.
+    // `to_le_bytes` avoids truncating casts.
     let [a, ..] = value.to_le_bytes();
     let [b, ..] = (value >> 7).to_le_bytes();
     let [c, ..] = (value >> 14).to_le_bytes();

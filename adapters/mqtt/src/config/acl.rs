@@ -6,39 +6,44 @@ use crate::codec::{FilterError, TopicFilter};
 
 /// An [`AclRule`] in the form in which connections evaluate it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Grant {
+pub struct ParsedAclRule {
     /// The clients that it applies to.
     pub principals: Vec<PrincipalPattern>,
     /// The listener that it applies to, or `None` for all.
     pub listener: Option<String>,
-    /// Where they may publish.
-    pub publish: Vec<GrantFilter>,
+    /// Topics that they may publish to.
+    pub publish: Vec<AclFilter>,
     /// Exceptions from `publish`.
-    pub deny_publish: Vec<GrantFilter>,
-    /// Where they may subscribe.
-    pub subscribe: Vec<GrantFilter>,
+    pub deny_publish: Vec<AclFilter>,
+    /// Filters that they may subscribe to.
+    pub subscribe: Vec<AclFilter>,
     /// Exceptions from `subscribe`. They also withhold messages from wider subscriptions.
-    pub deny_subscribe: Vec<GrantFilter>,
-    /// Where they may retain messages. The default is `publish`.
-    pub retain: Option<Vec<GrantFilter>>,
-    /// Where their wills may go. The default is `publish`.
-    pub will: Option<Vec<GrantFilter>>,
+    pub deny_subscribe: Vec<AclFilter>,
+    /// Topics on which they may retain messages. The default is `publish`.
+    pub retain: Option<Vec<AclFilter>>,
+    /// Topics that their wills may use. The default is `publish`.
+    pub will: Option<Vec<AclFilter>>,
     /// The client IDs that they may use. The default is any.
-    pub client_id: Option<Vec<Glob>>,
-    /// How fast each session may publish.
+    pub client_id: Option<Vec<ClientIdGlob>>,
+    /// The publish rate limit of each session.
     pub rate: Option<PublishRate>,
     /// Whether they get one message at a time.
     pub ordered: bool,
 }
 
-impl From<&AclRule> for Grant {
+impl From<&AclRule> for ParsedAclRule {
     fn from(rule: &AclRule) -> Self {
         // A pattern that is not a filter is meant for a listener of another protocol.
-        let filters = |patterns: &[String]| -> Vec<GrantFilter> {
-            let parsed = patterns.iter().map(|text| GrantFilter::parse(text));
+        let filters = |patterns: &[String]| -> Vec<AclFilter> {
+            let parsed = patterns.iter().map(|text| AclFilter::parse(text));
             parsed.filter_map(Result::ok).collect()
         };
-        let globs = |patterns: &[String]| patterns.iter().map(|text| Glob::new(text)).collect();
+        let globs = |patterns: &[String]| {
+            patterns
+                .iter()
+                .map(|text| ClientIdGlob::new(text))
+                .collect()
+        };
         let principals = rule.principals.iter().map(|pattern| pattern.0.clone());
         Self {
             principals: principals.collect(),
@@ -56,20 +61,20 @@ impl From<&AclRule> for Grant {
     }
 }
 
-/// A filter of a grant that may hold `{user}`, `{client_id}`, `{tenant}`.
+/// A topic filter of an ACL rule, which may contain `{user}`, `{client_id}` and `{tenant}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GrantFilter {
+pub struct AclFilter {
     pattern: Box<str>,
-    /// The one filter of all connections, where it has no variable.
+    /// The parsed filter, if the pattern has no variables.
     fixed: Option<TopicFilter>,
 }
 
-impl GrantFilter {
-    /// Checks the filter with its variables standing for ordinary text.
+impl AclFilter {
+    /// Validates a pattern, treating its variables as ordinary text.
     ///
     /// # Errors
     ///
-    /// [`FilterError`] when the text cannot become a filter.
+    /// Fails if the pattern is not a valid filter.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         let variables = ["{user}", "{client_id}", "{tenant}"].iter();
         let sample = variables.fold(text.to_owned(), |text, name| text.replace(name, "x"));
@@ -80,9 +85,9 @@ impl GrantFilter {
         })
     }
 
-    /// The filter for one connection, or `None` when a value it needs is absent or carries
-    /// `/`, `+`, `#` or NUL: such a value never matches an expanding pattern.
-    pub(crate) fn expand(&self, values: &Values<'_>) -> Option<TopicFilter> {
+    /// Returns the filter for one connection, or `None` if a required value is absent or contains
+    /// `/`, `+`, `#` or NUL.
+    pub(crate) fn expand(&self, values: &PatternVariables<'_>) -> Option<TopicFilter> {
         if self.fixed.is_some() {
             return self.fixed.clone();
         }
@@ -91,33 +96,33 @@ impl GrantFilter {
     }
 }
 
-/// A ClientID pattern: `*` stands for any run of characters.
+/// A client ID pattern in which `*` matches any sequence of characters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Glob(Box<str>);
+pub struct ClientIdGlob(Box<str>);
 
-impl Glob {
-    /// Takes the text of the configuration, `{user}` and `{tenant}` included.
+impl ClientIdGlob {
+    /// Creates a pattern, which may contain `{user}` and `{tenant}`.
     pub fn new(text: &str) -> Self {
         Self(text.into())
     }
 
-    /// Whether `client_id` fits. A value with a `*` of its own never expands.
-    pub(crate) fn matches(&self, client_id: &str, values: &Values<'_>) -> bool {
+    /// Returns whether `client_id` matches. A variable whose value contains `*` never matches.
+    pub(crate) fn matches(&self, client_id: &str, values: &PatternVariables<'_>) -> bool {
         let pattern = expand(&self.0, values, &['/', '+', '#', '\0', '*']);
         pattern.is_some_and(|pattern| glob(&pattern, client_id))
     }
 }
 
-/// What the variables of a pattern stand for on one connection.
+/// The values of the pattern variables for one connection.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Values<'a> {
+pub(crate) struct PatternVariables<'a> {
     pub(crate) user: Option<&'a str>,
     pub(crate) client_id: Option<&'a str>,
     pub(crate) tenant: Option<&'a str>,
 }
 
 /// Replaces the variables. Fails if a value is absent or empty, or has a `forbidden` character.
-fn expand(pattern: &str, values: &Values<'_>, forbidden: &[char]) -> Option<String> {
+fn expand(pattern: &str, values: &PatternVariables<'_>, forbidden: &[char]) -> Option<String> {
     let mut parts = pattern.split('{');
     let mut out = parts.next()?.to_owned();
     for part in parts {
@@ -135,7 +140,7 @@ fn expand(pattern: &str, values: &Values<'_>, forbidden: &[char]) -> Option<Stri
     Some(out)
 }
 
-/// Returns whether `text` matches `pattern`, in which `*` stands for any run of characters.
+/// Returns whether `text` matches `pattern`, in which `*` matches any sequence of characters.
 fn glob(pattern: &str, text: &str) -> bool {
     let Some((leading, last)) = pattern.rsplit_once('*') else {
         return pattern == text;
@@ -154,34 +159,33 @@ fn glob(pattern: &str, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn user(name: &str) -> Values<'_> {
-        Values {
+    fn user(name: &str) -> PatternVariables<'_> {
+        PatternVariables {
             user: Some(name),
-            ..Values::default()
+            ..PatternVariables::default()
         }
     }
 
-    /// A login that carries wildcard bytes never matches an expanding pattern.
     #[test]
     fn expansion_cannot_inject_a_wildcard() {
-        let filter = GrantFilter::parse("sensors/{user}/#").unwrap();
+        let filter = AclFilter::parse("sensors/{user}/#").unwrap();
         let expanded = filter.expand(&user("press-7")).unwrap();
         assert_eq!(expanded.as_str(), "sensors/press-7/#");
         for hostile in ["+", "#", "a/b", "", "a\0"] {
             assert!(filter.expand(&user(hostile)).is_none(), "{hostile:?}");
         }
-        assert!(filter.expand(&Values::default()).is_none());
+        assert!(filter.expand(&PatternVariables::default()).is_none());
     }
 
     #[test]
     fn client_id_globs() {
-        assert!(Glob::new("{user}-*").matches("press-7-a", &user("press-7")));
-        assert!(Glob::new("{user}").matches("press-7", &user("press-7")));
-        assert!(!Glob::new("{user}").matches("press-8", &user("press-7")));
-        assert!(!Glob::new("{user}-*").matches("anything-x", &user("*")));
-        assert!(Glob::new("a*b*c").matches("a1b2b3c", &Values::default()));
-        assert!(!Glob::new("a*b*c").matches("a1b2b3", &Values::default()));
-        assert!(!Glob::new("ab*ba").matches("aba", &Values::default()));
-        assert!(Glob::new("{{user}}**").matches("{a}", &user("a")));
+        assert!(ClientIdGlob::new("{user}-*").matches("press-7-a", &user("press-7")));
+        assert!(ClientIdGlob::new("{user}").matches("press-7", &user("press-7")));
+        assert!(!ClientIdGlob::new("{user}").matches("press-8", &user("press-7")));
+        assert!(!ClientIdGlob::new("{user}-*").matches("anything-x", &user("*")));
+        assert!(ClientIdGlob::new("a*b*c").matches("a1b2b3c", &PatternVariables::default()));
+        assert!(!ClientIdGlob::new("a*b*c").matches("a1b2b3", &PatternVariables::default()));
+        assert!(!ClientIdGlob::new("ab*ba").matches("aba", &PatternVariables::default()));
+        assert!(ClientIdGlob::new("{{user}}**").matches("{a}", &user("a")));
     }
 }

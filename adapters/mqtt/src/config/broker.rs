@@ -47,7 +47,7 @@ pub struct BrokerMqtt {
     /// The number of connections that share the routes. Their client IDs end in `-1`, `-2`, ...
     #[default(Count::new(1))]
     pub connections: Count<1, 64>,
-    /// What happens to a route whose QoS the broker does not support.
+    /// The action for a route whose QoS the broker does not support.
     pub qos_cap: QosCap,
     /// After an outage, forwards the deletion of retained messages that have disappeared.
     pub retain_sync: bool,
@@ -74,7 +74,7 @@ choice! {
         V311,
     }
 
-    /// What happens to a route whose QoS is above the broker's maximum.
+    /// The action for a route whose QoS is above the broker's maximum.
     QosCap {
         /// The route does not run, and reports why.
         Refuse,

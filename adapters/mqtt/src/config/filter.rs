@@ -84,13 +84,13 @@ fn warn_of_literal_text(text: &str, location: &Location, out: &mut Diagnostics) 
             "MQTT matches `*` and `>` in {text:?} literally, and has no wildcard for part of a level";
             help: "write {widened:?} to match the whole level, or list each topic");
     } else {
-        warn_of_foreign_wildcards(text, &[], location, out);
+        warn_of_non_mqtt_wildcards(text, &[], location, out);
     }
 }
 
 /// Warns of a filter with wildcards that MQTT takes literally, unless its translation is one of
 /// `siblings`. An ACL rule for several protocols lists both.
-pub(crate) fn warn_of_foreign_wildcards(
+pub(crate) fn warn_of_non_mqtt_wildcards(
     text: &str,
     siblings: &[String],
     location: &Location,
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_wildcards_are_translated() {
+    fn wildcards_of_other_protocols_are_translated() {
         for (written, corrected) in [
             ("plant.>", "plant/#"),
             ("plant/*", "plant/+"),

@@ -25,7 +25,7 @@ pub struct ListenerOptions {
     pub proxy_protocol: ProxyProtocol,
     /// Whether different principals can use the same client ID.
     pub client_id_scope: ClientIdScope,
-    /// What happens to a rejected PUBLISH of an MQTT 3.1.1 client, which has no error codes.
+    /// The action for a rejected PUBLISH of an MQTT 3.1.1 client, which has no error codes.
     pub v3_deny_action: V3DenyAction,
     /// Further MQTT settings.
     pub mqtt: ListenerMqtt,
@@ -43,7 +43,7 @@ pub struct ListenerMqtt {
     /// The total size of those messages.
     #[default(Size::new(8 * MIB))]
     pub queue_bytes: Size<KIB, GIB>,
-    /// What happens to a message for a full queue.
+    /// The overflow policy of a full queue.
     pub queue_full: QueueFull,
     /// The principals whose full queue may block publishers, with `queue_full = "block"`. For all
     /// others, the newest message is dropped.
@@ -70,12 +70,12 @@ pub struct ListenerMqtt {
     pub max_inflight_out: Option<Count<1, 65_534>>,
     /// Whether sessions can outlast their connections.
     pub sessions: SessionRetention,
-    /// What such sessions survive.
+    /// The failures that such sessions survive.
     pub durable_sessions: DurableSessions,
     /// The session expiry of MQTT 3.1.1 clients without Clean Session. The default is
     /// `session_expiry_max`.
     pub v3_session_expiry: Option<SessionExpiry>,
-    /// What a shutdown does with the wills of sessions that survive it.
+    /// The handling of wills at shutdown, for sessions that survive it.
     pub will_on_shutdown: WillOnShutdown,
     /// Which member of a shared subscription gets a message.
     pub share_strategy: ShareStrategy,
@@ -95,7 +95,7 @@ pub struct ListenerMqtt {
     /// The longest client ID, in bytes.
     #[default(Count::new(128))]
     pub max_client_id_bytes: Count<23, 65_535>,
-    /// What a keep-alive interval of 0 means.
+    /// The handling of a keep-alive interval of 0.
     pub keep_alive_zero: KeepAliveZero,
     /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing.
     #[default(Time::new(HOUR))]
@@ -109,7 +109,7 @@ pub struct ListenerMqtt {
     /// How long a QoS 0 message waits for a full route before it is dropped.
     #[default(Time::new(SECOND))]
     pub qos0_block: Time<0, HOUR>,
-    /// What happens to a QoS 0 message that the ACL denies.
+    /// The action for a QoS 0 message that the ACL denies.
     pub qos0_refusal: Qos0Refusal,
     /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
     pub qos2_transient_dedup: TransientDedup,
@@ -159,7 +159,7 @@ choice! {
         Principal,
     }
 
-    /// What happens to a rejected PUBLISH of an MQTT 3.1.1 client.
+    /// The action for a rejected PUBLISH of an MQTT 3.1.1 client.
     V3DenyAction {
         /// The connection is closed.
         Close,
@@ -167,7 +167,7 @@ choice! {
         Drop,
     }
 
-    /// What happens to a message for a session whose queue is full.
+    /// The overflow policy of a session's queue.
     QueueFull {
         /// The new message is dropped.
         DropNewest,
@@ -175,7 +175,7 @@ choice! {
         DropOldest,
         /// Like `drop-oldest`, but QoS 0 messages are dropped first.
         DropOldestQos0First,
-        /// The session ends, which tells its client that it has missed messages.
+        /// The session ends, so its client can detect that it has missed messages.
         EndSession,
         /// The publisher waits up to 10 s for its acknowledgement. See `queue_block_for`.
         Block,
@@ -189,7 +189,7 @@ choice! {
         Never,
     }
 
-    /// What a session without a connection survives.
+    /// The failures that a session without a connection survives.
     DurableSessions {
         /// A restart and a power failure. The store must sync.
         Store,
@@ -199,7 +199,7 @@ choice! {
         Process,
     }
 
-    /// What a shutdown does with wills.
+    /// The handling of wills at shutdown.
     WillOnShutdown {
         /// They are published if their clients do not reconnect after the next start.
         Keep,
@@ -231,7 +231,7 @@ choice! {
         OnDisconnect,
     }
 
-    /// What a keep-alive interval of 0 means.
+    /// The handling of a keep-alive interval of 0.
     KeepAliveZero {
         /// An MQTT 5 client gets `keep_alive_max` instead.
         Replace,
@@ -239,7 +239,7 @@ choice! {
         Allow,
     }
 
-    /// What happens to a QoS 0 message that the ACL denies.
+    /// The action for a QoS 0 message that the ACL denies.
     Qos0Refusal {
         /// It is dropped and counted.
         Drop,

@@ -1,4 +1,4 @@
-//! The MQTT keys of `route.from` and `route.to`, and the route ends of listeners.
+//! The MQTT keys of `route.from` and `route.to`, and the routes of listeners.
 
 use std::sync::Arc;
 

@@ -1,192 +1,202 @@
-//! Acknowledgements we owe, in the order their publishes came. [MQTT5 4.6]
+//! Queue of pending acknowledgements, in the order in which their publishes arrived. [MQTT5 4.6]
 
 use std::collections::VecDeque;
 
 use crate::codec::{PacketId, QoS, ReasonCode};
-use crate::session::Token;
+use crate::session::JournalToken;
 
-/// What a publisher of QoS 1 or 2 is told. Later ones win over earlier ones.
+/// The result of a QoS 1 or 2 publish. When several results are combined, the greatest applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Verdict {
-    /// Nobody wanted it: 0x10.
-    Nobody,
-    /// Taken by everybody who was asked: 0x00.
-    Done,
-    /// Refused with this code.
-    Refused(RefusedPublish),
-    /// The end is unknown, or the destination will still be asked: no PUBACK at all.
+pub(crate) enum PublishVerdict {
+    /// No subscriber or route matched: 0x10.
+    NoSubscribers,
+    /// Accepted by all recipients: 0x00.
+    Accepted,
+    /// Rejected with a reason code.
+    Refused(PublishRejection),
+    /// The outcome is unknown, so no acknowledgement is sent.
     Withheld,
 }
 
-/// A definite no for one publish.
+/// The rejection of a publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RefusedPublish {
+pub(crate) struct PublishRejection {
     pub(crate) code: ReasonCode,
-    pub(crate) cause: crate::metrics::Cause,
-    /// What the code alone would not tell its reader; a constant, never what was sent.
-    pub(crate) why: Option<&'static str>,
+    pub(crate) cause: crate::metrics::RejectionCause,
+    /// Reason String for the client. It is a constant and never contains client input.
+    pub(crate) reason: Option<&'static str>,
 }
 
-impl RefusedPublish {
-    pub(crate) const fn new(code: ReasonCode, cause: crate::metrics::Cause) -> Self {
+impl PublishRejection {
+    pub(crate) const fn new(code: ReasonCode, cause: crate::metrics::RejectionCause) -> Self {
         Self {
             code,
             cause,
-            why: None,
+            reason: None,
         }
     }
 
-    pub(crate) const fn because(self, why: &'static str) -> Self {
+    pub(crate) const fn with_reason(self, reason: &'static str) -> Self {
         Self {
-            why: Some(why),
+            reason: Some(reason),
             ..self
         }
     }
 }
 
-impl PartialOrd for RefusedPublish {
+impl PartialOrd for PublishRejection {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for RefusedPublish {
+impl Ord for PublishRejection {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.code.code().cmp(&other.code.code())
     }
 }
 
-/// The line of unacknowledged publishes.
+/// The unacknowledged publishes of a connection.
 #[derive(Debug, Default)]
-pub(crate) struct AckLine {
-    entries: VecDeque<Entry>,
-    /// Serial of the front entry.
+pub(crate) struct AckQueue {
+    entries: VecDeque<QueuedAck>,
+    /// Serial number of the front entry.
     first: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
-    owed: Owed,
+struct QueuedAck {
+    ack: PendingAck,
     pending: u32,
 }
 
-/// An acknowledgement whose turn has come.
+/// An acknowledgement to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Owed {
+pub(crate) struct PendingAck {
     pub(crate) packet_id: PacketId,
     pub(crate) qos: QoS,
-    pub(crate) verdict: Verdict,
-    /// What has to be kept before it is told.
-    pub(crate) kept: Token,
+    pub(crate) verdict: PublishVerdict,
+    /// The store commit that the acknowledgement must wait for.
+    pub(crate) commit: JournalToken,
 }
 
-impl AckLine {
-    /// Takes a publish into the line; it waits for one [`settle`](Self::settle) at least.
-    pub(crate) fn open(&mut self, packet_id: PacketId, qos: QoS) -> u64 {
-        self.entries.push_back(Entry {
-            owed: Owed {
+impl AckQueue {
+    /// Appends a publish that waits for one [`settle`](Self::settle), and returns its serial
+    /// number.
+    pub(crate) fn push(&mut self, packet_id: PacketId, qos: QoS) -> u64 {
+        self.entries.push_back(QueuedAck {
+            ack: PendingAck {
                 packet_id,
                 qos,
-                verdict: Verdict::Nobody,
-                kept: Token::KEPT,
+                verdict: PublishVerdict::NoSubscribers,
+                commit: JournalToken::COMMITTED,
             },
             pending: 1,
         });
         self.first + self.entries.len() as u64 - 1
     }
 
-    /// The publish waits for so many answers more.
-    pub(crate) fn expect(&mut self, serial: u64, answers: u32) {
+    /// Makes a publish wait for `count` more results.
+    pub(crate) fn expect(&mut self, serial: u64, count: u32) {
         if let Some(entry) = self.entry(serial) {
-            entry.pending += answers;
+            entry.pending += count;
         }
     }
 
-    /// The acknowledgement waits until `token` is kept, whoever else is waited for.
-    pub(crate) fn keep(&mut self, serial: u64, token: Token) {
-        if token != Token::KEPT
+    /// Makes the acknowledgement also wait until `token` is committed.
+    pub(crate) fn wait_for_commit(&mut self, serial: u64, token: JournalToken) {
+        if token != JournalToken::COMMITTED
             && let Some(entry) = self.entry(serial)
         {
-            entry.owed.kept = entry.owed.kept.max(token);
+            entry.ack.commit = entry.ack.commit.max(token);
         }
     }
 
-    pub(crate) fn settle(&mut self, serial: u64, verdict: Verdict) {
+    pub(crate) fn settle(&mut self, serial: u64, verdict: PublishVerdict) {
         if let Some(entry) = self.entry(serial) {
-            entry.owed.verdict = entry.owed.verdict.max(verdict);
+            entry.ack.verdict = entry.ack.verdict.max(verdict);
             entry.pending = entry.pending.saturating_sub(1);
         }
     }
 
-    /// The oldest publish, once all its answers are there.
-    pub(crate) fn pop(&mut self) -> Option<Owed> {
+    /// Removes the oldest publish if all of its results have arrived.
+    pub(crate) fn pop(&mut self) -> Option<PendingAck> {
         let settled = self.entries.front().is_some_and(|entry| entry.pending == 0);
         let entry = settled.then(|| self.entries.pop_front()).flatten()?;
         self.first += 1;
-        Some(entry.owed)
+        Some(entry.ack)
     }
 
-    /// What is left of the line, settled or not.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Owed> {
-        self.entries.drain(..).map(|entry| entry.owed)
+    /// Removes all entries, settled or not.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = PendingAck> {
+        self.entries.drain(..).map(|entry| entry.ack)
     }
 
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    fn entry(&mut self, serial: u64) -> Option<&mut Entry> {
-        let at = usize::try_from(serial.checked_sub(self.first)?).ok()?;
-        self.entries.get_mut(at)
+    fn entry(&mut self, serial: u64) -> Option<&mut QueuedAck> {
+        let index = usize::try_from(serial.checked_sub(self.first)?).ok()?;
+        self.entries.get_mut(index)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::Cause;
+    use crate::metrics::RejectionCause;
 
     fn id(value: u16) -> PacketId {
         PacketId::new(value).unwrap()
     }
 
-    fn open(line: &mut AckLine, value: u16) -> u64 {
-        line.open(id(value), QoS::AtLeastOnce)
+    fn push(queue: &mut AckQueue, value: u16) -> u64 {
+        queue.push(id(value), QoS::AtLeastOnce)
     }
 
-    fn pop(line: &mut AckLine) -> Option<(PacketId, Verdict)> {
-        line.pop().map(|owed| (owed.packet_id, owed.verdict))
+    fn pop(queue: &mut AckQueue) -> Option<(PacketId, PublishVerdict)> {
+        queue.pop().map(|ack| (ack.packet_id, ack.verdict))
     }
 
     #[test]
-    fn mqtt_4_6_acks_leave_in_receipt_order() {
-        let mut line = AckLine::default();
-        let (a, b, c) = (open(&mut line, 1), open(&mut line, 2), open(&mut line, 3));
-        line.settle(b, Verdict::Done);
-        line.settle(c, Verdict::Nobody);
-        assert_eq!(pop(&mut line), None, "the first one is not settled");
-        line.settle(a, Verdict::Done);
-        assert_eq!(pop(&mut line), Some((id(1), Verdict::Done)));
-        assert_eq!(pop(&mut line), Some((id(2), Verdict::Done)));
-        assert_eq!(pop(&mut line), Some((id(3), Verdict::Nobody)));
-        assert_eq!((pop(&mut line), line.len()), (None, 0));
+    fn acks_are_sent_in_receipt_order() {
+        let mut queue = AckQueue::default();
+        let (a, b, c) = (
+            push(&mut queue, 1),
+            push(&mut queue, 2),
+            push(&mut queue, 3),
+        );
+        queue.settle(b, PublishVerdict::Accepted);
+        queue.settle(c, PublishVerdict::NoSubscribers);
+        assert_eq!(pop(&mut queue), None, "the first one is not settled");
+        queue.settle(a, PublishVerdict::Accepted);
+        assert_eq!(pop(&mut queue), Some((id(1), PublishVerdict::Accepted)));
+        assert_eq!(pop(&mut queue), Some((id(2), PublishVerdict::Accepted)));
+        assert_eq!(
+            pop(&mut queue),
+            Some((id(3), PublishVerdict::NoSubscribers))
+        );
+        assert_eq!((pop(&mut queue), queue.len()), (None, 0));
     }
 
-    /// The most serious answer of several decides.
     #[test]
-    fn answers_fold_to_the_most_serious() {
-        let quota = RefusedPublish::new(ReasonCode::QuotaExceeded, Cause::Limit);
-        let mut line = AckLine::default();
-        let a = open(&mut line, 1);
-        line.expect(a, 2);
-        line.settle(a, Verdict::Nobody);
-        line.settle(a, Verdict::Refused(quota));
-        line.settle(a, Verdict::Done);
-        assert_eq!(pop(&mut line), Some((id(1), Verdict::Refused(quota))));
-        let b = open(&mut line, 2);
-        line.expect(b, 1);
-        line.settle(b, Verdict::Withheld);
-        line.settle(b, Verdict::Refused(quota));
-        assert_eq!(pop(&mut line), Some((id(2), Verdict::Withheld)));
+    fn most_severe_result_applies() {
+        let quota = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit);
+        let mut queue = AckQueue::default();
+        let a = push(&mut queue, 1);
+        queue.expect(a, 2);
+        queue.settle(a, PublishVerdict::NoSubscribers);
+        queue.settle(a, PublishVerdict::Refused(quota));
+        queue.settle(a, PublishVerdict::Accepted);
+        assert_eq!(
+            pop(&mut queue),
+            Some((id(1), PublishVerdict::Refused(quota)))
+        );
+        let b = push(&mut queue, 2);
+        queue.expect(b, 1);
+        queue.settle(b, PublishVerdict::Withheld);
+        queue.settle(b, PublishVerdict::Refused(quota));
+        assert_eq!(pop(&mut queue), Some((id(2), PublishVerdict::Withheld)));
     }
 }

@@ -1,7 +1,8 @@
-//! The last words of a connection, said so that they are heard. [mqtt 3.1]
+//! Closes a connection so that the peer receives the final packets.
 //!
-//! Closing a socket with unread input makes the kernel send a reset, and the reason is lost with
-//! it. So: write, shut the write side down, read and discard what still comes, then close.
+//! Closing a socket with unread input makes the kernel send a reset, which can discard the final
+//! packets. This module therefore writes, shuts down the write half, discards further input, and
+//! then closes.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -14,20 +15,20 @@ use super::write::WriteBuffer;
 const DISCARD_BYTES: usize = 256 << 10;
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Writes what waits, then lingers: at most 256 KiB or one second each way.
+/// Flushes `write` for up to one second, then discards input for up to one second or 256 KiB.
 pub(crate) async fn close<S>(mut stream: S, mut write: WriteBuffer)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let said = timeout(LINGER, async {
+    let flushed = timeout(LINGER, async {
         while poll_fn(|cx| write.poll_write(&mut stream, cx)).await? > 0 {}
         stream.flush().await?;
         stream.shutdown().await
     });
-    if !matches!(said.await, Ok(Ok(()))) {
+    if !matches!(flushed.await, Ok(Ok(()))) {
         return;
     }
-    // Not in the future itself: every connection would hold room for it as long as it lives.
+    // On the heap, or every connection's future would reserve this space for its whole life.
     let mut scratch = vec![0; 4096];
     let mut discarded = 0;
     let discard = async {
@@ -38,5 +39,6 @@ where
             }
         }
     };
-    let _: Result<(), _> = timeout(LINGER, discard).await; // late or early, the socket closes now
+    // The socket is closed whether or not this timed out.
+    let _: Result<(), _> = timeout(LINGER, discard).await;
 }

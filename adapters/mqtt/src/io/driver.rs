@@ -1,24 +1,25 @@
-//! One task per connection: reads, decodes, routes, acknowledges and writes in one place.
+//! Event loop of one client connection. A single task reads, decodes, routes, acknowledges and
+//! writes.
 //!
-//! A single poll function owns both directions, so their order is visible and nothing passes a
-//! channel. One pass reads at most 64 KiB, handles every packet in it, and answers the whole
-//! batch with one write. The control lane is never behind the queue of the session, and a full
-//! route stops publishes only.
+//! One poll function owns both directions, so their order is explicit and no channel is involved.
+//! Each pass reads at most 64 KiB, handles the packets in it, and responds to the whole batch with
+//! one write. Control packets never wait behind the session's queue, and a full route blocks only
+//! publishes.
 
-mod end;
-mod exchange;
-mod held;
+mod backpressure;
+mod close_reason;
+mod counters;
+mod outgoing;
+mod paging;
 mod publish;
+mod qos2;
 #[cfg(feature = "scram")]
 mod reauth;
-mod recall;
-mod renew;
-mod room;
+mod reload;
 mod send;
 mod stall;
 mod subscribe;
-mod tally;
-mod undecided;
+mod unacked;
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -32,309 +33,327 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
 
-use super::host::Host;
-use super::intake::{Intake, Intakes};
-use super::rate::Pace;
+use super::context::ServerContext;
+use super::handler::{PublishHandler, PublishHandlerFactory};
+use super::rate::RateLimiter;
 use super::read::ReadBuffer;
 use super::stream::Stream;
 use super::will;
 use super::write::WriteBuffer;
 use crate::codec::{Packet, PacketId, PacketType, Publish, ReasonCode};
-use crate::metrics::Closed;
-use crate::session::{Attachment, Reader, Session, Share, Token, Waiter, Wakes};
+use crate::metrics::CloseCause;
+use crate::session::{
+    CommitWaiter, ConnectionHandle, JournalToken, ReceiverLimits, Reservation, Session, WakeList,
+};
 use crate::state::{Connection, Event};
-pub(crate) use end::End;
-use held::Held;
-use room::Waiting;
-use stall::Progress;
-use tally::Tally;
-pub(crate) use undecided::Undecided;
+use backpressure::BlockedAck;
+pub(crate) use close_reason::CloseReason;
+use counters::LocalCounters;
+use outgoing::OutgoingMessages;
+use stall::SubscriberProgress;
+pub(crate) use unacked::UnackedPublishes;
 
-/// Bytes encoded ahead of the socket, and taken from the session's queue at once.
+/// Maximum number of bytes to take from the session's queue and encode before writing to the
+/// socket.
 const BATCH_BYTES: usize = 64 << 10;
-/// Unsent control packets beyond which nothing more is read from this client.
-const CONTROL_BYTES: usize = 64 << 10;
-/// Bytes parked in front of full routes beyond which nothing more is read from this client.
-const PARKED_BYTES: usize = 2 << 20;
-/// Answers that wait for what they promise beyond which nothing more is read from this client.
-const PROMISED: usize = 1024;
-/// What remembering one unfinished publish of the client costs.
+/// Reading pauses while more than this many bytes of control packets are unsent.
+const MAX_CONTROL_BYTES: usize = 64 << 10;
+/// Reading pauses while more than this many bytes are waiting for full routes.
+const MAX_PARKED_BYTES: usize = 2 << 20;
+/// Reading pauses while this many acknowledgements are waiting for a store commit.
+const MAX_DEFERRED_ACKS: usize = 1024;
+/// Memory charged for each unacknowledged publish of the client.
 const EXCHANGE_BYTES: usize = 16;
-/// The connection's buffers are accounted in steps of this.
-const ACCOUNT_BYTES: usize = 8 << 10;
-/// How often a client that is not read for the bound of all looks whether it may be again.
-const CRAMPED: Duration = Duration::from_millis(100);
-/// How long a publish whose end is unknown keeps its place in the client's window. The client sends it again only after a
-/// reconnect, and one that waits for the answer sends nothing else.
-const UNANSWERED: Duration = Duration::from_secs(20);
-/// Packets handled in one pass. What they publish must find room in queues whose readers are woken behind them.
+/// Granularity of the memory accounting for a connection's buffers.
+const ACCOUNTING_STEP_BYTES: usize = 8 << 10;
+/// Polling interval while the shared memory budget blocks this connection.
+const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an acknowledgement may be withheld before the connection is closed. A client resends
+/// only after a reconnect, and may send nothing else until then.
+const WITHHELD_ACK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of packets per pass. Subscribers are woken after the pass, so the publishes of
+/// one pass must fit into their queues.
 const BATCH_PACKETS: usize = 256;
-/// Passes before other tasks get their turn.
-const ROUNDS: usize = 8;
+/// Number of passes before the task yields.
+const ROUNDS_PER_POLL: usize = 8;
 
-/// A connected client.
-pub(crate) struct Driver<I: Intakes> {
-    host: Arc<Host<I>>,
+/// Driver of one client connection.
+pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
+    server: Arc<ServerContext<I>>,
     stream: Stream,
     read: ReadBuffer,
     write: WriteBuffer,
     connection: Connection,
-    attached: Arc<Attachment>,
+    attachment: Arc<ConnectionHandle>,
     session: Arc<Session>,
-    held: Held,
-    acks: Undecided,
-    intake: I::Intake,
-    /// Repeated QoS 2 messages whose first copy somebody else still decides, with their places in the line of acknowledgements.
+    outgoing: OutgoingMessages,
+    acks: UnackedPublishes,
+    handler: I::PublishHandler,
+    /// Duplicate QoS 2 publishes whose first copy has no result yet, with their serial numbers in
+    /// the acknowledgement queue.
     repeated: Vec<(PacketId, u64)>,
-    /// Acknowledgements that wait for room in somebody's queue, the oldest first.
-    waiting: VecDeque<Waiting>,
-    /// Answers that promise what is not kept yet, in order.
-    promised: VecDeque<(Token, Packet)>,
-    /// A client that is proving again who it is.
+    /// Acknowledgements that wait for space in a subscriber's queue, oldest first.
+    blocked_acks: VecDeque<BlockedAck>,
+    /// Acknowledgements that wait for a store commit, in sending order.
+    deferred_acks: VecDeque<(JournalToken, Packet)>,
+    /// A re-authentication in progress.
     #[cfg(feature = "scram")]
-    asked: Option<Box<reauth::Asked>>,
-    /// Whoever tells when things are kept knows this connection by it.
-    waiter: Waiter,
-    pace: Pace,
-    tally: Tally,
-    /// Receivers of what the client publishes in this pass.
-    wakes: Wakes,
-    /// Made with the first deadline: one that is due at once would wake the reactor for each client that comes.
+    reauth: Option<Box<reauth::PendingChallenge>>,
+    /// Wakes the task when a store commit completes.
+    waiter: CommitWaiter,
+    rate_limiter: RateLimiter,
+    counters: LocalCounters,
+    /// Subscribers to wake after this pass.
+    wakes: WakeList,
+    /// Created with the first deadline. A timer that is due immediately would wake the reactor for
+    /// every new client.
     timer: Option<Pin<Box<Sleep>>>,
     now: Instant,
-    /// The read buffer may hold a whole packet.
-    undecoded: bool,
-    /// The client does not read any more: a write failed.
-    deaf: bool,
-    /// This pass found the socket empty: everything that the client said is heard.
-    heard_out: bool,
-    /// Since when some publish is not acknowledged and never will be on this connection.
-    unanswered_since: Option<Instant>,
-    /// Since when bytes wait for a socket that takes none.
+    /// Whether the read buffer may hold a complete packet.
+    has_buffered_input: bool,
+    /// Whether a write has failed.
+    write_failed: bool,
+    /// Whether the last read found the socket empty, so that no packet from the client is unread.
+    is_input_drained: bool,
+    /// When an acknowledgement was first withheld on this connection.
+    withheld_since: Option<Instant>,
+    /// When writes to the socket started to block.
     stalled_since: Option<Instant>,
-    progress: Progress,
-    /// A queue this client fills is nearly full: let its reader run.
-    tight: bool,
-    /// A bit for each cause of a refused publish that is in the log already.
-    told: u32,
-    /// Refused filters that are in the log already.
-    told_filters: u8,
-    /// This connection's buffers, as part of what all may hold.
-    share: Share,
-    /// More is held by all than may be, and this connection adds to it: it is not read.
-    cramped: bool,
-    /// Something waits for the client that its queue could not take yet.
-    starved: bool,
+    progress: SubscriberProgress,
+    /// Whether to yield, because a queue that this client fills is nearly full.
+    should_yield: bool,
+    /// One bit for each cause of a rejected publish that has been logged.
+    logged_causes: u32,
+    /// Number of rejected filters that have been logged.
+    logged_filters: u8,
+    /// This connection's share of the memory budget.
+    share: Reservation,
+    /// Whether reading is paused because the memory budget is exceeded and this connection
+    /// contributes to it.
+    is_over_budget: bool,
+    /// Whether messages are waiting that the session's queue could not accept yet.
+    has_backlog: bool,
 }
 
-/// What is left of a connection when its session was given back.
-pub(crate) struct Remains<N> {
+/// The parts of a connection that remain after its session has been released.
+pub(crate) struct ReleasedConnection<N> {
     pub(crate) stream: Stream,
     pub(crate) write: WriteBuffer,
     pub(crate) connection: Connection,
-    pub(crate) intake: N,
-    pub(crate) undecided: Undecided,
+    pub(crate) handler: N,
+    pub(crate) acks: UnackedPublishes,
 }
 
-impl<I: Intakes> Driver<I> {
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     pub(crate) fn new(
-        host: Arc<Host<I>>,
+        server: Arc<ServerContext<I>>,
         stream: Stream,
         read: ReadBuffer,
         connection: Connection,
-        attached: Arc<Attachment>,
+        attachment: Arc<ConnectionHandle>,
     ) -> Self {
         let now = Instant::now();
-        let session = Arc::clone(attached.session());
-        let intake = host.intakes.open(&attached);
-        let undecoded = !read.bytes.is_empty();
-        let held = Held::new(&session);
+        let session = Arc::clone(attachment.session());
+        let handler = server.handlers.open(&attachment);
+        let has_buffered_input = !read.bytes.is_empty();
+        let outgoing = OutgoingMessages::new(&session);
         if let Some(peer) = connection.peer() {
-            session.outbound().read_by(Reader {
+            session.outbound().set_receiver(ReceiverLimits {
                 window: peer.send_window.into(),
                 version: peer.version,
                 max_packet_bytes: usize::try_from(peer.max_packet_bytes).unwrap_or(usize::MAX),
             });
         }
-        let share = host.sessions.budget().share();
-        let waiter = Waiter::new(host.sessions.journal());
+        let share = server.sessions.budget().reservation();
+        let waiter = CommitWaiter::new(server.sessions.journal());
         Self {
-            pace: Pace::new(attached.access().rate(), now),
-            intake,
-            held,
-            acks: Undecided::new(&session, &host.metrics),
-            host,
+            rate_limiter: RateLimiter::new(attachment.access().rate(), now),
+            handler,
+            outgoing,
+            acks: UnackedPublishes::new(&session, &server.metrics),
+            server,
             stream,
             read,
             write: WriteBuffer::default(),
             connection,
-            attached,
+            attachment,
             session,
             repeated: Vec::new(),
-            waiting: VecDeque::new(),
-            promised: VecDeque::new(),
-            tally: Tally::default(),
-            wakes: Wakes::default(),
+            blocked_acks: VecDeque::new(),
+            deferred_acks: VecDeque::new(),
+            counters: LocalCounters::default(),
+            wakes: WakeList::default(),
             #[cfg(feature = "scram")]
-            asked: None,
+            reauth: None,
             waiter,
             timer: None,
             now,
-            undecoded,
-            deaf: false,
-            heard_out: false,
-            unanswered_since: None,
+            has_buffered_input,
+            write_failed: false,
+            is_input_drained: false,
+            withheld_since: None,
             stalled_since: None,
-            progress: Progress::default(),
-            tight: false,
+            progress: SubscriberProgress::default(),
+            should_yield: false,
             share,
-            told: 0,
-            told_filters: 0,
-            cramped: false,
-            starved: false,
+            logged_causes: 0,
+            logged_filters: 0,
+            is_over_budget: false,
+            has_backlog: false,
         }
     }
 
-    /// Puts the CONNACK in front of everything else.
-    pub(crate) fn greet(&mut self, connack: &Packet) -> Result<(), End> {
-        self.answer(connack)
+    /// Queues CONNACK as the first packet.
+    pub(crate) fn send_connack(&mut self, connack: &Packet) -> Result<(), CloseReason> {
+        self.send_control(connack)
     }
 
     /// Serves the client until the connection ends.
     ///
     /// # Cancel safety
     ///
-    /// Dropped, the connection is cut; [`release`](Self::release) still gives the session back.
-    pub(crate) async fn serve(&mut self) -> End {
+    /// Cancel safe. [`release`](Self::release) can still return the messages in flight to the
+    /// session.
+    pub(crate) async fn serve(&mut self) -> CloseReason {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    /// Gives the session back what it has in flight, and publishes the will when it is due at once.
+    /// Returns the messages in flight to the session, and publishes `will` if given.
     ///
-    /// After this the session may go to another connection.
-    pub(crate) fn release(mut self, will: Option<Publish>) -> Remains<I::Intake> {
+    /// Afterwards another connection may take over the session.
+    pub(crate) fn release(
+        mut self,
+        will: Option<Publish>,
+    ) -> ReleasedConnection<I::PublishHandler> {
         if let Some(will) = will {
-            let _whole = self.session.journal().whole();
-            self.session.keeper().will(None);
+            let _transaction = self.session.journal().atomic_batch();
+            self.session.persister().save_will(None);
             will::publish(
-                &self.host,
-                &self.attached,
-                &mut self.intake,
+                &self.server,
+                &self.attachment,
+                &mut self.handler,
                 will,
                 Instant::now(),
             );
         }
-        drop(self.held);
-        Remains {
+        drop(self.outgoing);
+        ReleasedConnection {
             stream: self.stream,
             write: self.write,
             connection: self.connection,
-            intake: self.intake,
-            undecided: self.acks,
+            handler: self.handler,
+            acks: self.acks,
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         self.session.waker().register(cx.waker());
         let polled = self.poll_rounds(cx);
         self.wakes.wake();
-        self.tally.report(&self.host.metrics);
+        self.counters.flush(&self.server.metrics);
         self.acks.report();
-        let in_flight = self.held.in_flight.len();
-        self.attached.in_flight.store(in_flight, Ordering::Relaxed);
+        let in_flight = self.outgoing.in_flight.len();
+        self.attachment
+            .in_flight
+            .store(in_flight, Ordering::Relaxed);
         match polled {
             Err(end) => Poll::Ready(end),
             Ok(()) => Poll::Pending,
         }
     }
 
-    /// Passes until nothing moves; `Ok` means that a waker is set for whatever comes next.
-    fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
-        let journal = Arc::clone(self.session.keeper().journal());
-        for _ in 0..ROUNDS {
+    /// Runs passes until one makes no progress. On `Ok`, a waker is registered for the next event.
+    fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        let journal = Arc::clone(self.session.persister().journal());
+        for _ in 0..ROUNDS_PER_POLL {
             self.now = Instant::now();
-            if let Some(ending) = self.attached.ending() {
+            if let Some(ending) = self.attachment.close_reason() {
                 return Err(ending.into());
             }
-            self.renew()?;
+            self.apply_reload()?;
             let paused = self.is_paused();
-            let whole = journal.whole();
+            let transaction = journal.atomic_batch();
             let read = self.poll_input(cx)?;
-            let acks = &mut self.acks.line;
+            let acks = &mut self.acks.queue;
             let settle = |serial, verdict| acks.settle(serial, verdict);
-            self.intake.poll_settled(cx, self.now, settle);
-            self.poll_room(cx);
-            if !self.held.finished.is_empty() {
+            self.handler.poll_settled(cx, self.now, settle);
+            self.poll_blocked_acks(cx);
+            if !self.outgoing.finished.is_empty() {
                 self.progress.unacknowledged_since = None;
             }
-            self.held.settle();
+            self.outgoing.settle();
             self.acknowledge()?;
-            self.keep_promises(cx)?;
-            if !self.deaf {
-                self.fill(cx)?;
+            self.send_deferred_acks(cx)?;
+            if !self.write_failed {
+                self.encode_outgoing(cx)?;
             }
-            drop(whole);
+            drop(transaction);
             self.wakes.wake();
-            self.tally.report(&self.host.metrics);
+            self.counters.flush(&self.server.metrics);
             self.acks.report();
             let written = self.poll_output(cx)?;
-            self.account()?;
-            self.check_time()?;
-            if self.tight {
-                // The queue's reader shares our workers: give it its turn before more comes in.
-                self.tight = false;
+            self.charge_budget()?;
+            self.check_timers()?;
+            if self.should_yield {
+                // Let the queue's consumer run before more is read.
+                self.should_yield = false;
                 cx.waker().wake_by_ref();
                 return Ok(());
             }
-            // A pause that ended in this pass left the socket unpolled: look at it again.
+            // If a pause ended in this pass, the socket has not been polled yet.
             let resumed = paused && !self.is_paused();
             if !(read || written || resumed) {
-                return self.sleep(cx);
+                return self.arm_timer(cx);
             }
         }
         cx.waker().wake_by_ref();
         Ok(())
     }
 
-    /// Decodes what is there, or reads once and decodes that. True when something moved.
-    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
-        self.heard_out = false;
+    /// Decodes buffered packets, reading once first if there are none. Returns whether it made
+    /// progress.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        self.is_input_drained = false;
         if self.is_paused() {
             return Ok(false);
         }
-        if !self.undecoded {
+        if !self.has_buffered_input {
             match self.read.poll_fill(&mut self.stream, cx) {
                 Poll::Pending => {
-                    self.heard_out = true;
+                    self.is_input_drained = true;
                     return Ok(false);
                 }
-                // The transport's own rules were broken, and it has a goodbye of its own for that.
+                // A transport protocol error, such as an invalid WebSocket frame.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                     debug!(%error, "closing connection: transport protocol error");
-                    return Err(End::told(Closed::Malformed, ReasonCode::MalformedPacket));
+                    return Err(CloseReason::with_code(
+                        CloseCause::Malformed,
+                        ReasonCode::MalformedPacket,
+                    ));
                 }
-                Poll::Ready(Ok(0) | Err(_)) => return Err(End::LOST),
-                Poll::Ready(Ok(_)) => self.attached.activity.heard(self.now),
+                Poll::Ready(Ok(0) | Err(_)) => return Err(CloseReason::LOST),
+                Poll::Ready(Ok(_)) => self.attachment.activity.touch(self.now),
             }
         }
-        self.undecoded = true;
+        self.has_buffered_input = true;
         for _ in 0..BATCH_PACKETS {
             if self.is_paused() {
                 break;
             }
             let now = self.now.into_std();
-            let held = &mut self.held;
+            let outgoing = &mut self.outgoing;
             let finished = |packet_id| {
-                held.acknowledged(packet_id, ReasonCode::Success);
+                outgoing.acknowledged(packet_id, ReasonCode::Success);
             };
             let pubacks = self
                 .connection
                 .take_pubacks(&mut self.read.bytes, now, finished);
-            self.tally.pubacks_in += pubacks;
+            self.counters.pubacks_in += pubacks;
             let received = self.connection.receive(&mut self.read.bytes, now);
-            let event = received.map_err(|v| End::violation(v, &self.host.metrics))?;
+            let event = received
+                .map_err(|violation| CloseReason::violation(violation, &self.server.metrics))?;
             let Some(event) = event else {
-                self.undecoded = false;
+                self.has_buffered_input = false;
                 break;
             };
             self.on_event(event)?;
@@ -342,22 +361,22 @@ impl<I: Intakes> Driver<I> {
         Ok(true)
     }
 
-    fn on_event(&mut self, event: Event) -> Result<(), End> {
-        let count = |packet| self.host.metrics.packets_in(packet).add(1);
+    fn on_event(&mut self, event: Event) -> Result<(), CloseReason> {
+        let count = |packet| self.server.metrics.packets_in(packet).add(1);
         match &event {
-            Event::Publish(_) | Event::TooLarge { .. } | Event::PublishRefused { .. } => {
-                self.tally.publishes_in += 1;
+            Event::Publish(_) | Event::TooLarge { .. } | Event::PublishRejected { .. } => {
+                self.counters.publishes_in += 1;
             }
             Event::Acknowledged {
                 packet: PacketType::PubAck,
                 ..
-            } => self.tally.pubacks_in += 1,
+            } => self.counters.pubacks_in += 1,
             Event::Acknowledged { packet, .. } | Event::Unmatched { packet, .. } => count(*packet),
             Event::Received { .. } => count(PacketType::PubRec),
             Event::Released { .. } => count(PacketType::PubRel),
             Event::Subscribe(_) => count(PacketType::Subscribe),
             Event::Unsubscribe(_) => count(PacketType::Unsubscribe),
-            Event::Answer(Packet::Pingresp) => count(PacketType::Pingreq),
+            Event::Reply(Packet::Pingresp) => count(PacketType::Pingreq),
             Event::Auth(_) => count(PacketType::Auth),
             Event::Disconnect(_) => count(PacketType::Disconnect),
             _ => {}
@@ -368,7 +387,7 @@ impl<I: Intakes> Driver<I> {
                 publish,
                 payload_bytes,
             } => self.on_publish(publish, Some(payload_bytes)),
-            Event::PublishRefused {
+            Event::PublishRejected {
                 packet_id,
                 qos,
                 violation,
@@ -383,89 +402,104 @@ impl<I: Intakes> Driver<I> {
             Event::Released { packet_id } => self.on_released(packet_id),
             Event::Subscribe(subscribe) => self.on_subscribe(&subscribe),
             Event::Unsubscribe(unsubscribe) => self.on_unsubscribe(&unsubscribe),
-            Event::Answer(packet) => self.answer(&packet),
+            Event::Reply(packet) => self.send_control(&packet),
             #[cfg(feature = "scram")]
             Event::Auth(auth) => self.on_auth(auth),
-            Event::Disconnect(disconnect) => Err(End::from(&disconnect)),
-            // Legal after an expiry, or a second CONNECT that the machine already refused.
+            Event::Disconnect(disconnect) => Err(CloseReason::from(&disconnect)),
+            // An unmatched acknowledgement, which is legal after an expiry, or a second CONNECT,
+            // which the state machine has already rejected.
             _ => Ok(()),
         }
     }
 
-    /// Writes a packet on the control lane.
-    fn answer(&mut self, packet: &Packet) -> Result<(), End> {
+    /// Queues a control packet for writing.
+    fn send_control(&mut self, packet: &Packet) -> Result<(), CloseReason> {
         let written = self.connection.write(packet, self.write.control());
         if let Err(error) = written {
-            // Too large for the client even without its optional parts: it cannot be served.
+            // The packet is too large for the client even without its optional properties.
             debug!(%error, "control packet exceeds the client's maximum packet size");
-            return Err(End::told(Closed::ProtocolError, ReasonCode::PacketTooLarge));
+            return Err(CloseReason::with_code(
+                CloseCause::ProtocolError,
+                ReasonCode::PacketTooLarge,
+            ));
         }
         match packet.packet_type() {
-            PacketType::PubAck => self.tally.pubacks_out += 1,
-            other => self.host.metrics.packets_out(other).add(1),
+            PacketType::PubAck => self.counters.pubacks_out += 1,
+            other => self.server.metrics.packets_out(other).add(1),
         }
         Ok(())
     }
 
-    /// Writes `packet` once what it promises is kept.
-    fn answer_after(&mut self, token: Token, packet: Packet) -> Result<(), End> {
-        // What is kept by now goes out in its turn, in front of what is sent behind it.
-        if self.promised.is_empty()
-            && (token == Token::KEPT || self.session.journal().is_kept(token))
+    /// Sends `packet` once `token` is committed.
+    fn send_after_commit(
+        &mut self,
+        token: JournalToken,
+        packet: Packet,
+    ) -> Result<(), CloseReason> {
+        // If it is already committed, send it now so that it precedes later packets.
+        if self.deferred_acks.is_empty()
+            && (token == JournalToken::COMMITTED || self.session.journal().is_committed(token))
         {
-            return self.answer(&packet);
+            return self.send_control(&packet);
         }
-        self.promised.push_back((token, packet));
+        self.deferred_acks.push_back((token, packet));
         Ok(())
     }
 
-    fn keep_promises(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
-        while let Some((token, _)) = self.promised.front()
+    fn send_deferred_acks(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        while let Some((token, _)) = self.deferred_acks.front()
             && self.waiter.poll(*token, cx).is_ready()
-            && let Some((_, packet)) = self.promised.pop_front()
+            && let Some((_, packet)) = self.deferred_acks.pop_front()
         {
-            self.answer(&packet)?;
+            self.send_control(&packet)?;
         }
         Ok(())
     }
 
-    /// Whether this client is not read now. Each reason ends by itself or by the client's reads.
+    /// Returns whether reading is paused. No condition depends on further input from the client to
+    /// clear.
     fn is_paused(&self) -> bool {
-        self.cramped
-            || self.write.control_bytes() > CONTROL_BYTES
-            || self.intake.is_full()
-            || self.intake.parked_bytes() > PARKED_BYTES
-            || self.acks.line.len() >= self.max_unacknowledged()
-            || self.promised.len() >= PROMISED
-            || self.pace.paused_until().is_some()
+        self.is_over_budget
+            || self.write.control_bytes() > MAX_CONTROL_BYTES
+            || self.handler.is_full()
+            || self.handler.parked_bytes() > MAX_PARKED_BYTES
+            || self.acks.queue.len() >= self.max_unacknowledged()
+            || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
+            || self.rate_limiter.paused_until().is_some()
     }
 
-    /// Counts this connection's buffers among those of all; whoever holds next to nothing is never affected.
+    /// Charges this connection's buffers to the shared memory budget. Connections with small
+    /// buffers are never affected.
     ///
-    /// A client whose large packet is half here cannot give anything back by waiting: when such packets are what fills the bound, it is
-    /// the one that goes. A process that is short of memory only lets it wait.
-    fn account(&mut self) -> Result<(), End> {
-        let held = self.read.bytes.len()
+    /// A client in the middle of a large packet cannot free memory by waiting, so it is
+    /// disconnected if the budget is exceeded. Memory pressure on the process only pauses it.
+    fn charge_budget(&mut self) -> Result<(), CloseReason> {
+        let buffered = self.read.bytes.len()
             + self.write.pending_bytes()
-            + self.intake.parked_bytes()
+            + self.handler.parked_bytes()
             + self.connection.unacknowledged() * EXCHANGE_BYTES;
-        // In steps, so that what all share is not touched with every packet.
-        self.share.set(held.next_multiple_of(ACCOUNT_BYTES));
-        let budget = self.host.sessions.budget();
-        self.cramped = self.share.is_charged() && budget.is_over();
-        if self.cramped && budget.is_exceeded() && self.read.bytes.len() > BATCH_BYTES {
+        // Rounded, so that the shared counter does not change with every packet.
+        self.share
+            .set(buffered.next_multiple_of(ACCOUNTING_STEP_BYTES));
+        let budget = self.server.sessions.budget();
+        self.is_over_budget = self.share.is_charged() && budget.is_exhausted();
+        if self.is_over_budget && budget.is_exceeded() && self.read.bytes.len() > BATCH_BYTES {
             info!(
                 bytes = self.read.bytes.len(),
                 "closing connection: limits.max_held_bytes exceeded"
             );
-            return Err(End::told(Closed::Limit, ReasonCode::QuotaExceeded));
+            return Err(CloseReason::with_code(
+                CloseCause::Limit,
+                ReasonCode::QuotaExceeded,
+            ));
         }
         Ok(())
     }
 
-    /// 5.0 has the quota and is disconnected beyond it; 3.1.1 has none, so it is not read.
+    /// Returns the number of unacknowledged publishes at which reading pauses. This bounds MQTT
+    /// 3.1.1 clients, which have no Receive Maximum.
     fn max_unacknowledged(&self) -> usize {
-        self.host
+        self.server
             .config
             .options
             .mqtt
@@ -475,12 +509,17 @@ impl<I: Intakes> Driver<I> {
             .max(1024)
     }
 
-    fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
-        if self.deaf {
-            // What the client said before it went is still heard: a DISCONNECT among it spares its will.
+    fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        if self.write_failed {
+            // Keep reading what the client has already sent, because a DISCONNECT in it discards
+            // the will.
             self.write = WriteBuffer::default();
-            let over = self.heard_out || self.is_paused();
-            return if over { Err(End::LOST) } else { Ok(true) };
+            let is_drained = self.is_input_drained || self.is_paused();
+            return if is_drained {
+                Err(CloseReason::LOST)
+            } else {
+                Ok(true)
+            };
         }
         match self.write.poll_write(&mut self.stream, cx) {
             Poll::Ready(Ok(0)) => self.poll_flush(cx).map(|()| false),
@@ -489,7 +528,7 @@ impl<I: Intakes> Driver<I> {
                 Ok(true)
             }
             Poll::Ready(Err(_)) => {
-                self.deaf = true;
+                self.write_failed = true;
                 Ok(true)
             }
             Poll::Pending => {
@@ -499,11 +538,11 @@ impl<I: Intakes> Driver<I> {
         }
     }
 
-    /// TLS and WebSocket hold bytes back that were written.
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
+    /// Flushes the bytes that TLS or WebSocket have buffered.
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         use tokio::io::AsyncWrite;
         match Pin::new(&mut self.stream).poll_flush(cx) {
-            Poll::Ready(Err(_)) => Err(End::LOST),
+            Poll::Ready(Err(_)) => Err(CloseReason::LOST),
             Poll::Ready(Ok(())) => {
                 self.stalled_since = None;
                 Ok(())
@@ -515,59 +554,67 @@ impl<I: Intakes> Driver<I> {
         }
     }
 
-    fn check_time(&mut self) -> Result<(), End> {
+    fn check_timers(&mut self) -> Result<(), CloseReason> {
         let now = self.now;
         self.check_progress()?;
-        self.pace.tick(now);
+        self.rate_limiter.tick(now);
         if self
             .stalled_since
-            .is_some_and(|since| now >= since + self.host.config.options.mqtt.write_stall.get())
+            .is_some_and(|since| now >= since + self.server.config.options.mqtt.write_stall.get())
         {
-            return Err(End::told(Closed::WriteStall, ReasonCode::UnspecifiedError));
+            return Err(CloseReason::with_code(
+                CloseCause::WriteStall,
+                ReasonCode::UnspecifiedError,
+            ));
         }
         if self
-            .unanswered_since
-            .is_some_and(|since| now >= since + UNANSWERED)
+            .withheld_since
+            .is_some_and(|since| now >= since + WITHHELD_ACK_TIMEOUT)
         {
             info!("closing connection so that the client resends unacknowledged messages");
-            return Err(End::told(Closed::Unanswered, ReasonCode::UnspecifiedError));
+            return Err(CloseReason::with_code(
+                CloseCause::Unanswered,
+                ReasonCode::UnspecifiedError,
+            ));
         }
-        // While we do not read it, a client's silence is ours: its pings may wait in the socket.
-        if self.heard_out
+        // A keep-alive timeout counts only if the socket is drained. Otherwise a PINGREQ may be
+        // waiting unread.
+        if self.is_input_drained
             && let Some(violation) = self.connection.on_timeout(now.into_std())
         {
-            self.host.metrics.keepalive_timeouts.add(1);
-            return Err(End::violation(violation, &self.host.metrics));
+            self.server.metrics.keepalive_timeouts.add(1);
+            return Err(CloseReason::violation(violation, &self.server.metrics));
         }
         Ok(())
     }
 
-    /// Sets the timer to the next deadline. It only ever has to move earlier: a deadline that
-    /// moved later is found out when the old one fires.
-    fn sleep(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
+    /// Arms the timer for the next deadline. The timer only moves earlier: a postponed deadline is
+    /// picked up when the old one fires.
+    fn arm_timer(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         let paused = self.is_paused();
-        if self.undecoded && !paused {
+        if self.has_buffered_input && !paused {
             cx.waker().wake_by_ref();
             return Ok(());
         }
-        let silence = match self.connection.next_deadline() {
+        let keep_alive = match self.connection.next_deadline() {
             Some(at) if !paused => Some(Instant::from_std(at)),
             Some(_) => Some(self.now + Duration::from_secs(1)),
             None => None,
         };
         let stall = self
             .stalled_since
-            .map(|since| since + self.host.config.options.mqtt.write_stall.get());
-        let others = [
+            .map(|since| since + self.server.config.options.mqtt.write_stall.get());
+        let deadlines = [
             stall,
             self.progress_deadline(),
-            self.unanswered_since.map(|since| since + UNANSWERED),
-            self.intake.give_up_at(),
-            self.waiting.front().map(|waiting| waiting.until),
-            self.pace.paused_until(),
-            (self.cramped || self.starved).then(|| self.now + CRAMPED),
+            self.withheld_since
+                .map(|since| since + WITHHELD_ACK_TIMEOUT),
+            self.handler.drop_deadline(),
+            self.blocked_acks.front().map(|blocked| blocked.deadline),
+            self.rate_limiter.paused_until(),
+            (self.is_over_budget || self.has_backlog).then(|| self.now + BUDGET_POLL_INTERVAL),
         ];
-        let Some(next) = others.into_iter().chain([silence]).flatten().min() else {
+        let Some(next) = deadlines.into_iter().chain([keep_alive]).flatten().min() else {
             return Ok(());
         };
         let timer = self

@@ -1,59 +1,60 @@
-//! A client's WebSocket frames, taken apart in place: no frame is ever held whole. [RFC 6455 5]
+//! Decodes a client's WebSocket frames in place, without buffering a whole frame (RFC 6455 §5).
 //!
-//! MQTT packets may span frames and frames may hold several packets, so only payload goes on from here. [MQTT-6.0.0-2]
+//! MQTT packets may span frames and frames may hold several packets, so the output is a plain byte
+//! stream. [MQTT-6.0.0-2]
 
 use std::io::Cursor;
 
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
-/// Set in the second byte of every client's frame.
+/// The mask bit in the second header byte, which every client frame must set.
 const MASKED: u8 = 0x80;
-/// Shortest header with its mask.
-const SHORTEST_HEAD: usize = 6;
-/// Longest payload of a control frame.
+/// Size of the shortest header, including the masking key.
+const MIN_HEADER_BYTES: usize = 6;
+/// Maximum payload of a control frame.
 const MAX_CONTROL_BYTES: u64 = 125;
 
-/// What the bytes of a client mean, read by read.
+/// Incremental decoder of client frames.
 #[derive(Debug)]
-pub(super) struct Frames {
+pub(super) struct FrameDecoder {
     max_frame_bytes: u64,
-    /// Header bytes of a frame whose header is not here whole.
-    head: Vec<u8>,
-    /// The frame whose payload comes now.
+    /// The bytes of an incomplete header.
+    header: Vec<u8>,
+    /// The frame whose payload is being read.
     frame: Option<Frame>,
-    /// A message began and its last frame did not.
+    /// Whether a fragmented message is in progress.
     fragmented: bool,
-    /// Payload of the control frame that comes now.
+    /// Payload of the current control frame.
     control: Vec<u8>,
-    /// The latest ping that was not answered; earlier ones need no answer. [RFC 6455 5.5.3]
+    /// The latest ping without a pong. Earlier ones need none (RFC 6455 §5.5.3).
     pub(super) ping: Option<Vec<u8>>,
-    /// Nothing is read beyond it.
-    pub(super) end: Option<End>,
+    /// Set once decoding has stopped.
+    pub(super) end: Option<StreamEnd>,
 }
 
-/// Why the client sends no more frames, or is not listened to any more.
+/// The reason for which decoding stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    /// It said Close, perhaps with a code.
+pub(super) enum StreamEnd {
+    /// The client sent Close, with an optional status code.
     Closed(Option<CloseCode>),
-    /// It broke the framing; the code says how.
-    Fault(CloseCode),
+    /// The client violated the framing rules.
+    Violation(CloseCode),
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Frame {
-    /// `None` for payload of MQTT.
+    /// `None` for a data frame.
     control: Option<Control>,
-    left: u64,
+    remaining: u64,
     mask: [u8; 4],
 }
 
-impl Frames {
+impl FrameDecoder {
     pub(super) fn new(max_frame_bytes: usize) -> Self {
         Self {
             max_frame_bytes: u64::try_from(max_frame_bytes).unwrap_or(u64::MAX),
-            head: Vec::new(),
+            header: Vec::new(),
             frame: None,
             fragmented: false,
             control: Vec::new(),
@@ -62,45 +63,47 @@ impl Frames {
         }
     }
 
-    /// Moves the MQTT payload in `bytes` to their front and returns how much it is.
+    /// Moves the MQTT payload in `bytes` to the front, and returns its length.
     pub(super) fn strip(&mut self, bytes: &mut [u8]) -> usize {
-        let (mut at, mut kept) = (0, 0);
-        while at < bytes.len() && self.end.is_none() {
+        let (mut offset, mut payload_len) = (0, 0);
+        while offset < bytes.len() && self.end.is_none() {
             let Some(frame) = &mut self.frame else {
-                if let Err(code) = self.on_head(bytes[at]) {
-                    self.end = Some(End::Fault(code));
+                if let Err(code) = self.on_header_byte(bytes[offset]) {
+                    self.end = Some(StreamEnd::Violation(code));
                 }
-                at += 1;
+                offset += 1;
                 continue;
             };
-            let here = bytes.len() - at;
-            let count = usize::try_from(frame.left).map_or(here, |left| left.min(here));
-            unmask(&mut bytes[at..at + count], &mut frame.mask);
-            frame.left -= count as u64;
+            let available = bytes.len() - offset;
+            let count =
+                usize::try_from(frame.remaining).map_or(available, |left| left.min(available));
+            unmask(&mut bytes[offset..offset + count], &mut frame.mask);
+            frame.remaining -= count as u64;
             if frame.control.is_some() {
-                self.control.extend_from_slice(&bytes[at..at + count]);
+                self.control
+                    .extend_from_slice(&bytes[offset..offset + count]);
             } else {
-                bytes.copy_within(at..at + count, kept);
-                kept += count;
+                bytes.copy_within(offset..offset + count, payload_len);
+                payload_len += count;
             }
-            at += count;
+            offset += count;
             self.finish_frame();
         }
-        kept
+        payload_len
     }
 
-    fn on_head(&mut self, byte: u8) -> Result<(), CloseCode> {
-        self.head.push(byte);
-        match self.head.len() {
+    fn on_header_byte(&mut self, byte: u8) -> Result<(), CloseCode> {
+        self.header.push(byte);
+        match self.header.len() {
             2 if byte & MASKED == 0 => return Err(CloseCode::Protocol),
-            ..SHORTEST_HEAD => return Ok(()),
+            ..MIN_HEADER_BYTES => return Ok(()),
             _ => {}
         }
-        let parsed = FrameHeader::parse(&mut Cursor::new(&self.head));
+        let parsed = FrameHeader::parse(&mut Cursor::new(&self.header));
         let Some((header, length)) = parsed.map_err(|_| CloseCode::Protocol)? else {
             return Ok(());
         };
-        self.head.clear();
+        self.header.clear();
         let control = match header.opcode {
             _ if header.rsv1 || header.rsv2 || header.rsv3 => return Err(CloseCode::Protocol),
             OpCode::Control(control) if header.is_final && length <= MAX_CONTROL_BYTES => {
@@ -119,43 +122,43 @@ impl Frames {
         }
         self.frame = Some(Frame {
             control,
-            left: length,
+            remaining: length,
             mask: header.mask.unwrap_or_default(),
         });
         self.finish_frame();
         Ok(())
     }
 
-    /// Ends the frame if nothing of it is missing.
+    /// Completes the current frame if its payload has been read.
     fn finish_frame(&mut self) {
-        let Some(frame) = self.frame.take_if(|frame| frame.left == 0) else {
+        let Some(frame) = self.frame.take_if(|frame| frame.remaining == 0) else {
             return;
         };
         match frame.control {
             Some(Control::Ping) => self.ping = Some(std::mem::take(&mut self.control)),
-            Some(Control::Close) => self.end = Some(closed(&self.control)),
+            Some(Control::Close) => self.end = Some(parse_close(&self.control)),
             _ => self.control.clear(),
         }
     }
 }
 
-/// What the payload of a Close says.
-fn closed(payload: &[u8]) -> End {
+/// Parses the payload of a Close frame.
+fn parse_close(payload: &[u8]) -> StreamEnd {
     match payload {
-        [] => End::Closed(None),
+        [] => StreamEnd::Closed(None),
         [high, low, ..] => {
             let code = CloseCode::from(u16::from_be_bytes([*high, *low]));
             if code.is_allowed() {
-                End::Closed(Some(code))
+                StreamEnd::Closed(Some(code))
             } else {
-                End::Fault(CloseCode::Protocol)
+                StreamEnd::Violation(CloseCode::Protocol)
             }
         }
-        [_] => End::Fault(CloseCode::Protocol),
+        [_] => StreamEnd::Violation(CloseCode::Protocol),
     }
 }
 
-/// Takes the mask off and turns it to where the next byte needs it.
+/// Unmasks `bytes`, and rotates the key for the bytes that follow.
 fn unmask(bytes: &mut [u8], mask: &mut [u8; 4]) {
     let mut words = bytes.chunks_exact_mut(4);
     for word in &mut words {
@@ -181,9 +184,8 @@ mod tests {
         bytes
     }
 
-    /// Where reads happen to split is invisible, also inside headers and control frames.
     #[test]
-    fn chunking_is_invisible() {
+    fn decoding_does_not_depend_on_read_boundaries() {
         let stream = [
             frame(0x82, b"one packet, "),
             frame(0x02, b"another "),
@@ -196,51 +198,54 @@ mod tests {
         ]
         .concat();
         for size in 1..=stream.len() {
-            let mut frames = Frames::new(20);
+            let mut decoder = FrameDecoder::new(20);
             let mut seen = Vec::new();
             for chunk in stream.chunks(size) {
                 let mut chunk = chunk.to_vec();
-                let kept = frames.strip(&mut chunk);
-                seen.extend_from_slice(&chunk[..kept]);
+                let payload_len = decoder.strip(&mut chunk);
+                seen.extend_from_slice(&chunk[..payload_len]);
             }
             assert_eq!(seen, b"one packet, another in three frames", "{size}");
-            assert_eq!(frames.ping.as_deref(), Some(&b"hello?"[..]));
-            assert_eq!(frames.end, Some(End::Closed(Some(CloseCode::Away))));
+            assert_eq!(decoder.ping.as_deref(), Some(&b"hello?"[..]));
+            assert_eq!(decoder.end, Some(StreamEnd::Closed(Some(CloseCode::Away))));
         }
     }
 
-    /// A claimed length reserves nothing, and one above the cap ends it at the header.
+    /// A declared length allocates nothing.
     #[test]
-    fn mqtt_3_1_a_frame_is_no_larger_than_a_packet() {
-        let claim = |length: u64| {
+    fn oversized_frame_is_rejected_at_its_header() {
+        let decode_length = |length: u64| {
             let mut bytes = vec![0x82, 0xff];
             bytes.extend(length.to_be_bytes());
             bytes.extend([0; 4]);
-            let mut frames = Frames::new(1 << 20);
-            assert_eq!(frames.strip(&mut bytes), 0);
-            assert!(frames.head.capacity() + frames.control.capacity() < 64);
-            frames.end
+            let mut decoder = FrameDecoder::new(1 << 20);
+            assert_eq!(decoder.strip(&mut bytes), 0);
+            assert!(decoder.header.capacity() + decoder.control.capacity() < 64);
+            decoder.end
         };
-        assert_eq!(claim(1 << 20), None);
-        let too_long = Some(End::Fault(CloseCode::Size));
-        assert_eq!(claim((1 << 20) + 1), too_long);
-        assert_eq!(claim(u64::MAX), too_long);
+        assert_eq!(decode_length(1 << 20), None);
+        let too_long = Some(StreamEnd::Violation(CloseCode::Size));
+        assert_eq!(decode_length((1 << 20) + 1), too_long);
+        assert_eq!(decode_length(u64::MAX), too_long);
     }
 
     #[test]
-    fn a_close_without_sense_is_a_fault() {
-        let said = |payload: &[u8]| {
-            let mut frames = Frames::new(1 << 20);
-            frames.strip(&mut frame(0x88, payload));
-            frames.end
+    fn invalid_close_payload_is_a_protocol_error() {
+        let decode_close = |payload: &[u8]| {
+            let mut decoder = FrameDecoder::new(1 << 20);
+            decoder.strip(&mut frame(0x88, payload));
+            decoder.end
         };
-        assert_eq!(said(b""), Some(End::Closed(None)));
+        assert_eq!(decode_close(b""), Some(StreamEnd::Closed(None)));
         assert_eq!(
-            said(b"\x03\xe8bye"),
-            Some(End::Closed(Some(CloseCode::Normal)))
+            decode_close(b"\x03\xe8bye"),
+            Some(StreamEnd::Closed(Some(CloseCode::Normal)))
         );
-        for wrong in [&b"\x03"[..], &1005u16.to_be_bytes(), &77u16.to_be_bytes()] {
-            assert_eq!(said(wrong), Some(End::Fault(CloseCode::Protocol)));
+        for invalid in [&b"\x03"[..], &1005u16.to_be_bytes(), &77u16.to_be_bytes()] {
+            assert_eq!(
+                decode_close(invalid),
+                Some(StreamEnd::Violation(CloseCode::Protocol))
+            );
         }
     }
 }

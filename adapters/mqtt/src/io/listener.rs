@@ -1,4 +1,5 @@
-//! The accept loop: bounded, owned, drained. [style 8]
+//! The accept loop of a listener. It owns the connection tasks, bounds their number, and drains
+//! them at shutdown.
 
 use std::io::{Error, ErrorKind};
 use std::pin::pin;
@@ -11,41 +12,41 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info, info_span, warn};
 use weida_bridge::adapter::{ComponentError, InheritedSocket};
 
-use super::admit::drive;
-use super::door::Door;
-use super::intake::Intakes;
-use super::site::Site;
+use super::acceptor::Acceptor;
+use super::handler::PublishHandlerFactory;
+use super::handshake::serve_connection;
+use super::listener_state::ListenerState;
 use crate::config::{self, Bind};
 use crate::error::RunError;
 
-/// Pause after the system had no file descriptor or memory for a connection, or says what we do not know.
+/// Delay after `accept` fails for lack of file descriptors or memory, or with an unknown error.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// How long what is left of a connection may stay when nobody comes after it.
-const SWEEP: Duration = Duration::from_secs(1);
+/// Interval for reaping finished connection tasks while no new connections arrive.
+const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A socket that listens, with nobody behind it yet.
+/// A bound socket that is not being served yet.
 #[derive(Debug)]
-pub(crate) struct Opened {
-    door: Door,
-    /// A port that the system chose is known here.
-    pub(crate) at: Bind,
+pub(crate) struct BoundSocket {
+    acceptor: Acceptor,
+    /// The bound address, including a port that the system chose.
+    pub(crate) addr: Bind,
 }
 
-impl Opened {
+impl BoundSocket {
     /// Binds the listener's address, unless the service manager has passed a socket for it.
     pub(crate) fn new(
         config: &config::Listener,
         socket: Option<InheritedSocket>,
     ) -> Result<Self, ComponentError> {
-        let door = match socket {
-            Some(socket) => Door::inherited(socket),
-            None => Door::open(&config.bind),
+        let acceptor = match socket {
+            Some(socket) => Acceptor::inherited(socket),
+            None => Acceptor::open(&config.bind),
         };
-        let opened = door.and_then(|door| Ok((door.at()?, door)));
-        match opened {
-            Ok((at, door)) => {
-                info!(listener = &*config.name, addr = %at, "listening");
-                Ok(Self { door, at })
+        let bound = acceptor.and_then(|acceptor| Ok((acceptor.local_addr()?, acceptor)));
+        match bound {
+            Ok((addr, acceptor)) => {
+                info!(listener = &*config.name, addr = %addr, "listening");
+                Ok(Self { acceptor, addr })
             }
             Err(error) => {
                 let (name, bind) = (&config.name, &config.bind);
@@ -56,111 +57,115 @@ impl Opened {
     }
 }
 
-/// One bound address that does not accept yet.
+/// The accept loop for one bound address.
 #[derive(Debug)]
-pub(crate) struct Listener<I> {
-    site: Arc<Site<I>>,
-    opened: Opened,
-    /// Cancelled when the address is given up and the process goes on.
+pub(crate) struct AcceptLoop<I> {
+    state: Arc<ListenerState<I>>,
+    socket: BoundSocket,
+    /// Cancelled when a reload removes this address.
     closing: CancellationToken,
 }
 
-impl<I: Intakes> Listener<I> {
+impl<I: PublishHandlerFactory> AcceptLoop<I> {
     pub(crate) const fn new(
-        site: Arc<Site<I>>,
-        opened: Opened,
+        state: Arc<ListenerState<I>>,
+        socket: BoundSocket,
         closing: CancellationToken,
     ) -> Self {
         Self {
-            site,
-            opened,
+            state,
+            socket,
             closing,
         }
     }
 
-    /// Accepts until `stop`, then lets the connections end until `drain` has passed, then cuts.
-    /// Returns how many were cut.
+    /// Accepts connections until `stop` is cancelled, waits up to `drain` for them to end, and
+    /// aborts the rest. Returns the number aborted.
     ///
-    /// When its address is given up it accepts nobody more, and returns when those who are there have gone.
+    /// If a reload removes the address, it stops accepting and returns once the existing
+    /// connections have ended.
     pub(crate) async fn run(
         self,
         stop: CancellationToken,
         drain: Duration,
     ) -> Result<usize, RunError> {
         let Self {
-            site,
-            opened: Opened { door, at },
+            state,
+            socket: BoundSocket { acceptor, addr },
             closing,
         } = self;
         let mut connections = JoinSet::new();
-        let mut sweep = interval(SWEEP);
-        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut over = pin!(async {
+        let mut reap_timer = interval(REAP_INTERVAL);
+        reap_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stopped = pin!(async {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = closing.cancelled() => {}
             }
         });
-        let verdict = loop {
-            // A reload may have changed it since the last connection. Not held while nobody comes: its routes may be gone by then.
-            let (max, pause) = {
-                let host = site.now();
-                let max_sessions = host.config.max_sessions();
-                let max = max_sessions.saturating_add(host.limits.max_handshakes.get());
-                (max, host.gate.pause(Instant::now()))
+        let result = loop {
+            // Re-read the context, which a reload may have replaced. Do not hold it while waiting,
+            // because that would keep its routes alive.
+            let (max, delay) = {
+                let server = state.current();
+                let max_sessions = server.config.max_sessions();
+                let max = max_sessions.saturating_add(server.limits.max_handshakes.get());
+                (max, server.limiter.accept_delay(Instant::now()))
             };
-            if let Some(pause) = pause {
+            if let Some(delay) = delay {
                 tokio::select! {
                     biased;
-                    () = &mut over => break Ok(()),
-                    () = sleep(pause) => {}
+                    () = &mut stopped => break Ok(()),
+                    () = sleep(delay) => {}
                 }
-                sweep_out(&mut connections);
+                reap_finished(&mut connections);
                 continue;
             }
-            // Not when each of them ends: that would wake this task as often as a client leaves.
-            sweep_out(&mut connections);
+            // Reap here rather than as each task ends, which would wake this task for every
+            // disconnect.
+            reap_finished(&mut connections);
             let accepted = loop {
                 tokio::select! {
                     biased;
-                    () = &mut over => break None,
+                    () = &mut stopped => break None,
                     Some(joined) = connections.join_next(), if connections.len() >= max => report(joined),
-                    _ = sweep.tick(), if !connections.is_empty() => sweep_out(&mut connections),
-                    accepted = door.accept(), if connections.len() < max => break Some(accepted),
+                    _ = reap_timer.tick(), if !connections.is_empty() => reap_finished(&mut connections),
+                    accepted = acceptor.accept(), if connections.len() < max => break Some(accepted),
                 }
             };
             match accepted {
                 None => break Ok(()),
-                Some(Ok((stream, from))) => {
-                    // Not the one from before the wait for it.
-                    let host = site.now();
-                    host.metrics.accepted.add(1);
-                    let driven = drive(Arc::clone(&host), stream, from, stop.clone());
-                    let span = info_span!("connection", listener = %host.name, addr = %from);
-                    connections.spawn(driven.instrument(span));
+                Some(Ok((stream, remote))) => {
+                    // A reload may have happened during the wait.
+                    let server = state.current();
+                    server.metrics.accepted.add(1);
+                    let connection =
+                        serve_connection(Arc::clone(&server), stream, remote, stop.clone());
+                    let span = info_span!("connection", listener = %server.name, addr = %remote);
+                    connections.spawn(connection.instrument(span));
                 }
                 Some(Err(source)) => {
-                    let host = site.now();
-                    let next = Next::after(&source);
-                    if next == Next::Never {
+                    let server = state.current();
+                    let retry = AcceptRetry::after(&source);
+                    if retry == AcceptRetry::Never {
                         break Err(RunError::Accept {
-                            listener: host.config.name.clone(),
+                            listener: server.config.name.clone(),
                             source,
                         });
                     }
-                    debug!(%at, error = %source, "accept failed, retrying");
-                    if next == Next::Later {
+                    debug!(at = %addr, error = %source, "accept failed, retrying");
+                    if retry == AcceptRetry::Later {
                         tokio::select! {
                             biased;
-                            () = &mut over => break Ok(()),
+                            () = &mut stopped => break Ok(()),
                             () = sleep(ACCEPT_RETRY) => {}
                         }
                     }
                 }
             }
         };
-        drop(door);
-        if verdict.is_ok() {
+        drop(acceptor);
+        if result.is_ok() {
             loop {
                 tokio::select! {
                     biased;
@@ -175,20 +180,20 @@ impl<I: Intakes> Listener<I> {
         stop.cancel();
         let deadline = Instant::now() + drain;
         let ended = async { while connections.join_next().await.is_some() {} };
-        let cut = match timeout_at(deadline, ended).await {
+        let aborted = match timeout_at(deadline, ended).await {
             Ok(()) => 0,
             Err(_) => {
-                warn!(listener = %site.now().name, cut = connections.len(), "drain timed out with connections still open");
+                warn!(listener = %state.current().name, aborted = connections.len(), "drain timed out with connections still open");
                 connections.len()
             }
         };
         connections.shutdown().await;
-        verdict.map(|()| cut)
+        result.map(|()| aborted)
     }
 }
 
-/// Connections that have ended since the last time.
-fn sweep_out(connections: &mut JoinSet<()>) {
+/// Removes the finished connection tasks.
+fn reap_finished(connections: &mut JoinSet<()>) {
     while let Some(joined) = connections.try_join_next() {
         report(joined);
     }
@@ -204,22 +209,23 @@ fn report(joined: Result<(), tokio::task::JoinError>) {
 
 /// When to accept again after an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
-    /// It was about one connection, which is gone.
-    AtOnce,
+enum AcceptRetry {
+    /// The error concerns only one connection.
+    Immediately,
     Later,
-    /// It is about the listening socket.
+    /// The listening socket is unusable.
     Never,
 }
 
-impl Next {
+impl AcceptRetry {
     fn after(error: &Error) -> Self {
         use ErrorKind as K;
         match error.raw_os_error() {
             // EBADF, EFAULT, EINVAL, ENOTSOCK
             Some(9 | 14 | 22 | 88) => return Self::Never,
-            // EPROTO, ENOPROTOOPT, EOPNOTSUPP, ENONET, EHOSTDOWN: Linux hands on what the network said of a connection.
-            Some(71 | 92 | 95 | 64 | 112) => return Self::AtOnce,
+            // EPROTO, ENOPROTOOPT, EOPNOTSUPP, ENONET, EHOSTDOWN: Linux reports pending network
+            // errors of the new connection through `accept`.
+            Some(71 | 92 | 95 | 64 | 112) => return Self::Immediately,
             _ => {}
         }
         match error.kind() {
@@ -229,7 +235,7 @@ impl Next {
             | K::TimedOut
             | K::NetworkDown
             | K::NetworkUnreachable
-            | K::HostUnreachable => Self::AtOnce,
+            | K::HostUnreachable => Self::Immediately,
             _ => Self::Later,
         }
     }
@@ -239,20 +245,20 @@ impl Next {
 mod tests {
     use super::*;
 
-    /// Nothing that a network, a firewall or a full system says of one connection ends the listener.
     #[test]
-    fn mqtt_3_1_only_the_socket_itself_ends_the_accept_loop() {
-        let after = |errno| Next::after(&Error::from_raw_os_error(errno));
-        // EPROTO, ENETDOWN, ENETUNREACH, ECONNABORTED, ECONNRESET, ETIMEDOUT, EHOSTDOWN, EHOSTUNREACH
+    fn only_listening_socket_errors_end_the_accept_loop() {
+        let after = |errno| AcceptRetry::after(&Error::from_raw_os_error(errno));
+        // EPROTO, ENETDOWN, ENETUNREACH, ECONNABORTED, ECONNRESET, ETIMEDOUT, EHOSTDOWN,
+        // EHOSTUNREACH
         for errno in [71, 100, 101, 103, 104, 110, 112, 113] {
-            assert_eq!(after(errno), Next::AtOnce, "{errno}");
+            assert_eq!(after(errno), AcceptRetry::Immediately, "{errno}");
         }
         // EPERM, EAGAIN, ENOMEM, ENFILE, EMFILE, ENOSPC, ENOBUFS
         for errno in [1, 11, 12, 23, 24, 28, 105] {
-            assert_eq!(after(errno), Next::Later, "{errno}");
+            assert_eq!(after(errno), AcceptRetry::Later, "{errno}");
         }
         for errno in [9, 22, 88] {
-            assert_eq!(after(errno), Next::Never, "{errno}");
+            assert_eq!(after(errno), AcceptRetry::Never, "{errno}");
         }
     }
 }

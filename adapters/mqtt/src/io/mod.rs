@@ -1,35 +1,36 @@
-//! Sockets: accept loop, TLS, one driver per connection. Floor 4; knows no route and no weida.
+//! Network layer of the MQTT listener: accept loop, TLS, WebSocket and one driver task per
+//! connection. It reaches the routes only through the [`PublishHandler`] trait.
 
+mod acceptor;
 mod acks;
-mod admit;
 mod close;
-mod door;
+mod context;
 mod driver;
 mod frames;
-mod gate;
-mod host;
-mod intake;
+mod handler;
+mod handshake;
+mod limiter;
 mod listener;
+mod listener_state;
 mod proxy;
 mod rate;
 mod read;
-mod refusal;
+mod rejection;
 mod restore;
-mod site;
 mod stream;
 mod upgrade;
 mod websocket;
 mod will;
 mod write;
 
-pub(crate) use acks::{RefusedPublish, Verdict};
+pub(crate) use acks::{PublishRejection, PublishVerdict};
 pub(crate) use close::close;
-pub(crate) use gate::Gate;
-pub(crate) use host::{Finisher, Host, terms};
-pub(crate) use intake::{Intake, Intakes, Offered};
-pub(crate) use listener::{Listener, Opened};
+pub(crate) use context::{PublishFinisher, ServerContext, server_limits};
+pub(crate) use handler::{DispatchResult, PublishHandler, PublishHandlerFactory};
+pub(crate) use limiter::ConnectionLimiter;
+pub(crate) use listener::{AcceptLoop, BoundSocket};
+pub(crate) use listener_state::ListenerState;
 pub(crate) use read::ReadBuffer;
 pub(crate) use restore::restore;
-pub(crate) use site::Site;
-pub(crate) use weida_bridge::newcomers::Newcomers;
+pub(crate) use weida_bridge::handshake::HandshakeLimiter;
 pub(crate) use write::WriteBuffer;

@@ -1,60 +1,61 @@
-//! PROXY protocol version 2: the address that a trusted balancer speaks for. [gateway 2.5]
+//! Parser for the PROXY protocol version 2 header, in which a trusted load balancer passes on the
+//! client's address.
 //!
-//! Read only from listed addresses; anybody else's bytes are MQTT or nothing.
+//! The header is only expected from the configured addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::{Buf, BytesMut};
 
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// Most bytes of addresses and extensions that are read.
+/// Maximum size of the addresses and extensions.
 const MAX_BODY_BYTES: usize = 536;
 
-/// What the bytes in front of a connection are.
+/// The result of parsing a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Header {
-    /// So many bytes more are needed at least.
+pub(crate) enum ProxyHeader {
+    /// At least this many more bytes are needed.
     NeedMore(usize),
-    /// The balancer speaks for this client; the header was taken off.
+    /// The header was consumed and names this client.
     Client(SocketAddr),
-    /// The balancer speaks for itself (a health check); the header was taken off.
-    Itself,
+    /// The header was consumed and has the LOCAL command, as for a health check.
+    Local,
     /// Not a PROXY v2 header.
     Malformed,
 }
 
-/// Takes a complete header off the front of `bytes`.
-pub(crate) fn take(bytes: &mut BytesMut) -> Header {
-    let seen = bytes.len().min(SIGNATURE.len());
-    if bytes[..seen] != SIGNATURE[..seen] {
-        return Header::Malformed;
+/// Parses a header at the front of `bytes`, and removes it if it is complete.
+pub(crate) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
+    let len = bytes.len().min(SIGNATURE.len());
+    if bytes[..len] != SIGNATURE[..len] {
+        return ProxyHeader::Malformed;
     }
     let Some(head) = bytes.get(..16) else {
-        return Header::NeedMore(16 - bytes.len());
+        return ProxyHeader::NeedMore(16 - bytes.len());
     };
     let (version_command, family) = (head[12], head[13]);
     let length = usize::from(u16::from_be_bytes([head[14], head[15]]));
     if version_command >> 4 != 2 || length > MAX_BODY_BYTES {
-        return Header::Malformed;
+        return ProxyHeader::Malformed;
     }
     if bytes.len() < 16 + length {
-        return Header::NeedMore(16 + length - bytes.len());
+        return ProxyHeader::NeedMore(16 + length - bytes.len());
     }
     let header = bytes.split_to(16 + length);
     let mut body = &header[16..];
     match (version_command & 0x0f, family) {
-        (0, _) => Header::Itself,
+        (0, _) => ProxyHeader::Local,
         (1, 0x11) if body.len() >= 12 => {
             let source = Ipv4Addr::from(body.get_u32());
             body.advance(4);
-            Header::Client(SocketAddr::new(IpAddr::V4(source), body.get_u16()))
+            ProxyHeader::Client(SocketAddr::new(IpAddr::V4(source), body.get_u16()))
         }
         (1, 0x21) if body.len() >= 36 => {
             let source = Ipv6Addr::from(body.get_u128());
             body.advance(16);
-            Header::Client(SocketAddr::new(IpAddr::V6(source), body.get_u16()))
+            ProxyHeader::Client(SocketAddr::new(IpAddr::V6(source), body.get_u16()))
         }
-        _ => Header::Malformed,
+        _ => ProxyHeader::Malformed,
     }
 }
 
@@ -71,48 +72,51 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_taken_off_and_the_rest_stays() {
+    fn header_is_consumed_and_the_rest_stays() {
         let mut bytes = BytesMut::from(&v4()[..]);
         bytes.extend_from_slice(b"\x10");
         assert_eq!(
-            take(&mut bytes),
-            Header::Client("192.0.2.7:50000".parse().unwrap())
+            parse(&mut bytes),
+            ProxyHeader::Client("192.0.2.7:50000".parse().unwrap())
         );
         assert_eq!(&bytes[..], b"\x10");
     }
 
     #[test]
     fn every_prefix_needs_more() {
-        let whole = v4();
-        for end in 0..whole.len() {
-            let mut bytes = BytesMut::from(&whole[..end]);
+        let header = v4();
+        for end in 0..header.len() {
+            let mut bytes = BytesMut::from(&header[..end]);
             assert!(
-                matches!(take(&mut bytes), Header::NeedMore(more) if more > 0),
+                matches!(parse(&mut bytes), ProxyHeader::NeedMore(more) if more > 0),
                 "{end}"
             );
         }
     }
 
     #[test]
-    fn health_checks_and_nonsense() {
+    fn local_command_is_accepted_and_invalid_headers_are_rejected() {
         let mut local = v4();
         local[12] = 0x20;
-        assert_eq!(take(&mut BytesMut::from(&local[..])), Header::Itself);
-        for at in [0, 11, 12, 13] {
-            let mut odd = v4();
-            odd[at] ^= 0x40;
+        assert_eq!(parse(&mut BytesMut::from(&local[..])), ProxyHeader::Local);
+        for index in [0, 11, 12, 13] {
+            let mut corrupt = v4();
+            corrupt[index] ^= 0x40;
             assert_eq!(
-                take(&mut BytesMut::from(&odd[..])),
-                Header::Malformed,
-                "byte {at}"
+                parse(&mut BytesMut::from(&corrupt[..])),
+                ProxyHeader::Malformed,
+                "byte {index}"
             );
         }
         let mut long = v4();
         long[14] = 0xff;
-        assert_eq!(take(&mut BytesMut::from(&long[..])), Header::Malformed);
         assert_eq!(
-            take(&mut BytesMut::from(&b"\x10\x0c"[..])),
-            Header::Malformed,
+            parse(&mut BytesMut::from(&long[..])),
+            ProxyHeader::Malformed
+        );
+        assert_eq!(
+            parse(&mut BytesMut::from(&b"\x10\x0c"[..])),
+            ProxyHeader::Malformed,
             "mqtt"
         );
     }

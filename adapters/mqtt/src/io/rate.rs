@@ -1,50 +1,52 @@
-//! The publish rate that a grant allows one session; excess stops reading its socket, or ends it. [mqtt 8.1]
+//! Enforces the publish rate of an ACL rule. A client that exceeds it is paused or disconnected.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::auth::{OnExceed, PublishRate};
 
-/// Two token buckets that may go into debt; while they are, the client is not read.
+/// Token buckets for messages and bytes. The client is not read while either is in debt.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct RateLimiter {
     rate: Option<PublishRate>,
     messages: f64,
     bytes: f64,
-    at: Instant,
+    refilled_at: Instant,
     paused_until: Option<Instant>,
 }
 
-impl Pace {
+impl RateLimiter {
     pub(crate) fn new(rate: Option<PublishRate>, now: Instant) -> Self {
-        let mut pace = Self {
+        let mut limiter = Self {
             rate,
             messages: 0.0,
             bytes: 0.0,
-            at: now,
+            refilled_at: now,
             paused_until: None,
         };
         if let Some(rate) = rate {
-            pace.messages = messages_per_second(rate);
-            pace.bytes = bytes_per_second(rate);
+            limiter.messages = messages_per_second(rate);
+            limiter.bytes = bytes_per_second(rate);
         }
-        pace
+        limiter
     }
 
-    /// Counts one publish; true when the client goes for it.
-    pub(crate) fn spend(&mut self, payload_bytes: usize, now: Instant) -> bool {
+    /// Counts one publish. Returns whether the client must be disconnected.
+    pub(crate) fn consume(&mut self, payload_bytes: usize, now: Instant) -> bool {
         let Some(rate) = self.rate else { return false };
-        let grown = now.saturating_duration_since(self.at).as_secs_f64();
-        self.at = now;
+        let elapsed = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64();
+        self.refilled_at = now;
         let mut wait = 0.0_f64;
         if rate.messages_per_second.is_some() {
             let per_second = messages_per_second(rate);
-            self.messages = (self.messages + grown * per_second).min(per_second) - 1.0;
+            self.messages = (self.messages + elapsed * per_second).min(per_second) - 1.0;
             wait = wait.max(-self.messages / per_second);
         }
         if rate.bytes_per_second.is_some() {
             let per_second = bytes_per_second(rate);
-            self.bytes = (self.bytes + grown * per_second).min(per_second);
+            self.bytes = (self.bytes + elapsed * per_second).min(per_second);
             self.bytes -= payload_bytes as f64;
             wait = wait.max(-self.bytes / per_second);
         }
@@ -80,23 +82,26 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn mqtt_8_1_a_rate_pauses_and_goes_on() {
+    async fn exceeding_the_rate_pauses_reading() {
         let now = Instant::now();
         let rate = PublishRate {
             messages_per_second: Some(weida_bridge::config::Count::new(10)),
             ..PublishRate::default()
         };
-        let mut pace = Pace::new(Some(rate), now);
+        let mut limiter = RateLimiter::new(Some(rate), now);
         for _ in 0..10 {
-            pace.spend(1 << 20, now);
+            limiter.consume(1 << 20, now);
         }
-        assert_eq!(pace.paused_until(), None, "a burst of one second");
-        pace.spend(1, now);
-        assert_eq!(pace.paused_until(), Some(now + Duration::from_millis(100)));
-        pace.tick(now + Duration::from_millis(100));
-        assert_eq!(pace.paused_until(), None);
-        let mut free = Pace::new(None, now);
-        free.spend(1 << 30, now);
-        assert_eq!(free.paused_until(), None);
+        assert_eq!(limiter.paused_until(), None, "a burst of one second");
+        limiter.consume(1, now);
+        assert_eq!(
+            limiter.paused_until(),
+            Some(now + Duration::from_millis(100))
+        );
+        limiter.tick(now + Duration::from_millis(100));
+        assert_eq!(limiter.paused_until(), None);
+        let mut unlimited = RateLimiter::new(None, now);
+        unlimited.consume(1 << 30, now);
+        assert_eq!(unlimited.paused_until(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Bytes from the client: no buffer at all while nothing happens. [mqtt 19]
+//! Adaptive read buffer that holds no memory while the connection is idle.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -9,10 +9,10 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-const SMALLEST: usize = 2 << 10;
-const LARGEST: usize = 64 << 10;
+const MIN_READ_BYTES: usize = 2 << 10;
+const MAX_READ_BYTES: usize = 64 << 10;
 
-/// What was read and not decoded yet.
+/// Bytes that have been read but not decoded.
 #[derive(Debug)]
 pub(crate) struct ReadBuffer {
     pub(crate) bytes: BytesMut,
@@ -24,7 +24,7 @@ impl ReadBuffer {
     pub(crate) fn new() -> Self {
         Self {
             bytes: BytesMut::new(),
-            next_bytes: SMALLEST,
+            next_bytes: MIN_READ_BYTES,
         }
     }
 
@@ -34,8 +34,8 @@ impl ReadBuffer {
         stream: &mut R,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        if self.bytes.is_empty() && self.next_bytes == SMALLEST {
-            return self.poll_first(stream, cx);
+        if self.bytes.is_empty() && self.next_bytes == MIN_READ_BYTES {
+            return self.poll_small(stream, cx);
         }
         if self.bytes.is_empty() && self.bytes.capacity() > self.next_bytes * 4 {
             self.bytes = BytesMut::new();
@@ -43,41 +43,41 @@ impl ReadBuffer {
         if self.bytes.capacity() - self.bytes.len() < self.next_bytes / 2 {
             self.bytes.reserve(self.next_bytes);
         }
-        let room = self.bytes.capacity() - self.bytes.len();
+        let capacity = self.bytes.capacity() - self.bytes.len();
         let read = std::task::ready!(poll_read_buf(Pin::new(stream), cx, &mut self.bytes));
-        if let Ok(got) = read {
-            self.learn(got, room);
+        if let Ok(count) = read {
+            self.adjust_size(count, capacity);
         }
         Poll::Ready(read)
     }
 
-    /// Reads what a quiet client says next onto the stack: a connection that waits for it, and most do, holds nothing.
-    fn poll_first<R: AsyncRead + Unpin>(
+    /// Reads into a stack buffer, so that an idle connection holds no heap memory.
+    fn poll_small<R: AsyncRead + Unpin>(
         &mut self,
         stream: &mut R,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        let mut first = [MaybeUninit::uninit(); SMALLEST];
-        let mut first = ReadBuf::uninit(&mut first);
-        match Pin::new(stream).poll_read(cx, &mut first) {
+        let mut buffer = [MaybeUninit::uninit(); MIN_READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut buffer);
+        match Pin::new(stream).poll_read(cx, &mut buffer) {
             Poll::Pending => {
                 self.bytes = BytesMut::new();
                 return Poll::Pending;
             }
             Poll::Ready(read) => read?,
         }
-        let got = first.filled();
-        self.bytes.extend_from_slice(got);
-        self.learn(got.len(), SMALLEST);
-        Poll::Ready(Ok(got.len()))
+        let filled = buffer.filled();
+        self.bytes.extend_from_slice(filled);
+        self.adjust_size(filled.len(), MIN_READ_BYTES);
+        Poll::Ready(Ok(filled.len()))
     }
 
-    /// From what a read gave of the room it had.
-    fn learn(&mut self, got: usize, room: usize) {
-        if got >= room {
-            self.next_bytes = (self.next_bytes * 4).min(LARGEST);
-        } else if got < self.next_bytes / 8 {
-            self.next_bytes = (self.next_bytes / 2).max(SMALLEST);
+    /// Adjusts the next read size to how much of the capacity the last read used.
+    fn adjust_size(&mut self, count: usize, capacity: usize) {
+        if count >= capacity {
+            self.next_bytes = (self.next_bytes * 4).min(MAX_READ_BYTES);
+        } else if count < self.next_bytes / 8 {
+            self.next_bytes = (self.next_bytes / 2).max(MIN_READ_BYTES);
         }
     }
 }
@@ -87,7 +87,6 @@ mod tests {
     use super::*;
     use std::future::poll_fn;
 
-    /// An idle connection keeps nothing after a burst. [mqtt 19]
     #[tokio::test]
     async fn the_buffer_grows_with_the_stream_and_shrinks_again() {
         let burst = vec![7u8; 1 << 20];
@@ -107,21 +106,21 @@ mod tests {
             total += poll_fn(|cx| buffer.poll_fill(&mut stream, cx))
                 .await
                 .unwrap();
-            assert!(buffer.bytes.capacity() <= 2 * LARGEST);
+            assert!(buffer.bytes.capacity() <= 2 * MAX_READ_BYTES);
             buffer.bytes.clear();
         }
-        assert_eq!(buffer.next_bytes, LARGEST);
+        assert_eq!(buffer.next_bytes, MAX_READ_BYTES);
         for _ in 0..7 {
             poll_fn(|cx| buffer.poll_fill(&mut stream, cx))
                 .await
                 .unwrap();
             buffer.bytes.clear();
         }
-        assert_eq!(buffer.next_bytes, SMALLEST);
-        assert!(buffer.bytes.capacity() <= 4 * SMALLEST);
+        assert_eq!(buffer.next_bytes, MIN_READ_BYTES);
+        assert!(buffer.bytes.capacity() <= 4 * MIN_READ_BYTES);
         let (mut quiet, _other) = tokio::io::duplex(1);
-        let waits = poll_fn(|cx| Poll::Ready(buffer.poll_fill(&mut quiet, cx).is_pending()));
-        assert!(waits.await);
+        let is_pending = poll_fn(|cx| Poll::Ready(buffer.poll_fill(&mut quiet, cx).is_pending()));
+        assert!(is_pending.await);
         assert_eq!(buffer.bytes.capacity(), 0);
     }
 }

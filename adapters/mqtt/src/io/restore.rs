@@ -1,4 +1,4 @@
-//! Sessions of an earlier run of the process, back in router and table before anybody may connect. [mqtt 12.1]
+//! Restores stored sessions and retained messages at startup, before connections are accepted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,70 +8,74 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::{Principal, SessionKey};
 
-use super::host::Host;
-use super::intake::Intakes;
-use crate::acl::{Access, SubscribeVerdict};
-use crate::auth::Accepted;
+use super::context::ServerContext;
+use super::handler::PublishHandlerFactory;
+use crate::acl::{Permissions, SubscribeAccess};
+use crate::auth::ClientIdentity;
 use crate::codec::{Publish, SubscriptionId, TopicFilter, TopicName};
-use crate::router::{Subscription, give_back};
-use crate::session::{Attachment, Content, DueWill, Entry, Estate, NEVER, Session};
-use crate::store::keys::{Lane, StoredKey};
+use crate::router::{Subscription, return_to_groups};
+use crate::session::{
+    BacklogEntry, ConnectionHandle, ContentRef, DisconnectPolicy, NEVER_EXPIRES, PendingWill,
+    Session,
+};
+use crate::store::keys::{QueueId, StoredKey};
 use crate::store::rows::{FilterRow, PublisherRow, WillRow};
-use crate::store::{Loaded, Retained, StoredSession, forget_copy, group_hash};
+use crate::store::{LoadedState, StoredRetained, StoredSession, delete_copy, group_hash};
 
-/// Wills wait at least so long after a start: a fleet that returns is no fleet that is gone. [mqtt 7]
-const GRACE: Duration = Duration::from_secs(30);
+/// Minimum delay of wills after a start, which gives the clients time to reconnect.
+const WILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Puts back what the store had.
+/// Restores the sessions, shared subscriptions and retained messages in `loaded`.
 ///
-/// `clock` gives the moment of a time in milliseconds since 1970.
-pub(crate) fn restore<I: Intakes>(
-    hosts: &[Arc<Host<I>>],
-    left: Loaded,
+/// `clock` converts Unix milliseconds to an `Instant`.
+pub(crate) fn restore<I: PublishHandlerFactory>(
+    servers: &[Arc<ServerContext<I>>],
+    loaded: LoadedState,
     clock: &dyn Fn(u64) -> Instant,
 ) {
-    let Loaded {
+    let LoadedState {
         sessions,
         brokers: _,
-        mut lines,
+        mut shared_queues,
         mut retained,
-        strays,
-    } = left;
-    let (mut homeless, mut revoked) = (0, Revoked::default());
-    let mut shared: Vec<Vec<Sharer>> = hosts.iter().map(|_| Vec::new()).collect();
+        orphaned_ids,
+    } = loaded;
+    let (mut unmatched, mut revoked) = (0, RevokedCounts::default());
+    let mut shared: Vec<Vec<SharedMember>> = servers.iter().map(|_| Vec::new()).collect();
     for session in sessions {
-        let keeps =
-            |host: &Arc<Host<I>>| *host.group == *session.row.group && host.keeps_sessions();
-        if let Some(at) = hosts.iter().position(keeps) {
-            shared[at].extend(hosts[at].restore(session, clock, &mut revoked));
-        } else if let Some(host) = hosts.first()
-            && is_over(&session, clock)
+        let is_owner = |server: &Arc<ServerContext<I>>| {
+            *server.group == *session.row.group && server.persists_sessions()
+        };
+        if let Some(index) = servers.iter().position(is_owner) {
+            shared[index].extend(servers[index].restore(session, clock, &mut revoked));
+        } else if let Some(server) = servers.first()
+            && is_expired(&session, clock)
         {
-            session.forget(&**host.sessions.journal());
+            session.delete(&**server.sessions.journal());
         } else {
-            homeless += 1;
+            unmatched += 1;
         }
     }
-    if homeless > 0 {
+    if unmatched > 0 {
         warn!(
-            sessions = homeless,
+            sessions = unmatched,
             "no persistent listener matches some stored sessions, keeping them until they expire"
         );
     }
-    for (host, sharers) in hosts.iter().zip(shared) {
-        host.router.restore_lines(&mut lines);
-        let groups = host.router.stored_shares();
-        for (session, shares) in sharers {
+    for (server, members) in servers.iter().zip(shared) {
+        server.router.restore_shared_queues(&mut shared_queues);
+        let groups = server.router.stored_shares();
+        for (session, shares) in members {
             let unsent = session
                 .outbound()
-                .belong(|copy| groups.get(shares.get(&copy.seq)?).cloned());
-            give_back(unsent);
+                .link_shared(|copy| groups.get(shares.get(&copy.seq)?).cloned());
+            return_to_groups(unsent);
         }
-        let retained = retained.remove(&group_hash(&host.group));
-        revoked.retained += host.restore_retained(retained.into_iter().flatten());
+        let retained = retained.remove(&group_hash(&server.group));
+        revoked.retained += server.restore_retained(retained.into_iter().flatten());
     }
-    if revoked != Revoked::default() {
-        let Revoked {
+    if revoked != RevokedCounts::default() {
+        let RevokedCounts {
             subscriptions,
             messages,
             retained,
@@ -83,139 +87,143 @@ pub(crate) fn restore<I: Intakes>(
             "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
-    // Shared subscriptions without a member.
-    if let Some(host) = hosts.first() {
-        let journal = host.sessions.journal();
-        for (key, line) in lines {
-            for (number, message) in line {
-                journal.finished((Lane::Shared(key), number), Content::Of(message));
+    // Delete the queues of shared subscriptions that have no member.
+    if let Some(server) = servers.first() {
+        let journal = server.sessions.journal();
+        for (key, queue) in shared_queues {
+            for (number, message) in queue {
+                journal.delete_copy((QueueId::Shared(key), number), ContentRef::Message(message));
             }
         }
-        let remembered = hosts.iter().any(|host| host.remembers_repeats());
-        for (key, ids) in strays {
-            if remembered {
-                host.sessions.strays().leave(key, ids);
+        let persists_ids = servers.iter().any(|server| server.persists_qos2_ids());
+        for (key, ids) in orphaned_ids {
+            if persists_ids {
+                server.sessions.orphaned_ids().insert(key, ids);
             } else {
-                host.sessions.strays().forget(key, ids);
+                server.sessions.orphaned_ids().delete_stored(key, ids);
             }
         }
     }
 }
 
-/// A session with the shared subscriptions that its copies came from, by their number.
-type Sharer = (Arc<Session>, HashMap<u64, StoredKey>);
+/// A session, with the shared subscription of each of its messages by sequence number.
+type SharedMember = (Arc<Session>, HashMap<u64, StoredKey>);
 
-/// What grants took since the last run.
+/// Counts of stored items that the ACL no longer allows.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Revoked {
+struct RevokedCounts {
     subscriptions: usize,
     messages: usize,
     retained: usize,
 }
 
-/// Whether the time of a session without its client has passed.
-fn is_over(session: &StoredSession, clock: &dyn Fn(u64) -> Instant) -> bool {
+/// Returns whether a stored session has expired.
+fn is_expired(session: &StoredSession, clock: &dyn Fn(u64) -> Instant) -> bool {
     let expiry = u64::from(session.row.expiry_secs) * 1000;
-    session.row.expiry_secs != NEVER
+    session.row.expiry_secs != NEVER_EXPIRES
         && clock(session.left_at.saturating_add(expiry)) <= Instant::now()
 }
 
-impl<I: Intakes> Host<I> {
-    /// Puts one session back, without what is not granted any more.
+impl<I: PublishHandlerFactory> ServerContext<I> {
+    /// Restores one session, without the subscriptions and messages that the ACL no longer allows.
     fn restore(
         self: &Arc<Self>,
         mut stored: StoredSession,
         clock: &dyn Fn(u64) -> Instant,
-        revoked: &mut Revoked,
-    ) -> Option<Sharer> {
+        revoked: &mut RevokedCounts,
+    ) -> Option<SharedMember> {
         let journal = self.sessions.journal();
         let row = &stored.row;
-        let login = principal(&row.principal).map(|principal| Accepted {
+        let login = principal(&row.principal).map(|principal| ClientIdentity {
             principal,
-            also: row.also.iter().map(|it| (**it).into()).collect(),
+            aliases: row.also.iter().map(|name| (**name).into()).collect(),
             user: row.user.as_deref().map(Into::into),
         });
         let Some(login) = login else {
-            stored.forget(&**journal);
+            stored.delete(&**journal);
             return None;
         };
         let expiry_secs = self.session_expiry(row.expiry_secs, &login.principal);
         if expiry_secs == 0 {
-            // Sessions like this one end with their connections now.
-            stored.forget(&**journal);
+            // The configuration no longer allows this session to persist.
+            stored.delete(&**journal);
             return None;
         }
         let client_id: Arc<str> = (*row.client_id).into();
         let tenant = self.config.tenant();
-        let access = Access::decide(&self.grants, &self.name, tenant, &login, &client_id);
+        let access = Permissions::resolve(&self.acl, &self.name, tenant, &login, &client_id);
         let key = SessionKey::new(
             Arc::clone(&self.group),
             login.principal.clone(),
             Arc::clone(&client_id),
         );
-        let session = self.sessions.session(
+        let session = self.sessions.new_session(
             &self.table_key(&login.principal, &client_id),
             &key,
-            &self.home(&login.principal),
-            Some(Lane::Session(stored.key)),
+            &self.session_settings(&login.principal),
+            Some(QueueId::Session(stored.key)),
         );
-        // Whoever lost every grant may still come and be refused; nothing reaches its session.
-        let link = self.link(login, access.unwrap_or_default(), &client_id, None);
+        // If no ACL rule admits the client, the session gets no permissions and receives nothing.
+        let info = self.connection_info(login, access.unwrap_or_default(), &client_id, None);
         stored.copies.retain(|(entry, received)| {
-            let Entry::Here(copy) = entry else {
-                // Judged when it is read.
+            let BacklogEntry::InMemory(copy) = entry else {
+                // Paged-out messages are checked when they are loaded.
                 return true;
             };
-            // What the client has already is only finished.
-            let granted = *received || link.access.may_be_sent(copy.message.topic());
-            if !granted {
-                forget_copy(&**journal, copy, false);
+            // After PUBREC the client has the message, so only the exchange is completed.
+            let is_allowed = *received || info.access.may_deliver(copy.message.topic());
+            if !is_allowed {
+                delete_copy(&**journal, copy, false);
                 revoked.messages += 1;
             }
-            granted
+            is_allowed
         });
-        let window = self.terms.max_inflight_out.into();
+        let window = self.protocol_limits.max_inflight_out.into();
         session.outbound().restore(stored.copies, row.sent, window);
-        session.received().restore(stored.received);
-        let owner = Attachment::new(Arc::new(session), &link);
+        session.inbound_qos2().restore(stored.received);
+        let owner = ConnectionHandle::new(Arc::new(session), &info);
         revoked.subscriptions += self.restore_filters(&owner, stored.filters);
-        let estate = Estate {
+        let pending_will = DisconnectPolicy {
             expiry_secs,
-            ..Estate::default()
+            ..DisconnectPolicy::default()
         };
-        let ends_at = estate
+        let ends_at = pending_will
             .expiry()
             .map(|expiry| clock(stored.left_at.saturating_add(millis(expiry))));
         let will = stored.will.and_then(|will| {
             let delay = Duration::from_secs(will.delay_secs.min(expiry_secs).into());
-            // Whoever was connected when the process was cut is gone since now, as far as anybody can know.
+            // A client that was connected at the crash counts as disconnected now.
             let due = match row.left_at {
                 Some(left_at) => clock(left_at.saturating_add(millis(delay))),
                 None => Instant::now() + delay,
             };
-            let will = DueWill::new(Arc::clone(&owner), publication(will)?);
-            Some((due.max(Instant::now() + GRACE), will))
+            let will = PendingWill::new(Arc::clone(&owner), will_from_row(will)?);
+            Some((due.max(Instant::now() + WILL_GRACE_PERIOD), will))
         });
         let session = Arc::clone(owner.session());
         self.sessions.restore(Arc::clone(&session), ends_at, will);
         Some((session, stored.shares))
     }
 
-    /// Puts retained messages back; how many of them their publishers may not retain any more.
-    fn restore_retained(&self, messages: impl Iterator<Item = Retained>) -> usize {
-        let (mut revoked, mut homeless) = (0, 0);
+    /// Restores retained messages. Returns how many were removed because their publisher may no
+    /// longer retain them.
+    fn restore_retained(&self, messages: impl Iterator<Item = StoredRetained>) -> usize {
+        let (mut revoked, mut not_restored) = (0, 0);
         for (message, publisher) in messages {
-            let judged = publisher.filter(|_| self.config.options.mqtt.check_retain_source);
-            if judged.is_some_and(|publisher| !self.may_still_retain(&publisher, message.topic())) {
-                self.router.retained().forget(message.topic());
+            let checked_publisher =
+                publisher.filter(|_| self.config.options.mqtt.check_retain_source);
+            if checked_publisher
+                .is_some_and(|publisher| !self.may_still_retain(&publisher, message.topic()))
+            {
+                self.router.retained().delete_stored(message.topic());
                 revoked += 1;
             } else if !self.router.retained().restore(&message) {
-                homeless += 1;
+                not_restored += 1;
             }
         }
-        if homeless > 0 {
+        if not_restored > 0 {
             warn!(
-                messages = homeless,
+                messages = not_restored,
                 "retained message limit reached, some stored messages were not restored"
             );
         }
@@ -226,19 +234,19 @@ impl<I: Intakes> Host<I> {
         let Some(principal) = principal(&publisher.principal) else {
             return false;
         };
-        let login = Accepted {
+        let login = ClientIdentity {
             principal,
-            also: publisher.also.iter().map(|it| (**it).into()).collect(),
+            aliases: publisher.also.iter().map(|name| (**name).into()).collect(),
             user: publisher.user.as_deref().map(Into::into),
         };
         let tenant = self.config.tenant();
         let (listener, client_id) = (&*publisher.listener, &*publisher.client_id);
-        Access::decide(&self.grants, listener, tenant, &login, client_id).is_ok_and(|access| {
-            (access.may_publish(topic) || access.may_will(topic)) && access.may_retain(topic)
+        Permissions::resolve(&self.acl, listener, tenant, &login, client_id).is_ok_and(|access| {
+            (access.may_publish(topic) || access.may_set_will(topic)) && access.may_retain(topic)
         })
     }
 
-    fn restore_filters(&self, owner: &Attachment, filters: Vec<FilterRow>) -> usize {
+    fn restore_filters(&self, owner: &ConnectionHandle, filters: Vec<FilterRow>) -> usize {
         let session: &Arc<Session> = owner.session();
         let mut revoked = 0;
         for row in filters {
@@ -246,9 +254,9 @@ impl<I: Intakes> Host<I> {
             else {
                 continue;
             };
-            let verdict = owner.access().subscribe(&filter);
-            if verdict == SubscribeVerdict::Refused {
-                session.keeper().unsubscribed(filter.as_bytes());
+            let verdict = owner.access().authorize_subscribe(&filter);
+            if verdict == SubscribeAccess::Denied {
+                session.persister().delete_subscription(filter.as_bytes());
                 revoked += 1;
                 continue;
             }
@@ -256,9 +264,9 @@ impl<I: Intakes> Host<I> {
                 session: Arc::clone(session),
                 options,
                 id: row.id.and_then(SubscriptionId::new),
-                filtered: verdict == SubscribeVerdict::Filtered,
+                filtered: verdict == SubscribeAccess::Filtered,
             };
-            // It was there before: a bound that is smaller now does not take it.
+            // Existing subscriptions are kept even if the limit has been lowered.
             if self
                 .router
                 .subscribe(&filter, subscription, usize::MAX)
@@ -271,7 +279,7 @@ impl<I: Intakes> Host<I> {
     }
 }
 
-fn publication(row: WillRow<'_>) -> Option<Publish> {
+fn will_from_row(row: WillRow<'_>) -> Option<Publish> {
     let (mut will, _) = row.message.into_publish()?;
     will.properties.message.message_expiry_secs = row.lifetime_secs;
     Some(will)
@@ -281,7 +289,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The principal that grants spell so.
+/// Parses a principal in the syntax of ACL rules.
 fn principal(text: &str) -> Option<Principal> {
     let principal = match text.split_once(':') {
         None => Principal::anonymous(),
@@ -289,8 +297,8 @@ fn principal(text: &str) -> Option<Principal> {
         Some(("uid", uid)) => Principal::uid(uid.parse().ok()?),
         Some(("cert", hex)) => {
             let mut sha256 = [0; 32];
-            for (at, byte) in sha256.iter_mut().enumerate() {
-                *byte = u8::from_str_radix(hex.get(2 * at..2 * at + 2)?, 16).ok()?;
+            for (index, byte) in sha256.iter_mut().enumerate() {
+                *byte = u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok()?;
             }
             Principal::certificate(&sha256)
         }

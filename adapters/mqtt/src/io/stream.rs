@@ -1,4 +1,4 @@
-//! The transport of one connection: TCP, a Unix socket, TLS or WebSocket, one type for the driver.
+//! The transport of a client connection: TCP, Unix socket, TLS or WebSocket.
 
 use std::io;
 use std::pin::Pin;
@@ -12,32 +12,33 @@ use tokio_rustls::server::TlsStream;
 use super::websocket::WebSocket;
 use crate::auth::ClientCertificate;
 
-/// A byte stream with a client at the other end.
+/// A byte stream to a client.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Plain(TcpStream),
     Unix(UnixStream),
-    Tls(Box<TlsStream<Rewound>>),
-    /// Over one of the others.
+    Tls(Box<TlsStream<PrefixedStream>>),
+    /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket>),
 }
 
 impl Stream {
-    /// Whether nothing has to be said to end it.
-    pub(crate) const fn is_bare(&self) -> bool {
+    /// Returns whether the transport has no closing handshake.
+    pub(crate) const fn is_raw_socket(&self) -> bool {
         matches!(self, Self::Plain(_) | Self::Unix(_))
     }
 
-    /// Lets TCP acknowledge what comes without waiting for an answer to carry that. A client that says its first words in several
-    /// writes may send the next one only then.
-    pub(crate) fn acknowledge_at_once(&self) {
+    /// Disables delayed TCP ACKs. Because of Nagle's algorithm, a client that sends its handshake
+    /// in several writes waits for each ACK.
+    pub(crate) fn enable_quickack(&self) {
         #[cfg(target_os = "linux")]
         if let Self::Plain(socket) = self {
-            let _: io::Result<()> = socket2::SockRef::from(socket).set_tcp_quickack(true); // else 40 ms later
+            // On failure, the ACK is only delayed by 40 ms.
+            let _: io::Result<()> = socket2::SockRef::from(socket).set_tcp_quickack(true);
         }
     }
 
-    /// The certificate whose key the client proved, when it showed one.
+    /// Returns the client's verified certificate, if it presented one.
     pub(crate) fn certificate(&self) -> Option<ClientCertificate> {
         match self {
             Self::Plain(_) | Self::Unix(_) => None,
@@ -98,36 +99,36 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A socket in front of which a few bytes were read already.
+/// A socket with already-read bytes put back in front.
 #[derive(Debug)]
-pub(crate) struct Rewound {
-    early: Bytes,
+pub(crate) struct PrefixedStream {
+    prefix: Bytes,
     socket: TcpStream,
 }
 
-impl Rewound {
-    pub(crate) fn new(early: Bytes, socket: TcpStream) -> Self {
-        Self { early, socket }
+impl PrefixedStream {
+    pub(crate) fn new(prefix: Bytes, socket: TcpStream) -> Self {
+        Self { prefix, socket }
     }
 }
 
-impl AsyncRead for Rewound {
+impl AsyncRead for PrefixedStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.early.is_empty() {
+        if this.prefix.is_empty() {
             return Pin::new(&mut this.socket).poll_read(cx, buf);
         }
-        let count = this.early.len().min(buf.remaining());
-        buf.put_slice(&this.early.split_to(count));
+        let count = this.prefix.len().min(buf.remaining());
+        buf.put_slice(&this.prefix.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Rewound {
+impl AsyncWrite for PrefixedStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,4 +1,5 @@
-//! The HTTP request in front of MQTT over WebSocket: which paths, subprotocols and pages are let in. [MQTT5 6.0] [RFC 6455 4.2]
+//! The WebSocket opening handshake, with checks of path, subprotocol and origin. [MQTT5 6.0] (RFC
+//! 6455 §4.2)
 
 use std::future::poll_fn;
 use std::io;
@@ -9,7 +10,7 @@ use tungstenite::handshake::machine::TryParse;
 use tungstenite::handshake::server::{Request, create_response, write_response};
 use tungstenite::http::header::{HOST, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tungstenite::http::{HeaderValue, StatusCode};
-use weida_bridge::Claim;
+use weida_bridge::Untrusted;
 
 use super::close::close;
 use super::read::ReadBuffer;
@@ -17,140 +18,154 @@ use super::stream::Stream;
 use super::websocket::WebSocket;
 use super::write::WriteBuffer;
 use crate::config;
-use crate::metrics::Cause;
+use crate::metrics::RejectionCause;
 
-/// Longest request, headers included.
+/// Maximum size of the request, including headers.
 const MAX_HEAD_BYTES: usize = 8 << 10;
-/// The name in force, and the one that clients of MQTT 3.1 still offer.
+/// The standard subprotocol name, and the one that MQTT 3.1 clients still offer.
 const SUBPROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 
-/// Reads the request, answers it, and puts frames around the transport.
+/// Performs the opening handshake, and wraps the transport in WebSocket framing.
 ///
 /// # Errors
 ///
-/// The cause of a refusal, which the client was told over HTTP; or that it went away.
+/// Fails if the request is rejected, after sending an HTTP error, or if the client disconnects.
 pub(super) async fn upgrade(
     mut stream: Stream,
     read: &mut ReadBuffer,
     rules: &config::WebSocket,
     max_frame_bytes: usize,
-) -> Result<Stream, Cause> {
-    let verdict = loop {
-        if let Some(verdict) = judge(read, rules) {
-            break verdict;
+) -> Result<Stream, RejectionCause> {
+    let result = loop {
+        if let Some(result) = handle_request(read, rules) {
+            break result;
         }
         match poll_fn(|cx| read.poll_fill(&mut stream, cx)).await {
-            Ok(0) | Err(_) => return Err(Cause::Malformed),
+            Ok(0) | Err(_) => return Err(RejectionCause::Malformed),
             Ok(_) => {}
         }
     };
-    let mut answer = WriteBuffer::default();
-    match verdict {
+    let mut write = WriteBuffer::default();
+    match result {
         Ok(response) => {
-            answer.control().extend_from_slice(&response);
+            write.control().extend_from_slice(&response);
             let sent: io::Result<()> = async {
-                while poll_fn(|cx| answer.poll_write(&mut stream, cx)).await? > 0 {}
+                while poll_fn(|cx| write.poll_write(&mut stream, cx)).await? > 0 {}
                 poll_fn(|cx| tokio::io::AsyncWrite::poll_flush(std::pin::Pin::new(&mut stream), cx))
                     .await
             }
             .await;
-            sent.map_err(|_| Cause::Malformed)?;
+            sent.map_err(|_| RejectionCause::Malformed)?;
             let mut socket = WebSocket::new(stream, max_frame_bytes);
             socket.strip(&mut read.bytes);
             Ok(Stream::WebSocket(Box::new(socket)))
         }
-        Err(no) => {
+        Err(rejection) => {
             info!(
-                status = no.status.as_u16(),
-                why = no.why,
-                claimed_origin = no
+                status = rejection.status.as_u16(),
+                reason = rejection.reason,
+                claimed_origin = rejection
                     .origin
                     .as_deref()
-                    .map(|it| tracing::field::debug(Claim(it))),
+                    .map(|origin| tracing::field::debug(Untrusted(origin))),
                 "websocket refused"
             );
-            answer.control().extend_from_slice(&no.answer());
-            close(stream, answer).await;
-            Err(no.cause)
+            write.control().extend_from_slice(&rejection.response());
+            close(stream, write).await;
+            Err(rejection.cause)
         }
     }
 }
 
-/// Why a request does not become a WebSocket.
+/// The reason for rejecting an upgrade request.
 #[derive(Debug)]
-struct No {
+struct UpgradeRejection {
     status: StatusCode,
-    why: &'static str,
-    cause: Cause,
-    /// The page behind the request, as its browser says.
+    reason: &'static str,
+    cause: RejectionCause,
+    /// The request's `Origin` header.
     origin: Option<Box<str>>,
 }
 
-impl No {
-    const fn new(status: StatusCode, why: &'static str, cause: Cause) -> Self {
+impl UpgradeRejection {
+    const fn new(status: StatusCode, reason: &'static str, cause: RejectionCause) -> Self {
         Self {
             status,
-            why,
+            reason,
             cause,
             origin: None,
         }
     }
 
-    fn answer(&self) -> Vec<u8> {
+    fn response(&self) -> Vec<u8> {
         let upgrade = match self.status {
             StatusCode::UPGRADE_REQUIRED => {
                 "Upgrade: websocket\r\nConnection: Upgrade, close\r\nSec-WebSocket-Version: 13\r\n"
             }
             _ => "Connection: close\r\n",
         };
-        let (status, why) = (self.status, self.why);
-        let length = why.len() + 1;
+        let (status, reason) = (self.status, self.reason);
+        let length = reason.len() + 1;
         format!(
-            "HTTP/1.1 {status}\r\n{upgrade}Content-Type: text/plain\r\nContent-Length: {length}\r\n\r\n{why}\n"
+            "HTTP/1.1 {status}\r\n{upgrade}Content-Type: text/plain\r\nContent-Length: {length}\r\n\r\n{reason}\n"
         )
         .into_bytes()
     }
 }
 
-/// The answer to the request in front of `read`, which is taken off; `None` while it is not whole.
-fn judge(read: &mut ReadBuffer, rules: &config::WebSocket) -> Option<Result<Vec<u8>, No>> {
-    let no = |status, why| Some(Err(No::new(status, why, Cause::Malformed)));
+/// Consumes the request at the front of `read` and returns the response, or `None` if it is
+/// incomplete.
+fn handle_request(
+    read: &mut ReadBuffer,
+    rules: &config::WebSocket,
+) -> Option<Result<Vec<u8>, UpgradeRejection>> {
+    let reject = |status, reason| {
+        Some(Err(UpgradeRejection::new(
+            status,
+            reason,
+            RejectionCause::Malformed,
+        )))
+    };
     let head = &read.bytes[..read.bytes.len().min(MAX_HEAD_BYTES)];
     let (length, request) = match Request::try_parse(head) {
         Ok(Some(parsed)) => parsed,
         Ok(None) if head.len() == MAX_HEAD_BYTES => {
             let too_large = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-            return no(too_large, "the request is larger than 8 KiB");
+            return reject(too_large, "the request is larger than 8 KiB");
         }
         Ok(None) => return None,
-        Err(_) => return no(StatusCode::BAD_REQUEST, "invalid HTTP/1.1 request"),
+        Err(_) => return reject(StatusCode::BAD_REQUEST, "invalid HTTP/1.1 request"),
     };
     drop(read.bytes.split_to(length));
     Some(accept(&request, rules))
 }
 
-/// What a whole request gets.
-fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, No> {
+/// Validates a request and builds the response.
+fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, UpgradeRejection> {
     let path = request.uri().path();
     if !rules.paths.iter().any(|allowed| **allowed == *path) {
-        let why = "no MQTT endpoint at this path";
-        return Err(No::new(StatusCode::NOT_FOUND, why, Cause::NotAuthorized));
+        let reason = "no MQTT endpoint at this path";
+        return Err(UpgradeRejection::new(
+            StatusCode::NOT_FOUND,
+            reason,
+            RejectionCause::NotAuthorized,
+        ));
     }
     let Ok(mut response) = create_response(request) else {
-        let why = "this endpoint serves MQTT and requires an upgrade to WebSocket version 13";
-        return Err(No::new(
+        let reason = "this endpoint serves MQTT and requires an upgrade to WebSocket version 13";
+        return Err(UpgradeRejection::new(
             StatusCode::UPGRADE_REQUIRED,
-            why,
-            Cause::Unsupported,
+            reason,
+            RejectionCause::Unsupported,
         ));
     };
     if let Some(origin) = request.headers().get(ORIGIN)
         && !is_allowed(origin, request.headers().get(HOST), &rules.origins)
     {
-        let why = "this origin is not allowed";
-        return Err(No {
+        let reason = "this origin is not allowed";
+        return Err(UpgradeRejection {
             origin: Some(String::from_utf8_lossy(origin.as_bytes()).into()),
-            ..No::new(StatusCode::FORBIDDEN, why, Cause::NotAuthorized)
+            ..UpgradeRejection::new(StatusCode::FORBIDDEN, reason, RejectionCause::NotAuthorized)
         });
     }
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL);
@@ -158,50 +173,61 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, No> {
     let offered: Vec<&str> = offered
         .flat_map(|list| list.split(',').map(str::trim))
         .collect();
-    let Some(spoken) = SUBPROTOCOLS.iter().find(|name| offered.contains(name)) else {
-        let why = "Sec-WebSocket-Protocol must include mqtt";
-        return Err(No::new(StatusCode::BAD_REQUEST, why, Cause::Unsupported));
+    let Some(subprotocol) = SUBPROTOCOLS.iter().find(|name| offered.contains(name)) else {
+        let reason = "Sec-WebSocket-Protocol must include mqtt";
+        return Err(UpgradeRejection::new(
+            StatusCode::BAD_REQUEST,
+            reason,
+            RejectionCause::Unsupported,
+        ));
     };
-    response
-        .headers_mut()
-        .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(spoken));
+    response.headers_mut().insert(
+        SEC_WEBSOCKET_PROTOCOL,
+        HeaderValue::from_static(subprotocol),
+    );
     let mut bytes = Vec::new();
     // Writing into memory does not fail.
     match write_response(&mut bytes, &response) {
         Ok(()) => Ok(bytes),
         Err(_) => {
-            let why = "failed to write the handshake response";
-            Err(No::new(
+            let reason = "failed to write the handshake response";
+            Err(UpgradeRejection::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                why,
-                Cause::Internal,
+                reason,
+                RejectionCause::Internal,
             ))
         }
     }
 }
 
-/// Whether a page may connect. Only browsers say where a page comes from, and only their word is worth anything.
+/// Returns whether an origin may connect. This check protects only browsers, because other clients
+/// can send any `Origin`.
 ///
-/// A page of this very host and port is ours, and libraries that claim to be one are no browsers.
-fn is_allowed(origin: &HeaderValue, host: Option<&HeaderValue>, allowed: &[Box<str>]) -> bool {
+/// An origin with the same host and port as the request is allowed, if it is safe from DNS
+/// rebinding.
+fn is_allowed(
+    origin: &HeaderValue,
+    host_header: Option<&HeaderValue>,
+    allowed: &[Box<str>],
+) -> bool {
     let Ok(origin) = origin.to_str() else {
         return false;
     };
-    let listed = |it: &str| it == "*" || it.eq_ignore_ascii_case(origin);
-    let own = || {
+    let listed = |pattern: &str| pattern == "*" || pattern.eq_ignore_ascii_case(origin);
+    let is_same_host = || {
         let (scheme, authority) = origin.split_once("://")?;
-        let same = host?.to_str().ok()?.eq_ignore_ascii_case(authority);
-        Some(same && (scheme == "https" || is_no_name(authority)))
+        let same = host_header?.to_str().ok()?.eq_ignore_ascii_case(authority);
+        Some(same && (scheme == "https" || is_ip_or_localhost(authority)))
     };
-    allowed.iter().any(|it| listed(it)) || own() == Some(true)
+    allowed.iter().any(|pattern| listed(pattern)) || is_same_host() == Some(true)
 }
 
-/// Any name can be made to point here, and its page would look like ours; not with a certificate, and not without a name.
-fn is_no_name(authority: &str) -> bool {
-    let host = authority
+/// Returns whether `authority` is an IP address or `localhost`, which DNS rebinding cannot target.
+fn is_ip_or_localhost(authority: &str) -> bool {
+    let hostname = authority
         .rsplit_once(':')
-        .map_or(authority, |(host, _)| host);
-    host == "localhost"
+        .map_or(authority, |(hostname, _)| hostname);
+    hostname == "localhost"
         || authority.parse::<SocketAddr>().is_ok()
         || authority.parse::<Ipv4Addr>().is_ok()
 }
@@ -213,17 +239,17 @@ mod tests {
     fn rules(origins: &[&str]) -> config::WebSocket {
         config::WebSocket {
             paths: vec!["/mqtt".into(), "/ws".into()],
-            origins: origins.iter().map(|&it| it.into()).collect(),
+            origins: origins.iter().map(|&origin| origin.into()).collect(),
         }
     }
 
-    fn ask(text: &str, rules: &config::WebSocket) -> Option<Result<String, u16>> {
+    fn send(text: &str, rules: &config::WebSocket) -> Option<Result<String, u16>> {
         let mut read = ReadBuffer::new();
         read.bytes.extend_from_slice(text.as_bytes());
-        let answer = judge(&mut read, rules)?;
-        Some(match answer {
+        let response = handle_request(&mut read, rules)?;
+        Some(match response {
             Ok(bytes) => Ok(String::from_utf8(bytes).unwrap()),
-            Err(no) => Err(no.status.as_u16()),
+            Err(rejection) => Err(rejection.status.as_u16()),
         })
     }
 
@@ -238,73 +264,79 @@ mod tests {
 
     /// The accept key is the sample of RFC 6455 1.3.
     #[test]
-    fn mqtt_3_1_an_offered_subprotocol_is_echoed() {
-        for (offer, spoken) in [
+    fn an_offered_subprotocol_is_echoed() {
+        for (offer, subprotocol) in [
             ("mqtt", "mqtt"),
             ("mqttv3.1", "mqttv3.1"),
             ("chat, mqttv3.1,mqtt", "mqtt"),
         ] {
             let headers = format!("Sec-WebSocket-Protocol: {offer}\r\n");
-            let answer = ask(&request("/mqtt?token=x", &headers), &rules(&[])).unwrap();
-            let answer = answer.unwrap().to_ascii_lowercase();
-            assert!(answer.starts_with("http/1.1 101"), "{answer}");
-            assert!(answer.contains("s3pplmbitxaq9kygzzhzrbk+xoo="), "{answer}");
-            let line = format!("sec-websocket-protocol: {spoken}\r\n");
-            assert!(answer.contains(&line), "{answer}");
+            let response = send(&request("/mqtt?token=x", &headers), &rules(&[])).unwrap();
+            let response = response.unwrap().to_ascii_lowercase();
+            assert!(response.starts_with("http/1.1 101"), "{response}");
+            assert!(
+                response.contains("s3pplmbitxaq9kygzzhzrbk+xoo="),
+                "{response}"
+            );
+            let line = format!("sec-websocket-protocol: {subprotocol}\r\n");
+            assert!(response.contains(&line), "{response}");
         }
     }
 
     #[test]
-    fn mqtt_3_1_what_is_no_request_for_mqtt_is_told_why() {
+    fn invalid_requests_get_an_http_error() {
         let all = rules(&[]);
-        assert_eq!(ask(&request("/other", MQTT), &all), Some(Err(404)));
-        assert_eq!(ask(&request("/mqtt", ""), &all), Some(Err(400)));
+        assert_eq!(send(&request("/other", MQTT), &all), Some(Err(404)));
+        assert_eq!(send(&request("/mqtt", ""), &all), Some(Err(400)));
         let other = "Sec-WebSocket-Protocol: chat\r\n";
-        assert_eq!(ask(&request("/mqtt", other), &all), Some(Err(400)));
+        assert_eq!(send(&request("/mqtt", other), &all), Some(Err(400)));
         let probe = "GET /mqtt HTTP/1.1\r\nHost: x\r\n\r\n";
-        assert_eq!(ask(probe, &all), Some(Err(426)));
-        assert_eq!(ask("\u{10}\u{0c}\0\u{4}MQTT", &all), Some(Err(400)));
+        assert_eq!(send(probe, &all), Some(Err(426)));
+        assert_eq!(send("\u{10}\u{0c}\0\u{4}MQTT", &all), Some(Err(400)));
         let endless = format!("GET /mqtt HTTP/1.1\r\nX: {}", "a".repeat(9000));
-        assert_eq!(ask(&endless, &all), Some(Err(431)));
+        assert_eq!(send(&endless, &all), Some(Err(431)));
         for end in 0..probe.len() {
-            assert_eq!(ask(&probe[..end], &all), None, "{end}");
+            assert_eq!(send(&probe[..end], &all), None, "{end}");
         }
     }
 
-    /// A page of another site cannot use the rights that a visitor's address has here. [mqtt 20 Security]
+    /// This prevents cross-site WebSocket hijacking.
     #[test]
-    fn mqtt_3_1_pages_connect_from_listed_origins_and_their_own_host() {
-        let from = |origin: &str, allowed: &[&str]| {
+    fn only_listed_and_same_host_origins_are_allowed() {
+        let is_accepted = |origin: &str, allowed: &[&str]| {
             let headers = format!("{MQTT}Origin: {origin}\r\n");
-            ask(&request("/mqtt", &headers), &rules(allowed))
+            send(&request("/mqtt", &headers), &rules(allowed))
                 .unwrap()
                 .is_ok()
         };
-        assert!(!from("https://evil.example", &[]));
-        assert!(!from("https://evil.example", &["https://ui.example"]));
-        assert!(!from("null", &["https://ui.example"]));
-        assert!(!from(
+        assert!(!is_accepted("https://evil.example", &[]));
+        assert!(!is_accepted(
+            "https://evil.example",
+            &["https://ui.example"]
+        ));
+        assert!(!is_accepted("null", &["https://ui.example"]));
+        assert!(!is_accepted(
             "https://ui.example.evil.example",
             &["https://ui.example"]
         ));
-        assert!(from("https://ui.example", &["https://ui.example"]));
-        assert!(from("https://evil.example", &["*"]));
-        assert!(from("https://gw.example:8083", &[]));
+        assert!(is_accepted("https://ui.example", &["https://ui.example"]));
+        assert!(is_accepted("https://evil.example", &["*"]));
+        assert!(is_accepted("https://gw.example:8083", &[]));
         assert!(
-            !from("https://gw.example", &[]),
+            !is_accepted("https://gw.example", &[]),
             "another port is another site"
         );
-        assert!(!from("http://gw.example:8083", &[]), "DNS rebinding");
-        for host in ["localhost:8083", "127.0.0.1:8083", "[::1]:8083", "10.0.0.7"] {
-            assert!(is_no_name(host), "{host}");
+        assert!(!is_accepted("http://gw.example:8083", &[]), "DNS rebinding");
+        for hostname in ["localhost:8083", "127.0.0.1:8083", "[::1]:8083", "10.0.0.7"] {
+            assert!(is_ip_or_localhost(hostname), "{hostname}");
         }
-        for host in [
+        for hostname in [
             "gw.example",
             "127.0.0.1.evil.example:80",
             "localhost.evil.example",
             "",
         ] {
-            assert!(!is_no_name(host), "{host}");
+            assert!(!is_ip_or_localhost(hostname), "{hostname}");
         }
     }
 }

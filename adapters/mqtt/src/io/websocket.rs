@@ -1,6 +1,6 @@
-//! MQTT inside WebSocket frames, for the driver a stream of bytes like any other. [MQTT5 6.0]
+//! Presents MQTT over WebSocket to the driver as a plain byte stream. [MQTT5 6.0]
 //!
-//! Pings are answered here and are no sign of life for MQTT. [mqtt 3.1]
+//! WebSocket pings are handled here and do not count as activity for the MQTT keep-alive.
 
 use std::io;
 use std::pin::Pin;
@@ -13,47 +13,47 @@ use tungstenite::protocol::CloseFrame;
 use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tungstenite::protocol::frame::{Frame, FrameHeader};
 
-use super::frames::{End, Frames};
+use super::frames::{FrameDecoder, StreamEnd};
 use super::stream::Stream;
 
-/// Payload of one frame toward the client.
+/// Maximum payload of an outgoing frame.
 const FRAME_BYTES: usize = 64 << 10;
-/// A buffer larger than this is given back when it is empty.
-const KEEP_BYTES: usize = 2 << 10;
+/// An empty buffer with more capacity than this is freed.
+const MAX_IDLE_CAPACITY: usize = 2 << 10;
 
-/// A transport that was upgraded.
+/// A transport after the WebSocket upgrade.
 #[derive(Debug)]
 pub(crate) struct WebSocket {
     stream: Stream,
-    frames: Frames,
-    /// Frames that the transport did not take yet: one with payload at most.
+    decoder: FrameDecoder,
+    /// Encoded frames that have not been written, including at most one data frame.
     out: BytesMut,
-    /// Our Close was said: what still comes is only discarded.
-    said_close: bool,
+    /// Whether Close has been sent. Later input is only discarded.
+    close_sent: bool,
 }
 
 impl WebSocket {
     pub(crate) fn new(stream: Stream, max_frame_bytes: usize) -> Self {
         Self {
             stream,
-            frames: Frames::new(max_frame_bytes),
+            decoder: FrameDecoder::new(max_frame_bytes),
             out: BytesMut::new(),
-            said_close: false,
+            close_sent: false,
         }
     }
 
-    /// Takes the frames off what was read behind the upgrade.
-    pub(crate) fn strip(&mut self, early: &mut BytesMut) {
-        let kept = self.frames.strip(early);
-        early.truncate(kept);
+    /// Decodes, in place, the frames that were read together with the upgrade request.
+    pub(crate) fn strip(&mut self, buffered: &mut BytesMut) {
+        let payload_len = self.decoder.strip(buffered);
+        buffered.truncate(payload_len);
     }
 
-    /// What is underneath.
+    /// Returns the underlying transport.
     pub(crate) fn transport(&self) -> &Stream {
         &self.stream
     }
 
-    /// Hands the transport everything that is owed, answers to the framing included.
+    /// Writes all pending frames, including any Pong or Close that is due.
     fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             while !self.out.is_empty() {
@@ -62,17 +62,17 @@ impl WebSocket {
                     return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                 }
             }
-            if self.said_close {
+            if self.close_sent {
                 break;
-            } else if let Some(ping) = self.frames.ping.take() {
-                self.say(Frame::pong(ping))?;
-            } else if let Some(End::Closed(code)) = self.frames.end {
-                self.say_close(code)?;
+            } else if let Some(ping) = self.decoder.ping.take() {
+                self.queue_frame(Frame::pong(ping))?;
+            } else if let Some(StreamEnd::Closed(code)) = self.decoder.end {
+                self.queue_close(code)?;
             } else {
                 break;
             }
         }
-        if self.out.capacity() > KEEP_BYTES {
+        if self.out.capacity() > MAX_IDLE_CAPACITY {
             self.out = BytesMut::new();
         }
         Poll::Ready(Ok(()))
@@ -83,14 +83,14 @@ impl WebSocket {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    fn say(&mut self, frame: Frame) -> io::Result<()> {
-        let said = frame.format(&mut (&mut self.out).writer());
-        said.map_err(io::Error::other)
+    fn queue_frame(&mut self, frame: Frame) -> io::Result<()> {
+        let result = frame.format(&mut (&mut self.out).writer());
+        result.map_err(io::Error::other)
     }
 
-    fn say_close(&mut self, code: Option<CloseCode>) -> io::Result<()> {
-        self.said_close = true;
-        self.say(Frame::close(code.map(|code| CloseFrame {
+    fn queue_close(&mut self, code: Option<CloseCode>) -> io::Result<()> {
+        self.close_sent = true;
+        self.queue_frame(Frame::close(code.map(|code| CloseFrame {
             code,
             reason: "".into(),
         })))
@@ -105,15 +105,15 @@ impl AsyncRead for WebSocket {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            match this.frames.end {
-                Some(End::Closed(_)) => return this.poll_flush_out(cx),
-                _ if this.said_close => return Pin::new(&mut this.stream).poll_read(cx, buf),
-                Some(End::Fault(code)) => {
-                    let what = format!("WebSocket protocol error (close code {code})");
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, what)));
+            match this.decoder.end {
+                Some(StreamEnd::Closed(_)) => return this.poll_flush_out(cx),
+                _ if this.close_sent => return Pin::new(&mut this.stream).poll_read(cx, buf),
+                Some(StreamEnd::Violation(code)) => {
+                    let message = format!("WebSocket protocol error (close code {code})");
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, message)));
                 }
-                None if this.frames.ping.is_some() => {
-                    // Where there is no room for it, whoever writes next sends it.
+                None if this.decoder.ping.is_some() => {
+                    // If the transport is not writable, the next write sends the Pong.
                     if let Poll::Ready(Err(error)) = this.poll_flush_out(cx) {
                         return Poll::Ready(Err(error));
                     }
@@ -122,13 +122,13 @@ impl AsyncRead for WebSocket {
             }
             let before = buf.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-            let came = &mut buf.filled_mut()[before..];
-            if came.is_empty() {
+            let received = &mut buf.filled_mut()[before..];
+            if received.is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let kept = this.frames.strip(came);
-            buf.set_filled(before + kept);
-            if kept > 0 {
+            let payload_len = this.decoder.strip(received);
+            buf.set_filled(before + payload_len);
+            if payload_len > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -143,21 +143,21 @@ impl AsyncWrite for WebSocket {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_out(cx))?;
-        if this.said_close {
+        if this.close_sent {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let taken = &bytes[..bytes.len().min(FRAME_BYTES)];
+        let chunk = &bytes[..bytes.len().min(FRAME_BYTES)];
         let header = FrameHeader {
             opcode: OpCode::Data(Data::Binary),
             ..FrameHeader::default()
         };
-        let written = header.format(taken.len() as u64, &mut (&mut this.out).writer());
+        let written = header.format(chunk.len() as u64, &mut (&mut this.out).writer());
         written.map_err(io::Error::other)?;
-        this.out.extend_from_slice(taken);
+        this.out.extend_from_slice(chunk);
         match this.poll_out(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            // Taken, even when the transport has no room for it yet.
-            Poll::Ready(Ok(())) | Poll::Pending => Poll::Ready(Ok(taken.len())),
+            // The bytes are buffered, even if the transport is not writable yet.
+            Poll::Ready(Ok(())) | Poll::Pending => Poll::Ready(Ok(chunk.len())),
         }
     }
 
@@ -165,16 +165,16 @@ impl AsyncWrite for WebSocket {
         self.get_mut().poll_flush_out(cx)
     }
 
-    /// Says Close, then shuts the transport underneath.
+    /// Sends Close, then shuts down the underlying transport.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_flush_out(cx))?;
-        if !this.said_close {
-            let code = match this.frames.end {
-                Some(End::Fault(code)) => code,
+        if !this.close_sent {
+            let code = match this.decoder.end {
+                Some(StreamEnd::Violation(code)) => code,
                 _ => CloseCode::Normal,
             };
-            this.say_close(Some(code))?;
+            this.queue_close(Some(code))?;
             ready!(this.poll_flush_out(cx))?;
         }
         Pin::new(&mut this.stream).poll_shutdown(cx)

@@ -1,94 +1,104 @@
-//! A will on its way: judged again at this moment, then a publish of its owner like any other. [mqtt 7]
+//! Publishes wills. A will is authorized again when it is due, and then handled like any publish of
+//! its client.
 
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use tracing::info;
-use weida_bridge::Claim;
+use weida_bridge::Untrusted;
 
-use super::host::Host;
-use super::intake::{Intake, Intakes};
-use super::site::Site;
+use super::context::ServerContext;
+use super::handler::{PublishHandler, PublishHandlerFactory};
+use super::listener_state::ListenerState;
 use crate::codec::Publish;
 use crate::config::WillOnShutdown;
-use crate::metrics::{Cause, ListenerMetrics, Op, PublishResult};
-use crate::router::{Message, NoPlace, Publication};
-use crate::session::{Attachment, Executor};
+use crate::metrics::{ListenerMetrics, Operation, PublishResult, RejectionCause};
+use crate::router::{Message, PublishContext, RetainedQuotaExceeded};
+use crate::session::{ConnectionHandle, WillPublisher};
 
-impl<I: Intakes> Executor for Site<I> {
+impl<I: PublishHandlerFactory> WillPublisher for ListenerState<I> {
     fn publishes_on_shutdown(&self) -> bool {
-        self.now().config.options.mqtt.will_on_shutdown == WillOnShutdown::Publish
+        self.current().config.options.mqtt.will_on_shutdown == WillOnShutdown::Publish
     }
 
     fn metrics(&self) -> &Arc<ListenerMetrics> {
         &self.metrics
     }
 
-    /// The connection is gone, and with it what it had in front of routes: the will goes by itself.
-    fn publish_will(self: Arc<Self>, owner: &Arc<Attachment>, will: Publish) {
-        let host = self.now();
-        let mut intake = host.intakes.open(owner);
-        publish(&host, owner, &mut intake, will, Instant::now());
-        intake.flush(|_, _| {});
-        // Without room to wait, the route counts the will as dropped.
-        if !intake.is_idle()
-            && let Some(room) = host.finisher.room(&intake)
+    /// Publishes a delayed will through a new handler, because its connection no longer exists.
+    fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish) {
+        let server = self.current();
+        let mut handler = server.handlers.open(owner);
+        publish(&server, owner, &mut handler, will, Instant::now());
+        handler.flush(|_, _| {});
+        // If the finisher is full, the route counts the will as dropped.
+        if !handler.is_idle()
+            && let Some(permit) = server.finisher.try_reserve(&handler)
         {
-            let abort = host.finisher.abort.clone();
-            host.finisher.tasks.spawn(async move {
-                let _room = room;
+            let abort = server.finisher.abort.clone();
+            server.finisher.tasks.spawn(async move {
+                let _permit = permit;
                 tokio::select! {
                     () = abort.cancelled() => {}
-                    () = intake.finish(|_, _| {}) => {}
+                    () = handler.finish(|_, _| {}) => {}
                 }
             });
         }
     }
 }
 
-/// Hands a will to routes and local subscribers. Nobody is told what became of it, so it is counted.
-pub(super) fn publish<I: Intakes>(
-    host: &Host<I>,
-    owner: &Attachment,
-    intake: &mut I::Intake,
+/// Passes a will to routes and local subscribers. The result only appears in the metrics.
+pub(super) fn publish<I: PublishHandlerFactory>(
+    server: &ServerContext<I>,
+    owner: &ConnectionHandle,
+    handler: &mut I::PublishHandler,
     mut will: Publish,
     now: Instant,
 ) {
     let qos = will.qos;
-    let published = |result| host.metrics.published_in(qos, result).add(1);
+    let published = |result| server.metrics.published_in(qos, result).add(1);
     let access = owner.access();
-    let allowed = access.may_will(&will.topic)
+    let allowed = access.may_set_will(&will.topic)
         && !will.topic.is_reserved()
         && (!will.retain || access.may_retain(&will.topic));
     if !allowed {
-        host.metrics
-            .refused(Op::Publish, Cause::NotAuthorized)
+        server
+            .metrics
+            .refused(Operation::Publish, RejectionCause::NotAuthorized)
             .add(1);
         let key = owner.session().key();
-        info!(principal = %key.principal, topic = ?Claim(will.topic.as_str()), "will message refused");
+        info!(principal = %key.principal, topic = ?Untrusted(will.topic.as_str()), "will message refused");
         return published(PublishResult::Refused);
     }
-    intake.admit(&mut will);
+    handler.sanitize(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
-    let retains = will.retain && !host.config.options.mqtt.routes_only;
+    let retains = will.retain && !server.config.options.mqtt.routes_only;
     let publisher = Some(owner.publisher());
-    let retained = host.router.retained();
-    if retains && let Err(NoPlace) = retained.keep_of(&message, publisher, now) {
-        host.metrics.refused(Op::Publish, Cause::Limit).add(1);
+    let retained = server.router.retained();
+    if retains
+        && let Err(RetainedQuotaExceeded) = retained.set_with_publisher(&message, publisher, now)
+    {
+        server
+            .metrics
+            .refused(Operation::Publish, RejectionCause::Limit)
+            .add(1);
         return published(PublishResult::Refused);
     }
-    let offered = intake.offer(&will, None, now);
+    let dispatched = handler.dispatch(&will, None, now);
     let mut reached = usize::from(retains);
-    if !host.config.options.mqtt.routes_only {
-        let publication = Publication {
+    if !server.config.options.mqtt.routes_only {
+        let publication = PublishContext {
             origin: Some(owner.session().number()),
-            ..Publication::default()
+            ..PublishContext::default()
         };
         let topic = will.topic.as_bytes();
-        reached += host.router.publish(topic, publication, || message).matched;
+        reached += server
+            .router
+            .publish(topic, publication, || message)
+            .matched;
     }
     published(match reached {
-        0 => offered.result(),
+        0 => dispatched.result(),
         _ => PublishResult::Ok,
     });
 }

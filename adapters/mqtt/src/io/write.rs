@@ -1,5 +1,4 @@
-//! Bytes toward the client: packets coalesced into few writes, control before publishes.
-//! [mqtt 19]
+//! Write buffer that coalesces packets into few writes and prioritizes control packets.
 
 use std::io;
 use std::pin::Pin;
@@ -9,15 +8,15 @@ use bytes::BytesMut;
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_write_buf;
 
-/// A burst buffer larger than this is given back when it is empty.
-const KEEP_BYTES: usize = 2 << 10;
-/// Control packets join a batch up to this size; behind a longer one they wait, and whoever
-/// fills the lane sees it.
-const JOIN_BYTES: usize = 64 << 10;
+/// An empty buffer with more capacity than this is freed.
+const MAX_IDLE_CAPACITY: usize = 2 << 10;
+/// Control packets join the batch only while it is smaller than this. Otherwise they accumulate,
+/// which lets the driver detect a client that does not read.
+const MAX_COALESCE_BYTES: usize = 64 << 10;
 
-/// Encoded packets that wait for the socket, in two lanes.
+/// Encoded packets that are waiting for the socket.
 ///
-/// What is on the control lane goes out before every publish that is not in the batch yet.
+/// Control packets are written before every publish that is not in the batch yet.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
     control: BytesMut,
@@ -25,41 +24,42 @@ pub(crate) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    /// Where a control packet is appended.
+    /// Returns the buffer to append a control packet to.
     pub(crate) fn control(&mut self) -> &mut BytesMut {
         &mut self.control
     }
 
-    /// Where a publish is appended: behind the control packets that wait.
+    /// Returns the buffer to append a publish to, after the pending control packets.
     pub(crate) fn publishes(&mut self) -> &mut BytesMut {
-        self.take_control();
+        self.merge_control();
         &mut self.batch
     }
 
-    /// Bytes of both lanes.
+    /// Returns the total number of unwritten bytes.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.control.len() + self.batch.len()
     }
 
-    /// Bytes of the control lane alone: they grow only while the client does not read.
+    /// Returns the size of the control packets that have not joined the batch. It grows only while
+    /// the client does not read.
     pub(crate) fn control_bytes(&self) -> usize {
         self.control.len()
     }
 
-    /// Writes once. `Ready(Ok(0))` means that nothing waits.
+    /// Writes once. Returns `Ready(Ok(0))` if the buffer is empty.
     pub(crate) fn poll_write<W: AsyncWrite + Unpin>(
         &mut self,
         stream: &mut W,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        if self.batch.len() < JOIN_BYTES {
-            self.take_control();
+        if self.batch.len() < MAX_COALESCE_BYTES {
+            self.merge_control();
         }
         if self.batch.is_empty() {
             return Poll::Ready(Ok(0));
         }
         let written = std::task::ready!(poll_write_buf(Pin::new(stream), cx, &mut self.batch));
-        if self.batch.is_empty() && self.batch.capacity() > KEEP_BYTES {
+        if self.batch.is_empty() && self.batch.capacity() > MAX_IDLE_CAPACITY {
             self.batch = BytesMut::new();
         }
         match written {
@@ -68,7 +68,7 @@ impl WriteBuffer {
         }
     }
 
-    fn take_control(&mut self) {
+    fn merge_control(&mut self) {
         if self.control.is_empty() {
             return;
         }
@@ -86,10 +86,8 @@ mod tests {
     use super::*;
     use std::future::poll_fn;
 
-    /// Control overtakes what is not in the batch, never what is, and nothing is lost to short
-    /// writes.
     #[tokio::test]
-    async fn lanes_keep_their_order_over_short_writes() {
+    async fn packets_keep_their_order_over_short_writes() {
         let mut buffer = WriteBuffer::default();
         buffer.publishes().extend_from_slice(b"p1");
         buffer.control().extend_from_slice(b"c1");

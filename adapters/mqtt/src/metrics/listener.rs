@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use weida_bridge::metrics::{self as general, Histogram, MetricsScope};
 
-use super::{Cause, Closed, Counter, Gauge, Op, PublishResult, Traffic};
+use super::{CloseCause, Counter, Gauge, Operation, PublishResult, RejectionCause, Traffic};
 use crate::codec::{ReasonCode, Version};
 use crate::config::QueueFull;
 
@@ -34,19 +34,19 @@ pub struct ListenerMetrics {
     /// The same value under the name `mqtt_sessions`.
     sessions_connected: Gauge,
     /// Sessions without a connection.
-    pub sessions_away: Gauge,
+    pub sessions_offline: Gauge,
     /// Accepted connections.
     pub accepted: Counter,
     /// Successful logins with MQTT 3.1.1 and MQTT 5.
     connected: [Counter; 2],
-    refused: [[Counter; Cause::ALL.len()]; Op::ALL.len()],
+    refused: [[Counter; RejectionCause::ALL.len()]; Operation::ALL.len()],
     /// Each reason is exported under the general name and under MQTT's.
-    closed: [[Counter; 2]; Closed::ALL.len()],
+    closed: [[Counter; 2]; CloseCause::ALL.len()],
     queue_dropped: [Counter; POLICIES.len()],
     /// QoS 0 messages dropped because their client reads too slowly.
     pub qos0_dropped: Counter,
     /// QoS 0 messages dropped because their client was disconnected.
-    pub qos0_away: Counter,
+    pub qos0_offline: Counter,
     /// Messages of QoS 1 and 2 that are queued or in flight.
     pub queue_messages: Gauge,
     /// The size of those messages.
@@ -89,7 +89,7 @@ impl ListenerMetrics {
             subacks: Mutex::default(),
             sessions: gauge(&general::LISTENER_SESSIONS),
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),
-            sessions_away: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),
+            sessions_offline: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),
             accepted: counter(&general::LISTENER_ACCEPTED, &[]),
             connected: ["3.1.1", "5"].map(|version| {
                 counter(
@@ -99,12 +99,15 @@ impl ListenerMetrics {
             }),
             refused: from_fn(|op| {
                 from_fn(|cause| {
-                    let (op, cause) = (Op::ALL[op].as_str(), Cause::ALL[cause].as_str());
+                    let (op, cause) = (
+                        Operation::ALL[op].as_str(),
+                        RejectionCause::ALL[cause].as_str(),
+                    );
                     counter(&general::LISTENER_REFUSED, &[("op", op), ("cause", cause)])
                 })
             }),
             closed: from_fn(|index| {
-                let reason = Closed::ALL[index];
+                let reason = CloseCause::ALL[index];
                 let labels = [("reason", reason.as_str()), ("side", reason.side())];
                 [
                     counter(&general::LISTENER_CLOSED, &labels[..1]),
@@ -113,7 +116,7 @@ impl ListenerMetrics {
             }),
             queue_dropped: POLICIES.map(|policy| dropped(policy.as_str())),
             qos0_dropped: dropped("qos0-oldest"),
-            qos0_away: dropped("qos0-away"),
+            qos0_offline: dropped("qos0-away"),
             queue_messages: gauge(&super::QUEUE_MESSAGES),
             queue_bytes: gauge(&super::QUEUE_BYTES),
             expired: counter(&super::EXPIRED, &[("where", "queue")]),
@@ -146,7 +149,7 @@ impl ListenerMetrics {
     }
 
     /// Returns the counter of operations that were rejected for `cause`.
-    pub fn refused(&self, op: Op, cause: Cause) -> &Counter {
+    pub fn refused(&self, op: Operation, cause: RejectionCause) -> &Counter {
         &self.refused[op.index()][cause.index()]
     }
 
@@ -156,11 +159,11 @@ impl ListenerMetrics {
     }
 
     /// Returns the counter of connections that ended for `reason`.
-    pub fn closed(&self, reason: Closed) -> &Counter {
+    pub fn closed(&self, reason: CloseCause) -> &Counter {
         &self.closed[reason.index()][0]
     }
 
-    pub(crate) fn count_closed(&self, reason: Closed) {
+    pub(crate) fn count_closed(&self, reason: CloseCause) {
         for counter in &self.closed[reason.index()] {
             counter.add(1);
         }

@@ -11,7 +11,7 @@ use futures_util::task::AtomicWaker;
 pub(crate) struct SinkWaker {
     waker: AtomicWaker,
     retry: AtomicBool,
-    /// Whether the sink is listed in [`Demand::waiting`].
+    /// Whether the sink is listed in [`WaitingSinks::waiting`].
     waiting: AtomicBool,
 }
 
@@ -24,7 +24,7 @@ impl SinkWaker {
         self.waker.wake();
     }
 
-    /// Tells the sink that a message which it turned back may be deliverable now.
+    /// Notifies the sink that a message which it rejected may be deliverable now.
     pub(crate) fn request_retry(&self) {
         self.retry.store(true, Ordering::Release);
         self.waker.wake();
@@ -40,12 +40,12 @@ impl SinkWaker {
 ///
 /// Only these are woken, so the cost of a SUBSCRIBE does not depend on the number of idle routes.
 #[derive(Debug, Default)]
-pub(crate) struct Demand {
+pub(crate) struct WaitingSinks {
     version: AtomicU64,
     waiting: Mutex<Vec<Arc<SinkWaker>>>,
 }
 
-impl Demand {
+impl WaitingSinks {
     /// Returns the value to pass to [`wait`](Self::wait). Read it before publishing.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::SeqCst)
@@ -65,7 +65,7 @@ impl Demand {
         }
     }
 
-    /// Reports that subscriptions changed or that a queue has room again.
+    /// Reports that subscriptions changed or that a queue has space again.
     pub(crate) fn notify(&self) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         self.version.fetch_add(1, Ordering::SeqCst);
@@ -82,15 +82,15 @@ mod tests {
 
     #[test]
     fn change_before_or_after_the_wait_requests_one_retry() {
-        let (demand, sink) = (Demand::default(), Arc::<SinkWaker>::default());
-        let version = demand.version();
-        demand.wait(version, &sink);
+        let (waiting_sinks, sink) = (WaitingSinks::default(), Arc::<SinkWaker>::default());
+        let version = waiting_sinks.version();
+        waiting_sinks.wait(version, &sink);
         assert!(!sink.take_retry());
-        demand.notify();
+        waiting_sinks.notify();
         assert!(sink.take_retry());
-        demand.notify();
+        waiting_sinks.notify();
         assert!(!sink.take_retry());
-        demand.wait(version, &sink);
+        waiting_sinks.wait(version, &sink);
         assert!(sink.take_retry());
     }
 }

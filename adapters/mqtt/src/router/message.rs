@@ -1,4 +1,4 @@
-//! One message inside the listener group.
+//! A published message, shared by all its copies.
 
 use std::sync::OnceLock;
 
@@ -6,35 +6,39 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::codec::{Publish, TopicName};
-use crate::session::Charged;
+use crate::session::PayloadCharge;
 
-/// A published message as every copy shares it.
+/// A published message. All subscribers' copies share one instance.
 #[derive(Debug)]
 pub(crate) struct Message {
-    /// Topic, payload and properties; packet identifier, alias and subscription identifiers are
-    /// each copy's own and absent here, and so is the expiry, which counts down.
+    /// Topic, payload and properties. The packet identifier, alias, subscription identifiers and
+    /// expiry differ per delivery and are unset.
     publish: Publish,
     received_at: Instant,
     expires_at: Option<Instant>,
     cost: usize,
-    /// Where the store has it, once a copy of it was written.
-    stored: OnceLock<Stored>,
-    /// What all its copies in queues hold together.
-    pub(crate) charged: Charged,
+    /// Location in the store, once a copy has been written.
+    stored: OnceLock<ContentLocation>,
+    /// The payload's charge against the memory budget.
+    pub(crate) charge: PayloadCharge,
 }
 
 impl Message {
-    /// Takes a publish over.
+    /// Creates a message that was received at `now`.
     pub(crate) fn new(mut publish: Publish, now: Instant) -> Self {
-        let expires_at = publish.properties.message.lifetime().map(|it| now + it);
-        if let Some(message) = publish.properties.message.present() {
+        let expires_at = publish
+            .properties
+            .message
+            .lifetime()
+            .map(|lifetime| now + lifetime);
+        if let Some(message) = publish.properties.message.allocated_mut() {
             message.message_expiry_secs = None;
         }
-        Self::until(publish, now, expires_at)
+        Self::with_expiry(publish, now, expires_at)
     }
 
-    /// Takes a publish over that came and expires at those moments.
-    pub(crate) fn until(
+    /// Creates a message with the given receive and expiry times.
+    pub(crate) fn with_expiry(
         mut publish: Publish,
         received_at: Instant,
         expires_at: Option<Instant>,
@@ -49,17 +53,17 @@ impl Message {
             expires_at,
             cost,
             stored: OnceLock::new(),
-            charged: Charged::default(),
+            charge: PayloadCharge::default(),
         }
     }
 
-    /// Where the store has it. `decide` is asked when the first copy is written.
-    pub(crate) fn store_as(&self, decide: impl FnOnce() -> Stored) -> Stored {
-        *self.stored.get_or_init(decide)
+    /// Returns the location in the store, calling `choose` if none is set yet.
+    pub(crate) fn store_as(&self, choose: impl FnOnce() -> ContentLocation) -> ContentLocation {
+        *self.stored.get_or_init(choose)
     }
 
-    /// Where the store has it, if anywhere.
-    pub(crate) fn stored(&self) -> Option<Stored> {
+    /// Returns the location in the store, if any.
+    pub(crate) fn stored(&self) -> Option<ContentLocation> {
         self.stored.get().copied()
     }
 
@@ -79,7 +83,7 @@ impl Message {
         self.expires_at
     }
 
-    /// Bytes that a queued copy is charged with: the content plus what its keeping costs.
+    /// Returns the size counted for a queued copy: the content plus a fixed overhead.
     pub(crate) fn cost(&self) -> usize {
         self.cost
     }
@@ -96,18 +100,18 @@ fn cost(publish: &Publish) -> usize {
         + 64
 }
 
-/// Message Expiry of a message that lives until then, rounded up: a live message never says 0. [mqtt 3.3]
-pub(crate) fn seconds_left(until: Instant, now: Instant) -> u32 {
-    let left = until.saturating_duration_since(now);
+/// Returns the remaining Message Expiry Interval, rounded up so that it is never 0.
+pub(crate) fn seconds_left(expires_at: Instant, now: Instant) -> u32 {
+    let left = expires_at.saturating_duration_since(now);
     let secs = left.as_secs() + u64::from(left.subsec_nanos() > 0);
     u32::try_from(secs.max(1)).unwrap_or(u32::MAX)
 }
 
-/// Where the rows of a message's copies have its content.
+/// The location of a message's content in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stored {
-    /// In themselves.
-    Own,
-    /// In a row of its own, by number.
+pub(crate) enum ContentLocation {
+    /// Inside each copy's row.
+    Inline,
+    /// In a shared row with this ID.
     Shared(u64),
 }

@@ -1,16 +1,16 @@
-//! Who gets a message: the subscriptions of one listener group and the fan-out over them.
+//! Subscriptions and message fan-out for one listener group.
 //!
-//! Publishing walks one immutable version of the trie; subscribing replaces it. No publish takes
-//! a lock that a subscriber holds, and no message passes a channel: copies go straight into the
-//! queues of the sessions. [mqtt 2]
+//! A publish reads an immutable snapshot of the subscription trie, and a subscribe replaces the
+//! snapshot, so publishers never wait for subscription changes. Copies are pushed directly into the
+//! sessions' queues.
 
+mod cow_map;
 mod demand;
 mod message;
 mod replay;
 mod retained;
 mod settlement;
 mod shared;
-mod table;
 mod trie;
 
 use std::collections::HashMap;
@@ -18,26 +18,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 
-pub(crate) use demand::{Demand, SinkWaker};
-pub(crate) use message::{Message, Stored, seconds_left};
-pub(crate) use replay::Replays;
-pub(crate) use retained::{NoPlace, Retained, RetainedQuota};
+use cow_map::CowMap;
+pub(crate) use demand::{SinkWaker, WaitingSinks};
+pub(crate) use message::{ContentLocation, Message, seconds_left};
+pub(crate) use replay::RetainedReplays;
+pub(crate) use retained::{RetainedMessages, RetainedQuota, RetainedQuotaExceeded};
 pub(crate) use settlement::{
-    Placement, Placements, Recipient, Settlement, Status, Ticket, Tracker,
+    DeliveryTicket, FanOutTracker, QueueOutcome, QueueOutcomes, Recipient, Settlement,
+    SettlementStatus,
 };
-use shared::{Handed, Shares};
-pub(crate) use shared::{Memberships, ShareGroup, ShareTerms, give_back};
-use table::Table;
+use shared::{Dispatch, SharedSubscriptions};
+pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, return_to_groups};
 pub(crate) use trie::Trie;
 
 use crate::codec::{QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter};
-use crate::session::{Enqueued, MessageCopy, Room, Session, Token, Wakes};
+use crate::session::{
+    BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, WakeList,
+};
 use crate::store::keys::StoredKey;
 
-/// How the text of a shared filter begins.
-const SHARE: &[u8] = b"$share/";
+/// Prefix of a shared subscription's filter.
+const SHARE_PREFIX: &[u8] = b"$share/";
 
-/// What one session keeps at one filter.
+/// One session's subscription to one filter.
 #[derive(Debug, Clone)]
 pub(crate) struct Subscription {
     pub(crate) session: Arc<Session>,
@@ -51,61 +54,62 @@ pub(crate) struct Subscription {
 #[derive(Debug)]
 pub(crate) struct Router {
     trie: ArcSwap<Trie<Subscription>>,
-    /// Serialises changes; readers never take it.
-    changing: Mutex<()>,
-    shares: Shares,
-    retained: Retained,
-    demand: Demand,
+    /// Serializes writers of `trie`.
+    write_lock: Mutex<()>,
+    shares: SharedSubscriptions,
+    retained: RetainedMessages,
+    demand: WaitingSinks,
 }
 
-/// What a publish needs beside its message.
+/// The context of one call of [`Router::publish`].
 #[derive(Debug, Default)]
-pub(crate) struct Publication<'a> {
-    /// Number of the session that published, for No Local; `None` for a route or an answer, which everybody gets.
+pub(crate) struct PublishContext<'a> {
+    /// Number of the publishing session, for No Local. `None` for routed messages and replies.
     pub(crate) origin: Option<u64>,
     /// Set if the message comes from a route.
-    pub(crate) tracker: Option<&'a Tracker<'a>>,
-    /// Told the number of each session that has a copy. Then no copy waits for a member of a shared subscription, because
-    /// nobody could be told which one it will be.
+    pub(crate) tracker: Option<&'a FanOutTracker<'a>>,
+    /// Collects the number of each session that receives a copy. If set, a shared subscription
+    /// assigns a member immediately instead of queueing the copy.
     pub(crate) receivers: Option<&'a mut Vec<u64>>,
-    /// Set by whoever can wait until a full queue has room for the message.
-    pub(crate) room: Option<&'a Room>,
-    /// Whoever has more to hand out at once wakes the receivers behind the last message.
-    pub(crate) wakes: Option<&'a mut Wakes>,
+    /// Set if the publisher can wait for space in a full queue.
+    pub(crate) blocked_slot: Option<&'a BlockedPublishSlot>,
+    /// Set to defer wake-ups until the end of a batch.
+    pub(crate) wakes: Option<&'a mut WakeList>,
 }
 
-/// The group holds as many filters as it may.
+/// The listener group has reached its subscription limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Full;
+pub(crate) struct TooManySubscriptions;
 
-/// Who got a message.
+/// The result of a fan-out.
 #[derive(Debug, Default)]
-pub(crate) struct Delivered {
-    /// Sessions that a subscription selected, dropped copies included.
+pub(crate) struct FanOutResult {
+    /// Number of matching sessions and shared subscriptions, including those that dropped their
+    /// copy.
     pub(crate) matched: usize,
     /// Copies that a full queue dropped.
     pub(crate) dropped: usize,
     /// Some queue is more than half full.
-    pub(crate) tight: bool,
-    /// Of the copies that were taken: those that outlive the process once they are kept.
+    pub(crate) congested: bool,
+    /// Number of copies that are being persisted.
     pub(crate) durable: usize,
-    /// When every copy for a session that outlives its connection is kept.
-    pub(crate) kept: Token,
+    /// Commits when all those copies are persisted.
+    pub(crate) commit: JournalToken,
 }
 
 impl Router {
-    pub(crate) fn new(retained: Retained, shares: ShareTerms) -> Self {
+    pub(crate) fn new(retained: RetainedMessages, shares: ShareSettings) -> Self {
         Self {
             trie: ArcSwap::default(),
-            changing: Mutex::default(),
-            shares: Shares::new(shares),
+            write_lock: Mutex::default(),
+            shares: SharedSubscriptions::new(shares),
             retained,
-            demand: Demand::default(),
+            demand: WaitingSinks::default(),
         }
     }
 
     /// Returns the list of route sinks that wait for a subscriber or for room.
-    pub(crate) fn demand(&self) -> &Demand {
+    pub(crate) fn demand(&self) -> &WaitingSinks {
         &self.demand
     }
 
@@ -115,52 +119,58 @@ impl Router {
         self.trie.load().matches_below(prefix) || self.shares.trie().matches_below(prefix)
     }
 
-    /// What new subscribers are sent first.
-    pub(crate) fn retained(&self) -> &Retained {
+    /// Returns the retained messages.
+    pub(crate) fn retained(&self) -> &RetainedMessages {
         &self.retained
     }
 
-    /// Puts or replaces the subscription; true when it is new. Active when this returns.
+    /// Adds or replaces a subscription, effective immediately. Returns whether it is new.
     ///
     /// # Errors
     ///
-    /// [`Full`] when the group already holds `max_total`.
+    /// Returns [`TooManySubscriptions`] if the group already has `max_total` subscriptions.
     pub(crate) fn subscribe(
         &self,
         filter: &TopicFilter,
         subscription: Subscription,
         max_total: usize,
-    ) -> Result<bool, Full> {
+    ) -> Result<bool, TooManySubscriptions> {
         if filter.is_shared() {
             let max_members = max_total.saturating_sub(self.trie.load().len());
             let joined = self.shares.join(filter, subscription, max_members);
             self.demand.notify();
             return joined;
         }
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_lock = self
+            .write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut trie = Trie::clone(&self.trie.load());
         let full = trie.len() + self.shares.len() >= max_total;
         let number = subscription.session.number();
         let old = trie.insert(filter.as_bytes(), number, subscription);
         if full && old.is_none() {
-            return Err(Full);
+            return Err(TooManySubscriptions);
         }
         self.trie.store(Arc::new(trie));
         self.demand.notify();
         Ok(old.is_none())
     }
 
-    /// Takes filters of one session away; none of them gets a new copy when this returns.
+    /// Removes subscriptions of one session, effective immediately.
     pub(crate) fn unsubscribe<'a>(
         &self,
         session: &Session,
         filters: impl IntoIterator<Item = &'a [u8]>,
     ) {
         let mut shared = Vec::new();
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_lock = self
+            .write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut trie = Trie::clone(&self.trie.load());
         for filter in filters {
-            if filter.starts_with(SHARE) {
+            if filter.starts_with(SHARE_PREFIX) {
                 shared.push(filter);
             } else {
                 trie.remove(filter, session.number());
@@ -173,34 +183,42 @@ impl Router {
         self.demand.notify();
     }
 
-    /// Gives shared subscriptions what an earlier run of the process kept for them, and takes that out of `lines`.
-    pub(crate) fn restore_lines(&self, lines: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) {
-        self.shares.restore(lines);
+    /// Moves restored messages from `queues` to their shared subscriptions.
+    pub(crate) fn restore_shared_queues(
+        &self,
+        queues: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+    ) {
+        self.shares.restore(queues);
     }
 
-    /// The shared subscriptions, as the store knows them.
+    /// Returns the shared subscriptions by their key in the store.
     pub(crate) fn stored_shares(&self) -> HashMap<StoredKey, Arc<ShareGroup>> {
         self.shares.stored()
     }
 
-    /// Whether a message of this topic would be kept for anybody.
-    pub(crate) fn keeps(&self, topic: &[u8]) -> bool {
-        let mut keeps = false;
-        let mut look = |subscription: &Subscription| {
+    /// Returns whether a message on this topic would be persisted for any subscriber.
+    pub(crate) fn would_persist(&self, topic: &[u8]) -> bool {
+        let mut would_persist = false;
+        let mut check = |subscription: &Subscription| {
             let qos = subscription.options.max_qos;
-            keeps |= qos != QoS::AtMostOnce && subscription.session.keeper().keeps();
+            would_persist |=
+                qos != QoS::AtMostOnce && subscription.session.persister().is_durable();
         };
         let trie = self.trie.load();
-        trie.visit(topic, |table| table.iter().for_each(|(_, it)| look(it)));
+        trie.visit(topic, |table| {
+            table
+                .iter()
+                .for_each(|(_, subscription)| check(subscription))
+        });
         let shares = self.shares.trie();
         let mut shared = false;
         shares.visit(topic, |groups| {
-            shared |= groups.iter().any(|(_, group)| group.keeps());
+            shared |= groups.iter().any(|(_, group)| group.is_durable());
         });
-        keeps || shared
+        would_persist || shared
     }
 
-    /// Subscriptions held, members of shared ones included.
+    /// Returns the number of subscriptions, counting each member of a shared one.
     pub(crate) fn len(&self) -> usize {
         self.trie.load().len() + self.shares.len()
     }
@@ -210,68 +228,70 @@ impl Router {
         self.trie.load().len() + self.shares.trie().len() > 1
     }
 
-    /// Gives every matching session one copy, and one to a member of each matching shared subscription.
+    /// Queues one copy for each matching session and each matching shared subscription.
     ///
-    /// `make` is asked once, and only when somebody matches.
+    /// `make` is called at most once, and only if there is a match.
     pub(crate) fn publish(
         &self,
         topic: &[u8],
-        publication: Publication<'_>,
+        context: PublishContext<'_>,
         make: impl FnOnce() -> Arc<Message>,
-    ) -> Delivered {
+    ) -> FanOutResult {
         let trie = self.trie.load();
-        let mut only: Option<&Table<u64, Subscription>> = None;
-        let mut several: Vec<&Table<u64, Subscription>> = Vec::new();
-        trie.visit(topic, |table| match only {
-            None => only = Some(table),
-            Some(_) => several.push(table),
+        let mut first_table: Option<&CowMap<u64, Subscription>> = None;
+        let mut other_tables: Vec<&CowMap<u64, Subscription>> = Vec::new();
+        trie.visit(topic, |table| match first_table {
+            None => first_table = Some(table),
+            Some(_) => other_tables.push(table),
         });
-        let mut fan = Fan {
+        let mut fan_out = FanOut {
             message: None,
             make: Some(make),
-            publication,
-            delivered: Delivered::default(),
+            context,
+            result: FanOutResult::default(),
         };
         let shares = self.shares.trie();
         if shares.len() > 0 {
             shares.visit(topic, |groups| {
-                groups.iter().for_each(|(_, group)| fan.share(group));
+                groups
+                    .iter()
+                    .for_each(|(_, group)| fan_out.deliver_shared(group));
             });
         }
-        let Some(only) = only else {
-            return fan.delivered;
+        let Some(first_table) = first_table else {
+            return fan_out.result;
         };
-        if several.is_empty() {
-            for (_, subscription) in only.iter() {
-                fan.copy(std::slice::from_ref(&subscription));
+        if other_tables.is_empty() {
+            for (_, subscription) in first_table.iter() {
+                fan_out.deliver(std::slice::from_ref(&subscription));
             }
-            return fan.delivered;
+            return fan_out.result;
         }
         // Overlapping filters: one copy per session, at the highest QoS, with every identifier.
-        let tables = std::iter::once(only).chain(several);
+        let tables = std::iter::once(first_table).chain(other_tables);
         let mut hits: Vec<(u64, &Subscription)> = tables
             .flat_map(|table| table.iter().map(|(n, s)| (*n, s)))
             .collect();
         hits.sort_unstable_by_key(|(number, _)| *number);
         let mut group = Vec::new();
-        for of_one in hits.chunk_by(|(a, _), (b, _)| a == b) {
+        for session_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
             group.clear();
-            group.extend(of_one.iter().map(|(_, subscription)| *subscription));
-            fan.copy(&group);
+            group.extend(session_hits.iter().map(|(_, subscription)| *subscription));
+            fan_out.deliver(&group);
         }
-        fan.delivered
+        fan_out.result
     }
 }
 
-/// One publish being handed out.
-struct Fan<'a, M> {
+/// The state of one fan-out.
+struct FanOut<'a, M> {
     message: Option<Arc<Message>>,
     make: Option<M>,
-    publication: Publication<'a>,
-    delivered: Delivered,
+    context: PublishContext<'a>,
+    result: FanOutResult,
 }
 
-impl<M: FnOnce() -> Arc<Message>> Fan<'_, M> {
+impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
     fn message(&mut self) -> Option<&Arc<Message>> {
         if let Some(make) = self.make.take() {
             self.message = Some(make());
@@ -279,48 +299,48 @@ impl<M: FnOnce() -> Arc<Message>> Fan<'_, M> {
         self.message.as_ref()
     }
 
-    /// This session has a copy, or will have it when its client is back.
-    fn reached(&mut self, number: u64) {
-        if let Some(receivers) = &mut self.publication.receivers {
+    /// Records that a session received a copy.
+    fn record_receiver(&mut self, number: u64) {
+        if let Some(receivers) = &mut self.context.receivers {
             receivers.push(number);
         }
     }
 
-    /// One copy for one member of a shared subscription.
-    fn share(&mut self, group: &Arc<ShareGroup>) {
+    /// Offers the message to a shared subscription.
+    fn deliver_shared(&mut self, group: &Arc<ShareGroup>) {
         let Some(message) = self.message().cloned() else {
             return;
         };
         let acknowledged = message.publish().qos != QoS::AtMostOnce;
-        let durable = usize::from(acknowledged && group.keeps());
-        let (handed, kept) = group.take(&message, &self.publication);
-        self.delivered.kept = self.delivered.kept.max(kept);
-        match handed {
-            Handed::To(number) => {
-                self.delivered.matched += 1;
-                self.delivered.durable += durable;
-                self.reached(number);
+        let durable = usize::from(acknowledged && group.is_durable());
+        let (dispatch, commit) = group.dispatch(&message, &self.context);
+        self.result.commit = self.result.commit.max(commit);
+        match dispatch {
+            Dispatch::Assigned(number) => {
+                self.result.matched += 1;
+                self.result.durable += durable;
+                self.record_receiver(number);
             }
-            Handed::Waits => {
-                self.delivered.matched += 1;
-                self.delivered.durable += durable;
-                // Members share our workers: they get their turn before more comes in.
-                self.delivered.tight = true;
+            Dispatch::Queued => {
+                self.result.matched += 1;
+                self.result.durable += durable;
+                // Make the publisher yield so that the members' drivers can run.
+                self.result.congested = true;
             }
-            Handed::Dropped | Handed::TooLarge => {
-                self.delivered.matched += 1;
-                self.delivered.dropped += 1;
+            Dispatch::Dropped | Dispatch::TooLarge => {
+                self.result.matched += 1;
+                self.result.dropped += 1;
             }
-            Handed::Nobody => {}
+            Dispatch::NoMember => {}
         }
     }
 
-    /// One copy for one session out of all its matching subscriptions.
-    fn copy(&mut self, subscriptions: &[&Subscription]) {
-        let origin = self.publication.origin;
-        let wanted =
+    /// Queues one copy for a session, merging the options of its matching subscriptions.
+    fn deliver(&mut self, subscriptions: &[&Subscription]) {
+        let origin = self.context.origin;
+        let is_included =
             |s: &&&Subscription| !(s.options.no_local && Some(s.session.number()) == origin);
-        let mut matching = subscriptions.iter().filter(wanted);
+        let mut matching = subscriptions.iter().filter(is_included);
         let Some(first) = matching.next() else {
             return;
         };
@@ -343,7 +363,7 @@ impl<M: FnOnce() -> Arc<Message>> Fan<'_, M> {
                 subscription_ids.push(id);
             }
         }
-        if !session.may_get(filtered, message.topic()) {
+        if !session.may_deliver(filtered, message.topic()) {
             return;
         }
         let qos = message.publish().qos.min(granted);
@@ -353,24 +373,24 @@ impl<M: FnOnce() -> Arc<Message>> Fan<'_, M> {
             subscription_ids,
             ..MessageCopy::new(message, qos)
         };
-        self.delivered.matched += 1;
-        let wakes = self.publication.wakes.as_deref_mut();
-        let (enqueued, kept) = match self.publication.tracker {
+        self.result.matched += 1;
+        let wakes = self.context.wakes.as_deref_mut();
+        let (enqueued, commit) = match self.context.tracker {
             Some(tracker) if tracker.skips(session.number()) => return,
             Some(tracker) => session.enqueue_routed(copy, tracker, wakes),
-            None => session.enqueue(copy, self.publication.room, wakes),
+            None => session.enqueue(copy, self.context.blocked_slot, wakes),
         };
-        self.delivered.kept = self.delivered.kept.max(kept);
-        if matches!(enqueued, Enqueued::Dropped | Enqueued::EndSession) {
-            self.delivered.dropped += 1;
-            // Its reader needs a turn even more.
-            self.delivered.tight = true;
+        self.result.commit = self.result.commit.max(commit);
+        if matches!(enqueued, EnqueueResult::Dropped | EnqueueResult::EndSession) {
+            self.result.dropped += 1;
+            // Make the publisher yield so that the subscriber's driver can run.
+            self.result.congested = true;
             return;
         }
-        let durable = qos != QoS::AtMostOnce && session.keeper().keeps();
-        self.delivered.durable += usize::from(durable);
-        self.delivered.tight |= enqueued == Enqueued::Tight;
-        self.reached(session.number());
+        let durable = qos != QoS::AtMostOnce && session.persister().is_durable();
+        self.result.durable += usize::from(durable);
+        self.result.congested |= enqueued == EnqueueResult::Congested;
+        self.record_receiver(session.number());
     }
 }
 

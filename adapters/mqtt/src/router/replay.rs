@@ -1,21 +1,21 @@
-//! Retained messages on their way to new subscriptions of one session. [mqtt 6]
+//! Sends retained messages to a session's new subscriptions.
 //!
-//! They go through the session's queue like any copy, but only while it is less than half full: a subscription to
-//! everything costs the session no other message, and memory only for what the client is about to read.
+//! They use the session's queue, but only while it is less than half full. A wide subscription
+//! therefore displaces no live messages and uses little memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::retained::{Cursor, Retained, Walked};
+use super::retained::{Cursor, RetainedMessages, WalkStatus};
 use super::{Message, Subscription};
 use crate::codec::{SubscriptionIds, TopicFilter};
 use crate::session::{MessageCopy, Session};
 
-/// New subscriptions that were not sent all of theirs yet, at most one for each filter of the session.
+/// The unfinished retained-message replays of a session, at most one per filter.
 #[derive(Debug, Default)]
-pub(crate) struct Replays(VecDeque<Replay>);
+pub(crate) struct RetainedReplays(VecDeque<Replay>);
 
 #[derive(Debug)]
 struct Replay {
@@ -24,8 +24,8 @@ struct Replay {
     cursor: Cursor,
 }
 
-impl Replays {
-    /// Owes `subscription` everything that its filter selects; a resubscribed filter begins again.
+impl RetainedReplays {
+    /// Starts a replay for `filter`, restarting any existing one.
     pub(crate) fn begin(&mut self, filter: &TopicFilter, subscription: Subscription) {
         self.cancel(filter);
         self.0.push_back(Replay {
@@ -35,18 +35,19 @@ impl Replays {
         });
     }
 
-    /// The subscription is gone.
+    /// Cancels the replay for `filter`.
     pub(crate) fn cancel(&mut self, filter: &TopicFilter) {
         self.0.retain(|replay| replay.filter != *filter);
     }
 
-    /// Whether something is still owed.
+    /// Returns whether no replay is pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Queues as much as the session has room for, at most one slice. True when there is more to do at once.
-    pub(crate) fn advance(&mut self, retained: &Retained, now: Instant) -> bool {
+    /// Queues up to one batch of retained messages. Returns whether it should be called again
+    /// immediately.
+    pub(crate) fn advance(&mut self, retained: &RetainedMessages, now: Instant) -> bool {
         let Some(replay) = self.0.front_mut() else {
             return false;
         };
@@ -55,23 +56,23 @@ impl Replays {
             subscription,
             cursor,
         } = replay;
-        let walked = retained.walk(filter, cursor, now, |message| subscription.send(message));
-        if walked == Walked::End {
+        let status = retained.walk(filter, cursor, now, |message| subscription.send(message));
+        if status == WalkStatus::End {
             self.0.pop_front();
             if self.0.is_empty() {
-                // Most sessions subscribe once and then listen for days.
+                // Free the buffer, because most sessions subscribe only once.
                 self.0 = VecDeque::new();
             }
         }
-        walked != Walked::Full && !self.0.is_empty()
+        status != WalkStatus::Full && !self.0.is_empty()
     }
 }
 
 impl Subscription {
-    /// Sends one retained message; false when the session has no room for it now.
+    /// Queues one retained message. Returns `false` if the queue has no space.
     fn send(&self, message: &Arc<Message>) -> bool {
         let session: &Session = &self.session;
-        if !session.may_get(self.filtered, message.topic()) {
+        if !session.may_deliver(self.filtered, message.topic()) {
             return true;
         }
         let qos = message.publish().qos.min(self.options.max_qos);
@@ -81,7 +82,7 @@ impl Subscription {
             ..MessageCopy::new(Arc::clone(message), qos)
         };
         let cost = message.cost();
-        let accepted = session.accept(copy, |outbound, _| outbound.has_room(qos, cost));
+        let accepted = session.try_enqueue(copy, |outbound, _| outbound.has_room(qos, cost));
         accepted.is_ok()
     }
 }

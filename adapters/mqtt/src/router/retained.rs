@@ -1,7 +1,7 @@
-//! The last retained message of each topic of one listener group. [mqtt 6]
+//! The retained messages of one listener group.
 //!
-//! Publishing without RETAIN never comes here. Every change goes through [`Retained::replace`], under one lock and in the
-//! order in which new subscribers see it and the journal is told.
+//! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
+//! the journal see the same order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,20 +13,20 @@ use tokio::time::Instant;
 use super::Message;
 use crate::codec::{TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
-use crate::session::{Journal, Publisher, RetainedChange, Token};
+use crate::session::{Journal, JournalToken, PublisherIdentity, RetainedChange};
 
-/// Messages that one [`Retained::walk`] gives at most.
-const SLICE: usize = 100;
-/// Topics that it looks at, so that a filter which selects few of many holds nobody up.
-const LOOKED_AT: usize = 2000;
+/// Maximum number of messages that one [`RetainedMessages::walk`] returns.
+const MAX_BATCH: usize = 100;
+/// Maximum number of topics that one walk examines, which bounds the time under the lock.
+const MAX_SCANNED: usize = 2000;
 
 /// Retained messages of one listener group, by topic.
 #[derive(Debug)]
-pub(crate) struct Retained {
+pub(crate) struct RetainedMessages {
     index: Mutex<Index>,
     quota: Arc<RetainedQuota>,
     metrics: Arc<ListenerMetrics>,
-    /// The listener group, as the journal knows it.
+    /// Name of the listener group in the journal.
     group: Arc<str>,
     journal: Arc<dyn Journal>,
 }
@@ -34,38 +34,38 @@ pub(crate) struct Retained {
 #[derive(Debug, Default)]
 struct Index {
     messages: BTreeMap<TopicName, Arc<Message>>,
-    /// The journal has some that found no place here when they came back.
-    lacks: bool,
-    /// Those that end by themselves, the next one first.
-    ending: BTreeSet<(Instant, TopicName)>,
+    /// Whether the store has messages that exceeded the quota on restore and are missing here.
+    has_unloaded: bool,
+    /// Messages with an expiry, earliest first.
+    expiries: BTreeSet<(Instant, TopicName)>,
 }
 
-/// There is no place for a further topic, or not for so many bytes: 0x97.
+/// The retained message quota is exceeded (0x97).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NoPlace;
+pub(crate) struct RetainedQuotaExceeded;
 
-/// Where a new subscription is in the retained messages that it selects.
+/// The position of a replay among the retained messages.
 #[derive(Debug, Clone)]
 pub(crate) struct Cursor {
-    /// What every selected topic begins with.
+    /// The literal prefix of the filter.
     prefix: TopicName,
-    /// The last topic that was looked at.
+    /// The last topic examined.
     after: Option<TopicName>,
 }
 
-/// How a [`Retained::walk`] ended.
+/// The reason why a [`RetainedMessages::walk`] stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Walked {
-    /// There may be more.
-    Further,
-    /// Whoever takes the messages took no more.
+pub(crate) enum WalkStatus {
+    /// A batch limit was reached.
+    More,
+    /// The consumer accepted no more messages.
     Full,
-    /// That was all.
+    /// No matching messages are left.
     End,
 }
 
-impl Retained {
-    /// `metrics`: where the messages are counted.
+impl RetainedMessages {
+    /// Creates an empty set of retained messages.
     pub(crate) fn new(
         quota: Arc<RetainedQuota>,
         metrics: Arc<ListenerMetrics>,
@@ -81,55 +81,66 @@ impl Retained {
         }
     }
 
-    /// Forgets a message that an earlier run of the process kept.
-    pub(crate) fn forget(&self, topic: &TopicName) {
-        self.tell(topic, None, None, true);
+    /// Deletes a stored message that is not being restored.
+    pub(crate) fn delete_stored(&self, topic: &TopicName) {
+        self.persist(topic, None, None, true);
     }
 
-    /// Puts a message back that an earlier run of the process kept; false when there is no place for it.
+    /// Inserts a message from the store. Returns `false` if it exceeds the quota.
     pub(crate) fn restore(&self, message: &Arc<Message>) -> bool {
         let mut index = self.lock();
         let restored = self.replace(&mut index, message.topic(), Some(message));
-        index.lacks |= restored.is_err();
+        index.has_unloaded |= restored.is_err();
         restored.is_ok()
     }
 
-    /// Makes this the retained message of its topic; an empty payload takes the old one away. The token says when that is
-    /// kept. [MQTT-3.3.1-5]
+    /// Sets the retained message of a topic, or removes it if the payload is empty. The token
+    /// commits when the change is persisted. [MQTT-3.3.1-5]
     ///
     /// # Errors
     ///
-    /// [`NoPlace`]: nothing changed, and the message may not be delivered either.
-    pub(crate) fn keep(&self, message: &Arc<Message>, now: Instant) -> Result<Token, NoPlace> {
-        self.keep_of(message, None, now)
-    }
-
-    /// As [`keep`](Self::keep), for a client whose grants decide whether the message is still sent after a restart.
-    pub(crate) fn keep_of(
+    /// On [`RetainedQuotaExceeded`], nothing has changed and the message must not be delivered.
+    pub(crate) fn set(
         &self,
         message: &Arc<Message>,
-        publisher: Option<Publisher<'_>>,
         now: Instant,
-    ) -> Result<Token, NoPlace> {
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
+        self.set_with_publisher(message, None, now)
+    }
+
+    /// Like [`set`](Self::set), but stores the publisher so that the message can be authorized
+    /// again after a restart.
+    pub(crate) fn set_with_publisher(
+        &self,
+        message: &Arc<Message>,
+        publisher: Option<PublisherIdentity<'_>>,
+        now: Instant,
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.lock();
         self.expire(&mut index, now);
         let new = (!message.publish().payload.is_empty()).then_some(message);
         let replaces = self.replace(&mut index, message.topic(), new)?;
-        Ok(self.tell(message.topic(), new, publisher, replaces || index.lacks))
+        Ok(self.persist(
+            message.topic(),
+            new,
+            publisher,
+            replaces || index.has_unloaded,
+        ))
     }
 
-    /// Figures of the gateway itself are made anew by each of its runs.
-    fn tell(
+    /// Writes a change to the journal. `$SYS` topics are skipped, because they are regenerated at
+    /// startup.
+    fn persist(
         &self,
         topic: &TopicName,
         new: Option<&Arc<Message>>,
-        publisher: Option<Publisher<'_>>,
+        publisher: Option<PublisherIdentity<'_>>,
         replaces: bool,
-    ) -> Token {
+    ) -> JournalToken {
         if topic.as_bytes().starts_with(b"$SYS/") {
-            return Token::KEPT;
+            return JournalToken::COMMITTED;
         }
-        self.journal.retained(&RetainedChange {
+        self.journal.save_retained(&RetainedChange {
             group: &self.group,
             topic,
             message: new.map(|message| &**message),
@@ -138,17 +149,17 @@ impl Retained {
         })
     }
 
-    /// Gives the messages that `filter` selects to `take`, ordered by topic, from `cursor` on.
+    /// Passes the messages that match `filter` to `consume` in topic order, starting at `cursor`.
     ///
-    /// `take` is called under the lock, so that what it queues is never behind a newer message of the same topic; it
-    /// returns false when it has no room for this one.
+    /// `consume` returns `false` if it has no space. It runs under the lock, so a retained message
+    /// is never queued behind a newer one on the same topic.
     pub(crate) fn walk(
         &self,
         filter: &TopicFilter,
         cursor: &mut Cursor,
         now: Instant,
-        mut take: impl FnMut(&Arc<Message>) -> bool,
-    ) -> Walked {
+        mut consume: impl FnMut(&Arc<Message>) -> bool,
+    ) -> WalkStatus {
         let mut index = self.lock();
         self.expire(&mut index, now);
         let from = match &cursor.after {
@@ -156,24 +167,24 @@ impl Retained {
             None => Bound::Included(&cursor.prefix),
         };
         let prefix = cursor.prefix.as_bytes();
-        let (mut given, mut last, mut ended) = (0, None, Walked::End);
+        let (mut consumed, mut last, mut status) = (0, None, WalkStatus::End);
         let topics = index
             .messages
             .range::<TopicName, _>((from, Bound::Unbounded));
-        for (looked_at, (topic, message)) in topics.enumerate() {
+        for (scanned, (topic, message)) in topics.enumerate() {
             if !topic.as_bytes().starts_with(prefix) {
                 break;
             }
-            if looked_at == LOOKED_AT || given == SLICE {
-                ended = Walked::Further;
+            if scanned == MAX_SCANNED || consumed == MAX_BATCH {
+                status = WalkStatus::More;
                 break;
             }
             if filter.matches(topic) {
-                if !take(message) {
-                    ended = Walked::Full;
+                if !consume(message) {
+                    status = WalkStatus::Full;
                     break;
                 }
-                given += 1;
+                consumed += 1;
             }
             last = Some(topic);
         }
@@ -181,44 +192,42 @@ impl Retained {
         if last.is_some() {
             cursor.after = last;
         }
-        ended
+        status
     }
 
-    /// Messages held now.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.lock().messages.len()
     }
 
     fn expire(&self, index: &mut Index, now: Instant) {
-        while let Some((_, topic)) = index.ending.first().filter(|(at, _)| *at <= now) {
+        while let Some((_, topic)) = index.expiries.first().filter(|(at, _)| *at <= now) {
             let topic = topic.clone();
-            // Taking away always succeeds, and takes the entry above with it.
-            let _: Result<bool, NoPlace> = self.replace(index, &topic, None);
-            self.tell(&topic, None, None, true);
+            // A removal cannot fail, and it also removes the `expiries` entry.
+            let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, &topic, None);
+            self.persist(&topic, None, None, true);
             self.metrics.retained_expired.add(1);
         }
     }
 
-    /// The one place where the index changes; whether the topic had a message.
+    /// Updates the index, quota and metrics. Returns whether the topic had a message.
     fn replace(
         &self,
         index: &mut Index,
         topic: &TopicName,
         new: Option<&Arc<Message>>,
-    ) -> Result<bool, NoPlace> {
+    ) -> Result<bool, RetainedQuotaExceeded> {
         let old = index.messages.get(topic).map(|message| message.cost());
-        self.quota
-            .exchange(old, new.map(|message| message.cost()))?;
+        self.quota.resize(old, new.map(|message| message.cost()))?;
         let old = match new {
             Some(message) => index.messages.insert(topic.clone(), Arc::clone(message)),
             None => index.messages.remove(topic),
         };
         if let Some(at) = old.as_ref().and_then(|message| message.expires_at()) {
-            index.ending.remove(&(at, topic.clone()));
+            index.expiries.remove(&(at, topic.clone()));
         }
         if let Some(at) = new.and_then(|message| message.expires_at()) {
-            index.ending.insert((at, topic.clone()));
+            index.expiries.insert((at, topic.clone()));
         }
         let metrics = &self.metrics;
         let replaces = old.is_some();
@@ -239,18 +248,18 @@ impl Retained {
 }
 
 impl Cursor {
-    /// In front of everything that `filter` selects.
+    /// Creates a cursor before the first topic that `filter` matches.
     pub(crate) fn new(filter: &TopicFilter) -> Self {
         let pattern = std::str::from_utf8(filter.pattern()).unwrap_or_default();
         let literal = match pattern.find(['+', '#']) {
             None => pattern,
-            // `a/#` selects `a` too.
+            // `a/#` also matches `a`.
             Some(at) => {
                 let literal = &pattern[..at];
-                let rest = pattern[at..].starts_with('#');
+                let is_multi_level = pattern[at..].starts_with('#');
                 literal
                     .strip_suffix('/')
-                    .filter(|_| rest)
+                    .filter(|_| is_multi_level)
                     .unwrap_or(literal)
             }
         };
@@ -261,13 +270,13 @@ impl Cursor {
     }
 }
 
-/// What the retained messages of all listener groups may take together. [mqtt 8.1]
+/// The limits on retained messages, shared by all listener groups.
 #[derive(Debug)]
 pub(crate) struct RetainedQuota {
     max_messages: AtomicUsize,
     max_bytes: AtomicUsize,
-    /// Messages and bytes.
-    held: Mutex<(usize, usize)>,
+    /// Current number of messages and bytes.
+    usage: Mutex<(usize, usize)>,
 }
 
 impl RetainedQuota {
@@ -275,30 +284,31 @@ impl RetainedQuota {
         Arc::new(Self {
             max_messages: max_messages.into(),
             max_bytes: max_bytes.into(),
-            held: Mutex::default(),
+            usage: Mutex::default(),
         })
     }
 
-    /// Other bounds. What is there beyond them stays; nothing new is let in.
-    pub(crate) fn bound(&self, max_messages: usize, max_bytes: usize) {
+    /// Changes the limits. Existing messages are kept.
+    pub(crate) fn set_limits(&self, max_messages: usize, max_bytes: usize) {
         self.max_messages.store(max_messages, Ordering::Relaxed);
         self.max_bytes.store(max_bytes, Ordering::Relaxed);
     }
 
-    /// Gives `old` bytes back and takes `new`. A topic that has a message may always have one that is no larger.
-    fn exchange(&self, old: Option<usize>, new: Option<usize>) -> Result<(), NoPlace> {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let (messages, bytes) = *held;
+    /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
+    /// grow.
+    fn resize(&self, old: Option<usize>, new: Option<usize>) -> Result<(), RetainedQuotaExceeded> {
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let (messages, bytes) = *usage;
         let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
         let messages = messages - usize::from(old.is_some()) + usize::from(new.is_some());
         let bytes = bytes - old_bytes + new_bytes;
-        let another = old.is_none() && new.is_some();
-        if (another && messages > self.max_messages.load(Ordering::Relaxed))
+        let is_new_topic = old.is_none() && new.is_some();
+        if (is_new_topic && messages > self.max_messages.load(Ordering::Relaxed))
             || (new_bytes > old_bytes && bytes > self.max_bytes.load(Ordering::Relaxed))
         {
-            return Err(NoPlace);
+            return Err(RetainedQuotaExceeded);
         }
-        *held = (messages, bytes);
+        *usage = (messages, bytes);
         Ok(())
     }
 }

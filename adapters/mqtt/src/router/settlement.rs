@@ -1,7 +1,7 @@
 //! Tracks the copies that subscribers receive of a routed message.
 //!
-//! A [`Tracker`] records what each queue did with its copy. A copy that the route waits for
-//! carries a [`Ticket`], and all tickets of a message report to one [`Settlement`].
+//! A [`FanOutTracker`] records what each queue did with its copy. A copy that the route waits for
+//! carries a [`DeliveryTicket`], and all tickets of a message report to one [`Settlement`].
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZeroU64;
@@ -16,10 +16,10 @@ const OPEN: u64 = 1;
 const AWAITED: u64 = 1 << 28;
 const ACKED: u64 = 1 << 56;
 const SENT: u64 = 1 << 57;
-const REFUSED: u64 = 1 << 58;
+const REJECTED: u64 = 1 << 58;
 const LOST: u64 = 1 << 59;
 const SHARED: u64 = 1 << 60;
-const TIGHT: u64 = 1 << 61;
+const CONGESTED: u64 = 1 << 61;
 const RETRY: u64 = 1 << 62;
 
 /// The receiver of a copy.
@@ -30,9 +30,9 @@ pub(crate) enum Recipient {
     SharedGroup,
 }
 
-/// What a queue did with a routed copy.
+/// The result of queueing a routed copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Placement {
+pub(crate) enum QueueOutcome {
     /// Queued at QoS 1 or 2 for a persistent session.
     Stored,
     /// Queued with a ticket that the subscriber's acknowledgement resolves.
@@ -45,9 +45,9 @@ pub(crate) enum Placement {
     Dropped,
 }
 
-/// The number of copies per [`Placement`].
+/// The number of copies per [`QueueOutcome`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Placements {
+pub(crate) struct QueueOutcomes {
     pub(crate) stored: usize,
     pub(crate) confirming: usize,
     pub(crate) sent: usize,
@@ -57,7 +57,7 @@ pub(crate) struct Placements {
 
 /// The record of one fan-out of a routed message.
 #[derive(Debug)]
-pub(crate) struct Tracker<'a> {
+pub(crate) struct FanOutTracker<'a> {
     /// Whether sessions that end with their connection must acknowledge their copy.
     pub(crate) confirm: bool,
     /// Whether the route slows down for a subscriber whose queue is filling up.
@@ -66,10 +66,10 @@ pub(crate) struct Tracker<'a> {
     settlement: OnceCell<Arc<Settlement>>,
     /// Sessions that still hold a copy from an earlier attempt.
     skipped: Vec<u64>,
-    placements: Cell<Placements>,
+    outcomes: Cell<QueueOutcomes>,
 }
 
-impl<'a> Tracker<'a> {
+impl<'a> FanOutTracker<'a> {
     pub(crate) fn new(waker: &'a Arc<SinkWaker>, confirm: bool, backpressure: bool) -> Self {
         Self {
             confirm,
@@ -77,7 +77,7 @@ impl<'a> Tracker<'a> {
             waker,
             settlement: OnceCell::new(),
             skipped: Vec::new(),
-            placements: Cell::default(),
+            outcomes: Cell::default(),
         }
     }
 
@@ -93,22 +93,22 @@ impl<'a> Tracker<'a> {
         self.skipped.contains(&session)
     }
 
-    pub(crate) fn record(&self, placement: Placement) {
-        let mut counts = self.placements.get();
-        match placement {
-            Placement::Stored => counts.stored += 1,
-            Placement::Confirming => counts.confirming += 1,
-            Placement::Sent => counts.sent += 1,
-            Placement::Full => counts.full += 1,
-            Placement::Dropped => counts.dropped += 1,
+    pub(crate) fn record(&self, outcome: QueueOutcome) {
+        let mut counts = self.outcomes.get();
+        match outcome {
+            QueueOutcome::Stored => counts.stored += 1,
+            QueueOutcome::Confirming => counts.confirming += 1,
+            QueueOutcome::Sent => counts.sent += 1,
+            QueueOutcome::Full => counts.full += 1,
+            QueueOutcome::Dropped => counts.dropped += 1,
         }
-        self.placements.set(counts);
+        self.outcomes.set(counts);
     }
 
     /// Returns a ticket that the acknowledgement of `recipient` resolves. `delays` means that it
     /// also serves as a [`delay`](Self::delay).
-    pub(crate) fn confirmation(&self, recipient: Recipient, delays: bool) -> Ticket {
-        let flags = if delays { TIGHT } else { 0 };
+    pub(crate) fn confirmation(&self, recipient: Recipient, delays: bool) -> DeliveryTicket {
+        let flags = if delays { CONGESTED } else { 0 };
         match recipient {
             Recipient::Session(number) => self.ticket(NonZeroU64::new(number), true, flags),
             Recipient::SharedGroup => self.ticket(None, true, flags | SHARED),
@@ -116,11 +116,11 @@ impl<'a> Tracker<'a> {
     }
 
     /// Returns a ticket that only delays the route until the copy has left its queue.
-    pub(crate) fn delay(&self) -> Ticket {
-        self.ticket(None, false, TIGHT)
+    pub(crate) fn delay(&self) -> DeliveryTicket {
+        self.ticket(None, false, CONGESTED)
     }
 
-    fn ticket(&self, session: Option<NonZeroU64>, confirms: bool, flags: u64) -> Ticket {
+    fn ticket(&self, session: Option<NonZeroU64>, confirms: bool, flags: u64) -> DeliveryTicket {
         let settlement = self.settlement.get_or_init(|| {
             Arc::new(Settlement {
                 state: AtomicU64::new(0),
@@ -132,7 +132,7 @@ impl<'a> Tracker<'a> {
             settlement.state.fetch_or(flags, Ordering::AcqRel);
         }
         settlement.state.fetch_add(OPEN + AWAITED, Ordering::AcqRel);
-        Ticket {
+        DeliveryTicket {
             settlement: Arc::clone(settlement),
             session,
             confirms,
@@ -142,8 +142,8 @@ impl<'a> Tracker<'a> {
     }
 
     /// Returns the counts, and the settlement if any ticket was issued.
-    pub(crate) fn finish(self) -> (Placements, Option<Arc<Settlement>>) {
-        (self.placements.get(), self.settlement.into_inner())
+    pub(crate) fn finish(self) -> (QueueOutcomes, Option<Arc<Settlement>>) {
+        (self.outcomes.get(), self.settlement.into_inner())
     }
 }
 
@@ -157,17 +157,17 @@ pub(crate) struct Settlement {
 }
 
 impl Settlement {
-    pub(crate) fn status(&self) -> Status {
-        Status(self.state.load(Ordering::Acquire))
+    pub(crate) fn status(&self) -> SettlementStatus {
+        SettlementStatus(self.state.load(Ordering::Acquire))
     }
 
     /// Requests a retry from the sink as soon as no responsive subscriber holds a ticket.
     pub(crate) fn retry_when_resolved(&self) {
-        let status = Status(self.state.fetch_or(RETRY, Ordering::AcqRel) | RETRY);
+        let status = SettlementStatus(self.state.fetch_or(RETRY, Ordering::AcqRel) | RETRY);
         self.notify(status);
     }
 
-    fn notify(&self, status: Status) {
+    fn notify(&self, status: SettlementStatus) {
         if status.is_awaited() {
             return;
         }
@@ -180,9 +180,9 @@ impl Settlement {
 
 /// A snapshot of a [`Settlement`]. The default is that of a message without tickets.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Status(u64);
+pub(crate) struct SettlementStatus(u64);
 
-impl Status {
+impl SettlementStatus {
     /// Whether a responsive subscriber still holds a ticket.
     pub(crate) const fn is_awaited(self) -> bool {
         (self.0 / AWAITED) & COUNT_MASK != 0
@@ -194,8 +194,8 @@ impl Status {
     }
 
     /// Whether a copy went to a queue that is filling up.
-    pub(crate) const fn any_tight(self) -> bool {
-        self.0 & TIGHT != 0
+    pub(crate) const fn any_congested(self) -> bool {
+        self.0 & CONGESTED != 0
     }
 
     /// Whether a shared subscription has to acknowledge a copy.
@@ -212,8 +212,8 @@ impl Status {
         self.0 & SENT != 0
     }
 
-    pub(crate) const fn any_refused(self) -> bool {
-        self.0 & REFUSED != 0
+    pub(crate) const fn any_rejected(self) -> bool {
+        self.0 & REJECTED != 0
     }
 
     /// Whether a session ended before it acknowledged its copy.
@@ -224,14 +224,14 @@ impl Status {
 
 /// A route's interest in one copy. Dropping an unresolved ticket reports the copy as lost.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct DeliveryTicket {
     settlement: Arc<Settlement>,
     /// `None` for a shared subscription.
     session: Option<NonZeroU64>,
     /// False if the ticket only delays the route.
     confirms: bool,
     overdue: bool,
-    /// What to report on drop.
+    /// The result to report on drop.
     result: TicketResult,
 }
 
@@ -239,11 +239,11 @@ pub(crate) struct Ticket {
 enum TicketResult {
     Acked,
     Sent,
-    Refused,
+    Rejected,
     Lost,
 }
 
-impl Ticket {
+impl DeliveryTicket {
     /// Reports that the client acknowledged the copy.
     pub(crate) fn acked(mut self) {
         self.result = TicketResult::Acked;
@@ -251,8 +251,8 @@ impl Ticket {
 
     /// Reports that the copy was rejected by the client, is too large for it, expired or was
     /// evicted.
-    pub(crate) fn refused(mut self) {
-        self.result = TicketResult::Refused;
+    pub(crate) fn rejected(mut self) {
+        self.result = TicketResult::Rejected;
     }
 
     /// Reports that the copy was downgraded to QoS 0, so that no acknowledgement follows.
@@ -275,25 +275,25 @@ impl Ticket {
                     .push(number.get());
             }
             let before = settlement.state.fetch_sub(AWAITED, Ordering::AcqRel);
-            settlement.notify(Status(before - AWAITED));
+            settlement.notify(SettlementStatus(before - AWAITED));
         }
         Some(self)
     }
 }
 
-impl Drop for Ticket {
+impl Drop for DeliveryTicket {
     fn drop(&mut self) {
         let result = match self.result {
             _ if !self.confirms => 0,
             TicketResult::Acked => ACKED,
             TicketResult::Sent => SENT,
-            TicketResult::Refused => REFUSED,
+            TicketResult::Rejected => REJECTED,
             TicketResult::Lost => LOST,
         };
         let counts = if self.overdue { OPEN } else { OPEN + AWAITED };
         let Settlement { state, waker, .. } = &*self.settlement;
         state.fetch_or(result, Ordering::AcqRel);
-        let status = Status(state.fetch_sub(counts, Ordering::AcqRel) - counts);
+        let status = SettlementStatus(state.fetch_sub(counts, Ordering::AcqRel) - counts);
         if self.overdue {
             waker.request_retry();
         } else {
@@ -309,7 +309,7 @@ mod tests {
     #[test]
     fn settlement_is_awaited_until_every_ticket_is_resolved() {
         let waker = Arc::default();
-        let tracker = Tracker::new(&waker, true, true);
+        let tracker = FanOutTracker::new(&waker, true, true);
         let [acked, lost] = [1, 2].map(|n| tracker.confirmation(Recipient::Session(n), false));
         let settlement = tracker.finish().1.unwrap();
         acked.acked();
@@ -317,13 +317,13 @@ mod tests {
         drop(lost);
         let status = settlement.status();
         assert!(!status.is_awaited() && !status.is_open());
-        assert!(status.any_acked() && status.any_lost() && !status.any_refused());
+        assert!(status.any_acked() && status.any_lost() && !status.any_rejected());
     }
 
     #[test]
     fn overdue_recipient_is_skipped_and_its_late_ack_counts() {
         let waker = Arc::default();
-        let tracker = Tracker::new(&waker, true, true);
+        let tracker = FanOutTracker::new(&waker, true, true);
         let late = tracker
             .confirmation(Recipient::Session(1), false)
             .into_overdue();
@@ -332,7 +332,7 @@ mod tests {
         let status = settlement.status();
         assert!(status.is_open() && !status.is_awaited() && !status.any_lost());
 
-        let mut retry = Tracker::new(&waker, true, true);
+        let mut retry = FanOutTracker::new(&waker, true, true);
         retry.resume(Arc::clone(&settlement));
         assert!(retry.skips(1) && !retry.skips(2));
 

@@ -1,12 +1,12 @@
-//! Shared subscriptions: each message to one member. [mqtt 5.5]
+//! Shared subscriptions, which deliver each message to one member of a group.
 //!
-//! A publish locks only the shared subscriptions that select it. A message is in exactly one place: in the queue of one
-//! member, or here, until a member has a free place in its window. What a member's session leaves unfinished comes back
-//! to the head of the line.
+//! A publish locks only the groups that it matches. A message is either in one member's queue or in
+//! the group's queue, where it waits until a member has space in its send window. Messages that a
+//! member leaves unacknowledged return to the front of the group's queue.
 
 mod group;
-mod line;
 mod member;
+mod queue;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,102 +14,102 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 
-pub(crate) use group::{Handed, ShareGroup};
-use line::Line;
+pub(crate) use group::{Dispatch, ShareGroup};
+use queue::ShareQueue;
 
 use super::trie::Trie;
-use super::{Full, Message, Subscription};
+use super::{Message, Subscription, TooManySubscriptions};
 use crate::codec::TopicFilter;
 use crate::config::{QueueLimits, Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
-use crate::session::{Budget, Journal, MessageCopy, Session};
+use crate::session::{Journal, MemoryBudget, MessageCopy, Session};
 use crate::store::keys::StoredKey;
 
-/// What all shared subscriptions of one listener group go by.
+/// The settings common to all shared subscriptions of a listener group.
 #[derive(Debug, Clone)]
-pub(crate) struct ShareTerms {
+pub(crate) struct ShareSettings {
     pub(crate) strategy: ShareStrategy,
     pub(crate) reassign: Reassign,
-    /// Bounds of what waits for a member, as for one session.
+    /// Limits of each group's queue.
     pub(crate) queue: QueueLimits,
     pub(crate) metrics: Arc<ListenerMetrics>,
-    pub(crate) budget: Arc<Budget>,
-    /// The listener group, as the journal knows it.
+    pub(crate) budget: Arc<MemoryBudget>,
+    /// Name of the listener group in the journal.
     pub(crate) group: Arc<str>,
     pub(crate) journal: Arc<dyn Journal>,
 }
 
 /// The shared subscriptions of one listener group.
 #[derive(Debug)]
-pub(super) struct Shares {
-    /// By what they select, for publishes.
+pub(super) struct SharedSubscriptions {
+    /// Groups by pattern, for publishing.
     trie: ArcSwap<Trie<Arc<ShareGroup>>>,
-    /// By share name and filter as one text, for whoever comes and goes.
+    /// Groups by their full `$share/...` filter, for subscribing and unsubscribing.
     groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
     members: AtomicUsize,
-    terms: ShareTerms,
+    settings: ShareSettings,
 }
 
-impl Shares {
-    pub(super) fn new(terms: ShareTerms) -> Self {
+impl SharedSubscriptions {
+    pub(super) fn new(settings: ShareSettings) -> Self {
         Self {
             trie: ArcSwap::default(),
             groups: Mutex::default(),
             members: AtomicUsize::new(0),
-            terms,
+            settings,
         }
     }
 
-    /// Members of all of them.
+    /// Returns the total number of members.
     pub(super) fn len(&self) -> usize {
         self.members.load(Ordering::Relaxed)
     }
 
-    /// The version that publishes walk; empty nearly always.
+    /// Returns a snapshot of the trie.
     pub(super) fn trie(&self) -> arc_swap::Guard<Arc<Trie<Arc<ShareGroup>>>> {
         self.trie.load()
     }
 
-    /// Gives each of them what an earlier run of the process kept for it, and takes that out of `lines`.
-    pub(super) fn restore(&self, lines: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) {
+    /// Moves restored messages from `queues` to their groups.
+    pub(super) fn restore(&self, queues: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) {
         let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         for group in groups.values() {
-            if let Some(line) = lines.remove(&group.stored()) {
-                group.restore(line);
+            if let Some(queue) = queues.remove(&group.store_key()) {
+                group.restore(queue);
             }
         }
     }
 
-    /// All of them, as the store knows them.
+    /// Returns the groups by their key in the store.
     pub(super) fn stored(&self) -> HashMap<StoredKey, Arc<ShareGroup>> {
         let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         let groups = groups.values();
         groups
-            .map(|group| (group.stored(), Arc::clone(group)))
+            .map(|group| (group.store_key(), Arc::clone(group)))
             .collect()
     }
 
-    /// Makes the session a member, or replaces how it is one; true when it is new.
+    /// Adds the session to a group or updates its options. Returns whether it is a new member.
     pub(super) fn join(
         &self,
         filter: &TopicFilter,
         subscription: Subscription,
         max_members: usize,
-    ) -> Result<bool, Full> {
+    ) -> Result<bool, TooManySubscriptions> {
         let session = Arc::clone(&subscription.session);
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = groups.get(filter.as_bytes());
-        if let Some(group) = known
+        let existing = groups.get(filter.as_bytes());
+        if let Some(group) = existing
             && group.replace(&subscription)
         {
             return Ok(false);
         }
         if self.len() >= max_members {
-            return Err(Full);
+            return Err(TooManySubscriptions);
         }
         self.members.fetch_add(1, Ordering::Relaxed);
-        let group = known.cloned().unwrap_or_else(|| {
-            let group = Arc::new(ShareGroup::new(filter, &self.terms));
+        let group = existing.cloned().unwrap_or_else(|| {
+            let group = Arc::new(ShareGroup::new(filter, &self.settings));
             groups.insert(filter.as_bytes().into(), Arc::clone(&group));
             let mut trie = Trie::clone(&self.trie.load());
             trie.insert(filter.pattern(), group.number(), Arc::clone(&group));
@@ -122,17 +122,17 @@ impl Shares {
         Ok(true)
     }
 
-    /// Takes the session out; with the last member goes what waits for one.
+    /// Removes the session from a group. Removing the last member drops the group and its queue.
     pub(super) fn leave(&self, filter: &[u8], session: &Session) {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(group) = groups.get(filter).cloned() else {
             return;
         };
-        let Some(left) = group.leave(session.number()) else {
+        let Some(remaining) = group.leave(session.number()) else {
             return;
         };
         self.members.fetch_sub(1, Ordering::Relaxed);
-        if left == 0 {
+        if remaining == 0 {
             groups.remove(filter);
             let mut trie = Trie::clone(&self.trie.load());
             trie.remove(group.pattern(), group.number());
@@ -143,8 +143,8 @@ impl Shares {
     }
 }
 
-/// Hands copies that a session had back to their shared subscriptions, in their order.
-pub(crate) fn give_back(copies: Vec<MessageCopy>) {
+/// Returns copies to their shared subscriptions, preserving their order.
+pub(crate) fn return_to_groups(copies: Vec<MessageCopy>) {
     let mut groups: Vec<(Arc<ShareGroup>, Vec<MessageCopy>)> = Vec::new();
     for copy in copies {
         let Some(group) = copy.share.clone() else {
@@ -152,18 +152,18 @@ pub(crate) fn give_back(copies: Vec<MessageCopy>) {
         };
         match groups
             .iter_mut()
-            .find(|(known, _)| Arc::ptr_eq(known, &group))
+            .find(|(existing, _)| Arc::ptr_eq(existing, &group))
         {
             Some((_, copies)) => copies.push(copy),
             None => groups.push((group, vec![copy])),
         }
     }
     for (group, copies) in groups {
-        group.take_back(copies);
+        group.requeue(copies);
     }
 }
 
-/// The shared subscriptions that one session is a member of.
+/// The shared subscriptions of one session.
 #[derive(Debug, Default)]
 pub(crate) struct Memberships {
     any: AtomicBool,
@@ -171,16 +171,16 @@ pub(crate) struct Memberships {
 }
 
 impl Memberships {
-    /// Lets the session take what waits for a member, as far as its window goes. True when it should come again soon: all
-    /// sessions together hold too much for more.
-    pub(crate) fn draw(&self, session: &Session) -> bool {
+    /// Moves queued messages from the groups to the session, up to its send window. Returns `true`
+    /// if the memory budget stopped it, so that the caller should retry soon.
+    pub(crate) fn pull(&self, session: &Session) -> bool {
         if !self.any.load(Ordering::Relaxed) {
             return false;
         }
         let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         let mut starved = false;
         for group in &*groups {
-            starved |= group.draw(session);
+            starved |= group.pull(session);
         }
         starved
     }
@@ -199,7 +199,7 @@ impl Memberships {
 
     fn remove(&self, group: &Arc<ShareGroup>) {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
-        groups.retain(|known| !Arc::ptr_eq(known, group));
+        groups.retain(|existing| !Arc::ptr_eq(existing, group));
         self.any.store(!groups.is_empty(), Ordering::Relaxed);
     }
 }

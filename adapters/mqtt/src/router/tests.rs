@@ -1,4 +1,4 @@
-//! Fan-out rules that need no socket. [mqtt 5.3] [mqtt 5.4]
+//! Tests of fan-out, without sockets.
 
 use std::collections::VecDeque;
 
@@ -6,23 +6,23 @@ use super::*;
 use crate::codec::{Publish, TopicName};
 use crate::config::{QueueLimits, ShareStrategy};
 use crate::metrics::ListenerMetrics;
-use crate::session::{InMemory, Journal, Keeper, Outbound, Pull};
+use crate::session::{Journal, NoopJournal, OutboundQueue, Persister, PullLimits};
 
 pub(super) fn router() -> Router {
     router_with(ShareStrategy::default(), &Arc::default())
 }
 
-pub(super) fn share_terms(
+pub(super) fn share_settings(
     strategy: ShareStrategy,
     metrics: &Arc<ListenerMetrics>,
     journal: Arc<dyn Journal>,
-) -> ShareTerms {
-    ShareTerms {
+) -> ShareSettings {
+    ShareSettings {
         strategy,
         reassign: crate::config::Reassign::default(),
         queue: QueueLimits::default(),
         metrics: Arc::clone(metrics),
-        budget: crate::session::Budget::new(1 << 30),
+        budget: crate::session::MemoryBudget::new(1 << 30),
         group: "g".into(),
         journal,
     }
@@ -30,17 +30,22 @@ pub(super) fn share_terms(
 
 pub(super) fn router_with(strategy: ShareStrategy, metrics: &Arc<ListenerMetrics>) -> Router {
     let quota = RetainedQuota::new(100, 1 << 20);
-    let terms = share_terms(strategy, metrics, Arc::new(InMemory));
-    let retained = Retained::new(quota, Arc::clone(metrics), "g".into(), Arc::new(InMemory));
-    Router::new(retained, terms)
+    let settings = share_settings(strategy, metrics, Arc::new(NoopJournal));
+    let retained = RetainedMessages::new(
+        quota,
+        Arc::clone(metrics),
+        "g".into(),
+        Arc::new(NoopJournal),
+    );
+    Router::new(retained, settings)
 }
 
 pub(super) fn session(id: &str) -> Arc<Session> {
-    let outbound = Outbound::new(
+    let outbound = OutboundQueue::new(
         QueueLimits::default(),
         Arc::new(ListenerMetrics::default()),
-        crate::session::Budget::new(1 << 30).queue(),
-        Keeper::default(),
+        crate::session::MemoryBudget::new(1 << 30).queue_reservation(),
+        Persister::default(),
     );
     Session::for_test(id, outbound)
 }
@@ -77,7 +82,7 @@ pub(super) fn publish(
     topic: &str,
     qos: QoS,
     origin: impl Into<Option<u64>>,
-) -> Delivered {
+) -> FanOutResult {
     let topic = TopicName::parse(topic).unwrap();
     let bytes = topic.clone();
     let make = || {
@@ -89,17 +94,17 @@ pub(super) fn publish(
         };
         Arc::new(Message::new(publish, tokio::time::Instant::now()))
     };
-    let publication = Publication {
+    let context = PublishContext {
         origin: origin.into(),
-        ..Publication::default()
+        ..PublishContext::default()
     };
-    router.publish(bytes.as_bytes(), publication, make)
+    router.publish(bytes.as_bytes(), context, make)
 }
 
 fn received(session: &Session) -> Vec<(QoS, Vec<u32>, bool)> {
     let mut copies = VecDeque::new();
     session.outbound().pull(
-        Pull {
+        PullLimits {
             bytes: usize::MAX,
             window: 100,
         },
@@ -122,7 +127,7 @@ fn received(session: &Session) -> Vec<(QoS, Vec<u32>, bool)> {
 }
 
 #[test]
-fn mqtt_5_4_overlapping_filters_give_one_copy_with_all_identifiers() {
+fn overlapping_filters_give_one_copy_with_all_identifiers() {
     let router = router();
     let (a, b) = (session("a"), session("b"));
     subscribe(&router, &a, "x/#", QoS::AtMostOnce, Some(1));
@@ -134,9 +139,8 @@ fn mqtt_5_4_overlapping_filters_give_one_copy_with_all_identifiers() {
     assert_eq!(received(&b), [(QoS::AtLeastOnce, vec![], false)]);
 }
 
-/// Never higher than published, never higher than granted. [mqtt 4.4]
 #[test]
-fn mqtt_4_4_the_copy_takes_the_smaller_qos() {
+fn copy_uses_the_lower_qos() {
     let router = router();
     let a = session("a");
     subscribe(&router, &a, "x", QoS::AtLeastOnce, None);
@@ -145,7 +149,7 @@ fn mqtt_4_4_the_copy_takes_the_smaller_qos() {
 }
 
 #[test]
-fn mqtt_5_3_no_local_and_retain_as_published() {
+fn no_local_and_retain_as_published() {
     let router = router();
     let a = session("a");
     let options = SubscribeOptions {
@@ -162,9 +166,9 @@ fn mqtt_5_3_no_local_and_retain_as_published() {
     assert_eq!(received(&a), [(QoS::AtMostOnce, vec![], true)]);
 }
 
-/// Resubscribing replaces; nothing is lost or doubled. [MQTT-3.8.4-3]
+/// [MQTT-3.8.4-3]
 #[test]
-fn mqtt_5_3_resubscribe_replaces_atomically() {
+fn resubscribe_replaces_atomically() {
     let router = router();
     let a = session("a");
     subscribe(&router, &a, "x", QoS::AtMostOnce, Some(1));
@@ -177,7 +181,7 @@ fn mqtt_5_3_resubscribe_replaces_atomically() {
 }
 
 #[test]
-fn mqtt_8_1_the_total_of_filters_is_bounded() {
+fn total_subscriptions_are_bounded() {
     let router = router();
     let a = session("a");
     let subscription = |session: &Arc<Session>| Subscription {
@@ -198,7 +202,7 @@ fn mqtt_8_1_the_total_of_filters_is_bounded() {
     );
     assert_eq!(
         router.subscribe(&filter("y"), subscription(&a), 1),
-        Err(Full)
+        Err(TooManySubscriptions)
     );
     assert_eq!(publish(&router, "y", QoS::AtMostOnce, None).matched, 0);
 }
@@ -210,18 +214,18 @@ fn route_waits_only_for_qos_1_copies() {
     subscribe(&router, &a, "x", QoS::AtLeastOnce, None);
     subscribe(&router, &b, "x", QoS::AtMostOnce, None);
     let waker = Arc::default();
-    let tracker = Tracker::new(&waker, true, true);
-    let publication = Publication {
+    let tracker = FanOutTracker::new(&waker, true, true);
+    let context = PublishContext {
         tracker: Some(&tracker),
-        ..Publication::default()
+        ..PublishContext::default()
     };
-    router.publish(b"x", publication, || test_message("x"));
-    let (placements, settlement) = tracker.finish();
-    assert_eq!((placements.confirming, placements.sent), (1, 1));
+    router.publish(b"x", context, || test_message("x"));
+    let (outcomes, settlement) = tracker.finish();
+    assert_eq!((outcomes.confirming, outcomes.sent), (1, 1));
     let settlement = settlement.unwrap();
     assert!(settlement.status().is_awaited());
     let mut copies = VecDeque::new();
-    let pull = Pull {
+    let pull = PullLimits {
         bytes: 1 << 20,
         window: 1,
     };

@@ -1,14 +1,14 @@
-//! Subscriptions of one listener group as a trie of levels, changed by copying one path.
+//! A copy-on-write trie of subscriptions, with one node per topic level.
 //!
-//! Readers hold one version and never see half a change. Walking is iterative: its depth is
-//! bounded by the level cap, its memory by an explicit stack. [mqtt 5.1]
+//! A change copies one path, so readers of a snapshot never see a partial update. Matching is
+//! iterative and its depth is bounded by the level limit.
 
 use std::hash::RandomState;
 use std::sync::Arc;
 
-use super::table::Table;
+use super::cow_map::CowMap;
 
-/// One version of all subscriptions; `S` is what one session keeps at one filter.
+/// A snapshot of all subscriptions. `S` is the value stored per session and filter.
 #[derive(Debug)]
 pub(crate) struct Trie<S> {
     root: Arc<Node<S>>,
@@ -16,22 +16,23 @@ pub(crate) struct Trie<S> {
     filters: usize,
 }
 
-/// One level: what ends here, what ends here with `#`, and what goes on.
+/// One topic level. `exact` holds the filters that end here and `multi_level` those that continue
+/// with `#`.
 #[derive(Debug)]
 struct Node<S> {
-    exact: Table<u64, S>,
-    rest: Table<u64, S>,
+    exact: CowMap<u64, S>,
+    multi_level: CowMap<u64, S>,
     plus: Option<Arc<Self>>,
-    children: Table<Box<[u8]>, Arc<Self>>,
+    children: CowMap<Box<[u8]>, Arc<Self>>,
 }
 
 impl<S> Default for Node<S> {
     fn default() -> Self {
         Self {
-            exact: Table::default(),
-            rest: Table::default(),
+            exact: CowMap::default(),
+            multi_level: CowMap::default(),
             plus: None,
-            children: Table::default(),
+            children: CowMap::default(),
         }
     }
 }
@@ -40,7 +41,7 @@ impl<S> Clone for Node<S> {
     fn clone(&self) -> Self {
         Self {
             exact: self.exact.clone(),
-            rest: self.rest.clone(),
+            multi_level: self.multi_level.clone(),
             plus: self.plus.clone(),
             children: self.children.clone(),
         }
@@ -68,20 +69,20 @@ impl<S> Clone for Trie<S> {
 }
 
 impl<S: Clone> Trie<S> {
-    /// Subscriptions held, over all sessions.
+    /// Returns the number of subscriptions.
     pub(crate) fn len(&self) -> usize {
         self.filters
     }
 
-    /// Puts what `session` keeps at `filter`; returns what stood there.
+    /// Inserts a subscription and returns the one it replaces.
     pub(crate) fn insert(&mut self, filter: &[u8], session: u64, subscription: S) -> Option<S> {
         let hasher = self.hasher.clone();
         let mut node = Arc::make_mut(&mut self.root);
         let mut levels = filter.split(|byte| *byte == b'/');
         let old = loop {
             match levels.next() {
-                Some(b"#") => break node.rest.insert(&hasher, session, subscription),
-                Some(level) => node = node.step_mut(&hasher, level),
+                Some(b"#") => break node.multi_level.insert(&hasher, session, subscription),
+                Some(level) => node = node.child_mut(&hasher, level),
                 None => break node.exact.insert(&hasher, session, subscription),
             }
         };
@@ -89,24 +90,24 @@ impl<S: Clone> Trie<S> {
         old
     }
 
-    /// Takes what `session` keeps at `filter`, and the branch with it when nothing else uses it.
+    /// Removes a subscription and prunes empty nodes.
     pub(crate) fn remove(&mut self, filter: &[u8], session: u64) -> Option<S> {
         let hasher = self.hasher.clone();
         let mut path = Vec::new();
         let mut node = Arc::clone(&self.root);
-        let mut whole = false;
+        let mut is_multi_level = false;
         for level in filter.split(|byte| *byte == b'/') {
             if level == b"#" {
-                whole = true;
+                is_multi_level = true;
                 break;
             }
-            let next = node.step(&hasher, level)?;
+            let next = node.child(&hasher, level)?;
             path.push((node, level));
             node = next;
         }
         let mut changed = (*node).clone();
-        let table = if whole {
-            &mut changed.rest
+        let table = if is_multi_level {
+            &mut changed.multi_level
         } else {
             &mut changed.exact
         };
@@ -114,7 +115,7 @@ impl<S: Clone> Trie<S> {
         for (parent, level) in path.into_iter().rev() {
             let mut parent = (*parent).clone();
             let child = (!changed.is_empty()).then(|| Arc::new(changed));
-            parent.put(&hasher, level, child);
+            parent.set_child(&hasher, level, child);
             changed = parent;
         }
         self.root = Arc::new(changed);
@@ -122,29 +123,29 @@ impl<S: Clone> Trie<S> {
         Some(removed)
     }
 
-    /// Calls `hit` with every table of subscriptions that selects `topic`.
+    /// Calls `hit` with each set of subscriptions whose filter matches `topic`.
     ///
-    /// `$` topics are not selected by a leading wildcard. [MQTT-4.7.2-1]
-    pub(crate) fn visit<'a>(&'a self, topic: &[u8], mut hit: impl FnMut(&'a Table<u64, S>)) {
+    /// A leading wildcard does not match `$` topics. [MQTT-4.7.2-1]
+    pub(crate) fn visit<'a>(&'a self, topic: &[u8], mut hit: impl FnMut(&'a CowMap<u64, S>)) {
         let dollar = topic.first() == Some(&b'$');
         // A node, and where its level begins in the topic (`None` if the topic is used up). The
         // stack allocates only where both a literal level and `+` match.
         let mut current: Option<(&Node<S>, Option<usize>)> = Some((&self.root, Some(0)));
         let mut stack = Vec::new();
-        while let Some((node, at)) = current.take().or_else(|| stack.pop()) {
-            let wildcards = !(dollar && at == Some(0));
-            if wildcards && !node.rest.is_empty() {
-                hit(&node.rest);
+        while let Some((node, offset)) = current.take().or_else(|| stack.pop()) {
+            let wildcards = !(dollar && offset == Some(0));
+            if wildcards && !node.multi_level.is_empty() {
+                hit(&node.multi_level);
             }
-            let Some(at) = at else {
+            let Some(offset) = offset else {
                 if !node.exact.is_empty() {
                     hit(&node.exact);
                 }
                 continue;
             };
-            let tail = &topic[at..];
+            let tail = &topic[offset..];
             let (level, next) = match memchr::memchr(b'/', tail) {
-                Some(slash) => (&tail[..slash], Some(at + slash + 1)),
+                Some(slash) => (&tail[..slash], Some(offset + slash + 1)),
                 None => (tail, None),
             };
             let plus = node.plus.as_deref().filter(|_| wildcards);
@@ -159,7 +160,7 @@ impl<S: Clone> Trie<S> {
     pub(crate) fn matches_below(&self, prefix: &[u8]) -> bool {
         let mut nodes = vec![&*self.root];
         for level in prefix.split_inclusive(|byte| *byte == b'/') {
-            if nodes.iter().any(|node| !node.rest.is_empty()) {
+            if nodes.iter().any(|node| !node.multi_level.is_empty()) {
                 return true;
             }
             let level = &level[..level.len() - 1];
@@ -168,28 +169,28 @@ impl<S: Clone> Trie<S> {
                 .flat_map(|node| [node.children.get(&self.hasher, level), node.plus.as_ref()]);
             nodes = steps.flatten().map(Arc::as_ref).collect();
         }
-        nodes
-            .iter()
-            .any(|node| !node.rest.is_empty() || node.plus.is_some() || !node.children.is_empty())
+        nodes.iter().any(|node| {
+            !node.multi_level.is_empty() || node.plus.is_some() || !node.children.is_empty()
+        })
     }
 }
 
 impl<S: Clone> Node<S> {
     fn is_empty(&self) -> bool {
         self.exact.is_empty()
-            && self.rest.is_empty()
+            && self.multi_level.is_empty()
             && self.plus.is_none()
             && self.children.is_empty()
     }
 
-    fn step(&self, hasher: &RandomState, level: &[u8]) -> Option<Arc<Self>> {
+    fn child(&self, hasher: &RandomState, level: &[u8]) -> Option<Arc<Self>> {
         match level {
             b"+" => self.plus.clone(),
             level => self.children.get(hasher, level).cloned(),
         }
     }
 
-    fn step_mut(&mut self, hasher: &RandomState, level: &[u8]) -> &mut Self {
+    fn child_mut(&mut self, hasher: &RandomState, level: &[u8]) -> &mut Self {
         if level == b"+" {
             return Arc::make_mut(self.plus.get_or_insert_default());
         }
@@ -200,7 +201,7 @@ impl<S: Clone> Node<S> {
         Arc::make_mut(child.expect("inserted two lines above"))
     }
 
-    fn put(&mut self, hasher: &RandomState, level: &[u8], child: Option<Arc<Self>>) {
+    fn set_child(&mut self, hasher: &RandomState, level: &[u8], child: Option<Arc<Self>>) {
         match (level, child) {
             (b"+", child) => self.plus = child,
             (level, Some(child)) => {
@@ -281,25 +282,29 @@ mod tests {
         ]
     }
 
-    fn wanted() -> impl Strategy<Value = String> {
+    fn filter_level() -> impl Strategy<Value = String> {
         prop_oneof![3 => level(), 1 => Just("+".to_owned())]
     }
 
     fn filter() -> impl Strategy<Value = String> {
-        (proptest::collection::vec(wanted(), 1..5), any::<bool>()).prop_map(|(mut levels, rest)| {
-            if rest {
-                levels.push("#".into());
-            }
-            levels.join("/")
-        })
+        (
+            proptest::collection::vec(filter_level(), 1..5),
+            any::<bool>(),
+        )
+            .prop_map(|(mut levels, multi_level)| {
+                if multi_level {
+                    levels.push("#".into());
+                }
+                levels.join("/")
+            })
     }
 
     proptest! {
-        /// The trie selects exactly what the one-filter matcher selects, also after removals.
+        /// Checks the trie against `TopicFilter::matches`, also after removals.
         #[test]
         fn trie_and_matcher_agree(
             filters in proptest::collection::vec(filter(), 0..20),
-            gone in proptest::collection::vec(any::<bool>(), 20),
+            removed in proptest::collection::vec(any::<bool>(), 20),
             topics in proptest::collection::vec(proptest::collection::vec(level(), 1..5), 1..10),
         ) {
             let filters: Vec<TopicFilter> =
@@ -309,7 +314,7 @@ mod tests {
                 trie.insert(filter.as_bytes(), id as u64, "");
             }
             for (id, filter) in filters.iter().enumerate() {
-                if gone[id] {
+                if removed[id] {
                     prop_assert!(trie.remove(filter.as_bytes(), id as u64).is_some());
                 }
             }
@@ -317,7 +322,7 @@ mod tests {
                 let topic = topic.join("/");
                 prop_assume!(!topic.is_empty());
                 let expected: Vec<u64> = filters.iter().enumerate()
-                    .filter(|(id, filter)| !gone[*id] && filter.matches(&TopicName::parse(&topic).unwrap()))
+                    .filter(|(id, filter)| !removed[*id] && filter.matches(&TopicName::parse(&topic).unwrap()))
                     .map(|(id, _)| id as u64)
                     .collect();
                 let found: Vec<u64> = hits(&trie, &topic).into_iter().map(|(id, _)| id).collect();

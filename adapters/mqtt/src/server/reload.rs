@@ -10,17 +10,17 @@ use weida_bridge::ComponentContext;
 use weida_bridge::adapter::ComponentError;
 
 use super::MqttServer;
-use super::plan::{Change, Core, Open};
+use super::state::{ListenerHandle, ReloadTasks, ServerState};
 use crate::bridge::{Egress, IngressRoutes};
 use crate::config::{Config, Limits};
-use crate::io::{Host, Opened, Site};
+use crate::io::{BoundSocket, ListenerState, ServerContext};
 
 /// A configuration that can replace the active one. Dropping it changes nothing.
 pub struct PreparedConfig {
-    core: Arc<Core>,
-    hosts: Vec<Host<IngressRoutes>>,
-    /// The socket of each host whose address is new.
-    opened: Vec<Option<Opened>>,
+    core: Arc<ServerState>,
+    hosts: Vec<ServerContext<IngressRoutes>>,
+    /// The newly bound socket of each listener whose address changed.
+    sockets: Vec<Option<BoundSocket>>,
     egress: Vec<Egress>,
     limits: Limits,
 }
@@ -39,28 +39,32 @@ impl MqttServer {
     ) -> Result<PreparedConfig, ComponentError> {
         let hosts = self.0.hosts(config, cx)?;
         let egress = self.0.egress(config, cx)?;
-        let mut opened = Vec::new();
+        let mut sockets = Vec::new();
         for host in &hosts {
-            let stays = self.0.open().iter().any(|open| stays(open, host));
-            opened.push(match stays {
+            let unchanged = self
+                .0
+                .listeners()
+                .iter()
+                .any(|handle| is_unchanged(handle, host));
+            sockets.push(match unchanged {
                 true => None,
-                false => Some(Opened::new(&host.config, None)?),
+                false => Some(BoundSocket::new(&host.config, None)?),
             });
         }
         Ok(PreparedConfig {
             core: Arc::clone(&self.0),
             hosts,
-            opened,
+            sockets,
             egress,
             limits: config.limits.clone(),
         })
     }
 }
 
-/// Whether the listener is open where it is to be.
-fn stays(open: &Open, host: &Host<IngressRoutes>) -> bool {
-    let now = open.site.now();
-    now.name == host.name && now.config.bind == host.config.bind
+/// Returns whether `handle` is the same listener at the same address.
+fn is_unchanged(handle: &ListenerHandle, host: &ServerContext<IngressRoutes>) -> bool {
+    let current = handle.site.current();
+    current.name == host.name && current.config.bind == host.config.bind
 }
 
 impl PreparedConfig {
@@ -68,59 +72,62 @@ impl PreparedConfig {
     ///
     /// # Cancel safety
     ///
-    /// Dropped, it changes nothing, or everything when it was polled to its end.
+    /// This method is cancel safe: it applies either everything or nothing.
     pub async fn apply(self) {
         let core = &self.core;
-        let Ok(place) = core.changes.reserve().await else {
+        let Ok(permit) = core.changes.reserve().await else {
             return;
         };
-        core.gate.bound(self.limits.clone());
-        core.sessions.bound(&self.limits);
+        core.gate.set_limits(self.limits.clone());
+        core.sessions.set_limits(&self.limits);
         let (messages, bytes) = (self.limits.max_retained, self.limits.max_retained_bytes);
-        core.retained.bound(messages.get(), bytes.get());
-        let mut change = Change {
+        core.retained.set_limits(messages.get(), bytes.get());
+        let mut change = ReloadTasks {
             egress: self.egress,
-            ..Change::default()
+            ..ReloadTasks::default()
         };
-        let mut open = core.open();
-        let mut before = std::mem::take(&mut *open);
-        let mut regranted = false;
-        for (host, opened) in self.hosts.into_iter().zip(self.opened) {
-            let at = before.iter().position(|it| it.site.now().name == host.name);
-            let old = at.map(|at| before.remove(at));
+        let mut listeners = core.listeners();
+        let mut previous = std::mem::take(&mut *listeners);
+        let mut acl_changed = false;
+        for (host, socket) in self.hosts.into_iter().zip(self.sockets) {
+            let index = previous
+                .iter()
+                .position(|handle| handle.site.current().name == host.name);
+            let old = index.map(|index| previous.remove(index));
             if let Some(old) = &old {
-                regranted |= old.site.now().grants != host.grants;
+                acl_changed |= old.site.current().acl != host.acl;
             }
-            open.push(match (old, opened) {
+            listeners.push(match (old, socket) {
                 (Some(old), None) => {
-                    old.site.renew(host);
+                    old.site.replace(host);
                     old
                 }
-                (old, Some(opened)) => {
+                (old, Some(socket)) => {
                     let site = match old {
-                        // Who is connected at the old address stays.
+                        // Clients connected to the old address stay connected.
                         Some(old) => {
                             old.closing.cancel();
-                            old.site.renew(host);
+                            old.site.replace(host);
                             old.site
                         }
-                        None => Site::new(host),
+                        None => ListenerState::new(host),
                     };
-                    let (open, served) = Open::new(site, opened);
-                    change.listeners.push(served);
-                    open
+                    let (handle, task) = ListenerHandle::new(site, socket);
+                    change.listeners.push(task);
+                    handle
                 }
-                // Its socket was there when this was prepared, and only this takes one away.
+                // Unreachable: `prepare` saw this listener, and only `apply` removes listeners.
                 (None, None) => continue,
             });
         }
-        drop(open);
-        for gone in &before {
-            gone.closing.cancel();
-            core.sessions.end_connections_at(&gone.site.now().name);
+        drop(listeners);
+        for removed in &previous {
+            removed.closing.cancel();
+            core.sessions
+                .close_listener_connections(&removed.site.current().name);
         }
-        place.send(change);
-        core.sessions.renew(regranted);
+        permit.send(change);
+        core.sessions.notify_reload(acl_changed);
     }
 }
 

@@ -1,140 +1,142 @@
-//! One bound for the bytes that all sessions hold together. [mqtt 8.1] [gateway 10]
+//! A global memory budget for all sessions.
 //!
-//! The bounds of one session, times the sessions a site may have, are more memory than any machine
-//! has. So whatever a session holds beyond [`FREE_BYTES`] (copies that wait for its client, messages
-//! in front of full routes, a packet that is being read) is taken from one budget.
+//! The per-session limits multiplied by the session limit exceed any machine's memory. Therefore
+//! everything a session buffers beyond [`FREE_BYTES`] (queued messages, messages waiting for a full
+//! route, a partly read packet) is charged to one budget.
 //!
-//! All copies of a message share its content, so a large one is charged once, however many queues
-//! it is in, and is given back with its last copy. A copy costs its queue a little of its own.
+//! All copies of a message share its payload, so a large payload is charged once and released with
+//! its last copy. Each copy adds a small fixed cost.
 //!
-//! Queues share the budget by need: a copy is taken while its session then keeps no more alive than an
-//! eighth of what is still free of the queues' three quarters. One slow client alone may fill its own
-//! queue; of many, each gets less the less there is. A client that keeps up needs no more than what it
-//! may hold unasked, or room for one large message. The last quarter is for reading and answering.
+//! Queues may use three quarters of the budget; the rest is reserved for reading and replying. A
+//! queue accepts a copy only while it references at most an eighth of the free space. A single slow
+//! client can therefore fill its own queue, whereas many slow clients each get less. A client that
+//! keeps up needs only its free allowance, or space for one large message.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use weida_bridge::pressure::{Level, Pressure};
+use weida_bridge::pressure::{Pressure, PressureLevel};
 
 use crate::router::Message;
 
-/// Bytes that every holder of a [`Share`] may have without asking; a session has two, its queue and its buffers.
+/// Bytes per [`Reservation`] that are not charged. A session has one for its queue and one for its
+/// buffers.
 pub(crate) const FREE_BYTES: usize = 16 << 10;
 
-/// A message up to here costs about as much as the keeping of its copies, so each copy is charged all of it.
+/// Messages up to this size are charged in full to each copy, because sharing would save little.
 const SMALL_BYTES: usize = 1 << 10;
 
-/// What one copy of a larger one costs beside the content.
+/// Per-copy overhead of a larger message.
 const COPY_BYTES: usize = 256;
 
-/// Bytes held by all sessions of an adapter.
+/// The memory budget shared by all sessions of the adapter.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct MemoryBudget {
     max: AtomicUsize,
-    held: AtomicUsize,
+    used: AtomicUsize,
     pressure: Pressure,
 }
 
-impl Budget {
+impl MemoryBudget {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Self::under(max, Pressure::default())
+        Self::with_pressure(max, Pressure::default())
     }
 
-    /// One that shrinks when the process is short of memory.
-    pub(crate) fn under(max: usize, pressure: Pressure) -> Arc<Self> {
+    /// Creates a budget that shrinks under memory pressure.
+    pub(crate) fn with_pressure(max: usize, pressure: Pressure) -> Arc<Self> {
         Arc::new(Self {
             max: max.into(),
-            held: AtomicUsize::new(0),
+            used: AtomicUsize::new(0),
             pressure,
         })
     }
 
-    /// Another bound. What is held beyond it stays until its owners give it back.
-    pub(super) fn bound(&self, max: usize) {
+    /// Changes the limit. Existing reservations are kept.
+    pub(super) fn set_max(&self, max: usize) {
         self.max.store(max, Ordering::Relaxed);
     }
 
-    /// Most bytes that may be held.
+    /// Returns the limit in bytes.
     pub(super) fn max(&self) -> usize {
         self.max.load(Ordering::Relaxed)
     }
 
-    /// How short the process is of memory.
+    /// Returns the process's memory pressure.
     pub(crate) const fn pressure(&self) -> &Pressure {
         &self.pressure
     }
 
-    /// An empty part of it.
-    pub(crate) fn share(self: &Arc<Self>) -> Share {
-        Share {
+    /// Returns an empty reservation.
+    pub(crate) fn reservation(self: &Arc<Self>) -> Reservation {
+        Reservation {
             budget: Arc::clone(self),
             bytes: 0,
         }
     }
 
-    /// An empty part of it for a queue.
-    pub(crate) fn queue(self: &Arc<Self>) -> QueueShare {
-        QueueShare {
-            own: self.share(),
-            alive: 0,
+    /// Returns an empty reservation for a queue.
+    pub(crate) fn queue_reservation(self: &Arc<Self>) -> QueueReservation {
+        QueueReservation {
+            own: self.reservation(),
+            referenced: 0,
         }
     }
 
-    /// Whether nobody may add to what is held.
-    pub(crate) fn is_over(&self) -> bool {
+    /// Returns whether the budget is exceeded or memory pressure has stopped reading.
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.pressure.stops_reading() || self.is_exceeded()
     }
 
-    /// Whether more is held than may be.
+    /// Returns whether usage is above the limit.
     pub(crate) fn is_exceeded(&self) -> bool {
-        self.held.load(Ordering::Relaxed) > self.max()
+        self.used.load(Ordering::Relaxed) > self.max()
     }
 
-    /// Takes `more` bytes for a queue that keeps `alive` bytes alive with them, or nothing when others need what is left.
-    fn reserve(&self, more: usize, alive: usize, alone: bool) -> bool {
+    /// Tries to reserve `extra` bytes for a queue that would then reference `referenced` bytes.
+    fn reserve(&self, extra: usize, referenced: usize, is_only_message: bool) -> bool {
         let max = self.max();
-        let most = match self.pressure.level() {
-            Level::None => max - max / 4,
-            Level::High => max / 2,
-            Level::Full => 0,
+        let limit = match self.pressure.level() {
+            PressureLevel::None => max - max / 4,
+            PressureLevel::High => max / 2,
+            PressureLevel::Full => 0,
         };
-        let taken = self
-            .held
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |held| {
-                let free = most.saturating_sub(held);
-                let fits = more <= free && (alone || alive <= free / 8);
-                fits.then_some(held + more)
+        let updated = self
+            .used
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
+                let free = limit.saturating_sub(used);
+                let fits = extra <= free && (is_only_message || referenced <= free / 8);
+                fits.then_some(used + extra)
             });
-        taken.is_ok()
+        updated.is_ok()
     }
 }
 
-/// What one owner holds of a [`Budget`]; dropped, it is given back.
+/// One owner's part of a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
-pub(crate) struct Share {
-    budget: Arc<Budget>,
+pub(crate) struct Reservation {
+    budget: Arc<MemoryBudget>,
     bytes: usize,
 }
 
-impl Share {
-    /// Sets what is held to what is there already; [`Budget::is_over`] then tells whether to stop.
+impl Reservation {
+    /// Records the bytes in use, even above the limit. Check [`MemoryBudget::is_exhausted`]
+    /// afterwards.
     pub(crate) fn set(&mut self, bytes: usize) {
         let (old, new) = (charge(self.bytes), charge(bytes));
         if new > old {
-            self.budget.held.fetch_add(new - old, Ordering::Relaxed);
+            self.budget.used.fetch_add(new - old, Ordering::Relaxed);
         } else if new < old {
-            self.budget.held.fetch_sub(old - new, Ordering::Relaxed);
+            self.budget.used.fetch_sub(old - new, Ordering::Relaxed);
         }
         self.bytes = bytes;
     }
 
-    /// Whether it holds more than it may unasked, and all together too much.
+    /// Returns whether this owner is above its free allowance while the budget is exhausted.
     pub(crate) fn is_starved(&self) -> bool {
-        self.is_charged() && self.budget.is_over()
+        self.is_charged() && self.budget.is_exhausted()
     }
 
-    /// Whether it holds more than it may unasked.
+    /// Returns whether this owner is above its free allowance.
     pub(crate) fn is_charged(&self) -> bool {
         charge(self.bytes) > 0
     }
@@ -144,111 +146,115 @@ const fn charge(bytes: usize) -> usize {
     bytes.saturating_sub(FREE_BYTES)
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.set(0);
     }
 }
 
-/// What one queue holds of a [`Budget`].
+/// One queue's part of a [`MemoryBudget`].
 #[derive(Debug)]
-pub(crate) struct QueueShare {
-    /// What its copies cost themselves.
-    own: Share,
-    /// That, and all the content that they keep alive.
-    alive: usize,
+pub(crate) struct QueueReservation {
+    /// The per-copy costs.
+    own: Reservation,
+    /// Total size of the messages that the queue references.
+    referenced: usize,
 }
 
-impl QueueShare {
-    /// Takes a copy of `message`, or nothing when others need what is left.
+impl QueueReservation {
+    /// Reserves memory for a copy of `message`. Returns `None` if the queue has used its fair
+    /// share.
     #[must_use = "dropping this releases the reserved bytes"]
-    pub(crate) fn take(&mut self, message: &Message) -> Option<Body> {
-        let alive = self.alive + message.cost();
-        let (own, content) = parts(message);
+    pub(crate) fn try_reserve(&mut self, message: &Message) -> Option<PayloadReservation> {
+        let referenced = self.referenced + message.cost();
+        let (own, content) = split_cost(message);
         let new = self.own.bytes + own;
-        let mut body = Body::default();
-        if alive > FREE_BYTES {
-            let more = charge(new) - charge(self.own.bytes);
-            let (budget, alone) = (&self.own.budget, self.alive == 0);
-            let reserve = |content| budget.reserve(more + content, charge(alive), alone);
-            body = message.charged.take(budget, content, reserve)?;
+        let mut payload_reservation = PayloadReservation::default();
+        if referenced > FREE_BYTES {
+            let extra = charge(new) - charge(self.own.bytes);
+            let (budget, is_only_message) = (&self.own.budget, self.referenced == 0);
+            let reserve =
+                |content| budget.reserve(extra + content, charge(referenced), is_only_message);
+            payload_reservation = message.charge.acquire(budget, content, reserve)?;
         }
-        // Its own part is reserved already.
+        // `reserve` has already charged the budget.
         self.own.bytes = new;
-        self.alive = alive;
-        Some(body)
+        self.referenced = referenced;
+        Some(payload_reservation)
     }
 
-    /// Takes a copy that was taken before, whatever others need.
+    /// Reserves memory for a previously accepted copy, ignoring the limit.
     #[must_use = "dropping this releases the reserved bytes"]
-    pub(crate) fn keep(&mut self, message: &Message) -> Body {
-        let (own, content) = parts(message);
-        self.alive += message.cost();
+    pub(crate) fn force_reserve(&mut self, message: &Message) -> PayloadReservation {
+        let (own, content) = split_cost(message);
+        self.referenced += message.cost();
         self.own.set(self.own.bytes + own);
-        if self.alive <= FREE_BYTES {
-            return Body::default();
+        if self.referenced <= FREE_BYTES {
+            return PayloadReservation::default();
         }
         let budget = &self.own.budget;
         let reserve = |content| {
-            budget.held.fetch_add(content, Ordering::Relaxed);
+            budget.used.fetch_add(content, Ordering::Relaxed);
             true
         };
-        let body = message.charged.take(budget, content, reserve);
-        body.unwrap_or_default()
+        let payload_reservation = message.charge.acquire(budget, content, reserve);
+        payload_reservation.unwrap_or_default()
     }
 
-    /// A copy of `message` left; its content is given back with its [`Body`].
-    pub(crate) fn give_back(&mut self, message: &Message) {
-        self.alive = self.alive.saturating_sub(message.cost());
-        let own = self.own.bytes.saturating_sub(parts(message).0);
+    /// Releases the per-copy cost of `message`. The payload is released with its
+    /// [`PayloadReservation`].
+    pub(crate) fn release(&mut self, message: &Message) {
+        self.referenced = self.referenced.saturating_sub(message.cost());
+        let own = self.own.bytes.saturating_sub(split_cost(message).0);
         self.own.set(own);
     }
 
-    /// All copies left.
+    /// Releases the per-copy costs of all copies.
     pub(crate) fn clear(&mut self) {
-        self.alive = 0;
+        self.referenced = 0;
         self.own.set(0);
     }
 }
 
-/// What a copy of a message costs itself, and what all of them share.
-fn parts(message: &Message) -> (usize, usize) {
+/// Returns the per-copy cost and the shared cost of a message.
+fn split_cost(message: &Message) -> (usize, usize) {
     match message.cost() {
         cost if cost <= SMALL_BYTES => (cost, 0),
         cost => (COPY_BYTES, cost),
     }
 }
 
-/// One copy's part in the content of its message. The last one gives it back to the budget.
+/// One copy's reference to the charge for its payload. Dropping the last one releases the charge.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Body {
+pub(crate) struct PayloadReservation {
     _content: Option<Arc<Charge>>,
 }
 
-/// Whether the content of a message is charged, and to whom it goes back.
+/// The current charge for a message's payload, if any.
 #[derive(Debug, Default)]
-pub(crate) struct Charged(Mutex<Weak<Charge>>);
+pub(crate) struct PayloadCharge(Mutex<Weak<Charge>>);
 
 #[derive(Debug)]
 struct Charge {
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     bytes: usize,
 }
 
-impl Charged {
-    /// A part in `bytes` of content. `reserve` is asked for all of them, or for none when others hold the content already.
-    fn take(
+impl PayloadCharge {
+    /// Returns a reference to the charge for `bytes`. Calls `reserve` with `bytes`, or with 0 if
+    /// the payload is already charged.
+    fn acquire(
         &self,
-        budget: &Arc<Budget>,
+        budget: &Arc<MemoryBudget>,
         bytes: usize,
         reserve: impl FnOnce(usize) -> bool,
-    ) -> Option<Body> {
+    ) -> Option<PayloadReservation> {
         if bytes == 0 {
-            return reserve(0).then(Body::default);
+            return reserve(0).then(PayloadReservation::default);
         }
         let mut charged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(charge) = charged.upgrade() {
-            return reserve(0).then_some(Body {
+            return reserve(0).then_some(PayloadReservation {
                 _content: Some(charge),
             });
         }
@@ -259,7 +265,7 @@ impl Charged {
             })
         })?;
         *charged = Arc::downgrade(&charge);
-        Some(Body {
+        Some(PayloadReservation {
             _content: Some(charge),
         })
     }
@@ -267,7 +273,7 @@ impl Charged {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.held.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -280,7 +286,7 @@ mod tests {
 
     const KIB: usize = 1024;
 
-    /// A message that costs so much.
+    /// Returns a message of the given cost.
     fn message(cost: usize) -> Arc<Message> {
         let overhead = Message::new(Publish::default(), Instant::now()).cost();
         let publish = Publish {
@@ -290,74 +296,77 @@ mod tests {
         Arc::new(Message::new(publish, Instant::now()))
     }
 
-    /// However many never read, one that keeps up finds room; alone a session may have much.
     #[test]
-    fn gateway_10_slow_sessions_share_and_leave_room() {
-        let budget = Budget::new(4096 * KIB);
+    fn slow_queues_leave_space_for_others() {
+        let budget = MemoryBudget::new(4096 * KIB);
         let small = message(KIB);
-        let fill = |queue: &mut QueueShare| {
-            while queue.take(&small).is_some() {}
-            queue.alive
+        let fill = |queue: &mut QueueReservation| {
+            while queue.try_reserve(&small).is_some() {}
+            queue.referenced
         };
-        let mut slow: Vec<_> = (0..1000).map(|_| budget.queue()).collect();
+        let mut slow: Vec<_> = (0..1000).map(|_| budget.queue_reservation()).collect();
         let first = fill(&mut slow[0]);
         assert!((350 * KIB..360 * KIB).contains(&first), "{first}");
         let last = slow.iter_mut().map(fill).last().unwrap();
         assert_eq!(last, FREE_BYTES, "the free allowance");
-        let charged = budget.held.load(Ordering::Relaxed);
+        let charged = budget.used.load(Ordering::Relaxed);
         assert!(charged <= 3072 * KIB, "{charged}");
         drop(slow);
-        assert_eq!(budget.held.load(Ordering::Relaxed), 0);
-        let most = message(3071 * KIB);
-        let whole = budget.queue().take(&most);
-        assert!(whole.is_some(), "one message may need all of it");
-        assert!(budget.queue().take(&message(64 * KIB)).is_none());
-        assert!(budget.queue().take(&small).is_some());
+        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        let largest = message(3071 * KIB);
+        let reserved = budget.queue_reservation().try_reserve(&largest);
+        assert!(reserved.is_some(), "one message may need all of it");
+        assert!(
+            budget
+                .queue_reservation()
+                .try_reserve(&message(64 * KIB))
+                .is_none()
+        );
+        assert!(budget.queue_reservation().try_reserve(&small).is_some());
     }
 
-    /// However many subscribers a large message has, it is there once.
     #[test]
-    fn mqtt_8_1_a_shared_content_is_charged_once() {
-        let budget = Budget::new(4096 * KIB);
+    fn shared_payload_is_charged_once() {
+        let budget = MemoryBudget::new(4096 * KIB);
         let large = message(KIB * KIB);
-        let mut queues: Vec<_> = (0..1000).map(|_| budget.queue()).collect();
-        let take = |queue: &mut QueueShare| queue.take(&large);
+        let mut queues: Vec<_> = (0..1000).map(|_| budget.queue_reservation()).collect();
+        let take = |queue: &mut QueueReservation| queue.try_reserve(&large);
         let mut copies: Vec<_> = queues.iter_mut().filter_map(take).collect();
         assert_eq!(copies.len(), 1000);
-        assert_eq!(budget.held.load(Ordering::Relaxed), KIB * KIB);
+        assert_eq!(budget.used.load(Ordering::Relaxed), KIB * KIB);
         let last = copies.pop();
         drop(copies);
-        assert_eq!(budget.held.load(Ordering::Relaxed), KIB * KIB);
+        assert_eq!(budget.used.load(Ordering::Relaxed), KIB * KIB);
         drop(last);
-        assert_eq!(budget.held.load(Ordering::Relaxed), 0);
-        // Of others one slow client keeps no more alive than its part, though somebody else has them too.
-        let (mut fast, mut slow) = (budget.queue(), budget.queue());
+        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        // A slow queue's fair share includes payloads that other queues also reference.
+        let (mut fast, mut slow) = (budget.queue_reservation(), budget.queue_reservation());
         let taken = (0..100).map(|_| {
             let message = message(100 * KIB);
-            let _passes = fast.take(&message);
-            fast.give_back(&message);
-            slow.take(&message)
+            let _reserved = fast.try_reserve(&message);
+            fast.release(&message);
+            slow.try_reserve(&message)
         });
-        let held: Vec<_> = taken.flatten().collect();
-        assert!((2..8).contains(&held.len()), "{}", held.len());
+        let reserved: Vec<_> = taken.flatten().collect();
+        assert!((2..8).contains(&reserved.len()), "{}", reserved.len());
     }
 
     #[test]
-    fn what_is_there_is_counted_even_above_the_bound() {
-        let budget = Budget::new(10);
-        let mut share = budget.share();
-        share.set(FREE_BYTES + 11);
-        assert!(budget.is_over() && share.is_charged());
-        share.set(FREE_BYTES + 10);
-        assert!(!budget.is_over());
-        share.set(FREE_BYTES);
-        assert!(!share.is_charged());
-        drop(share);
-        let mut queue = budget.queue();
-        let bodies = [1, 2].map(|_| queue.keep(&message(20 * KIB)));
-        assert!(budget.is_over());
+    fn existing_usage_is_counted_above_the_limit() {
+        let budget = MemoryBudget::new(10);
+        let mut reservation = budget.reservation();
+        reservation.set(FREE_BYTES + 11);
+        assert!(budget.is_exhausted() && reservation.is_charged());
+        reservation.set(FREE_BYTES + 10);
+        assert!(!budget.is_exhausted());
+        reservation.set(FREE_BYTES);
+        assert!(!reservation.is_charged());
+        drop(reservation);
+        let mut queue = budget.queue_reservation();
+        let bodies = [1, 2].map(|_| queue.force_reserve(&message(20 * KIB)));
+        assert!(budget.is_exhausted());
         drop(bodies);
         queue.clear();
-        assert_eq!(budget.held.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
     }
 }

@@ -1,38 +1,38 @@
-//! One message on its way to one client.
+//! A session's copy of a published message.
 
 use std::sync::Arc;
 
-use super::Token;
-use super::budget::Body;
+use super::JournalToken;
+use super::budget::PayloadReservation;
 use super::journal::CopyKey;
 use crate::codec::{PacketId, QoS, SubscriptionIds};
-use crate::router::{Message, ShareGroup, Ticket};
-use crate::store::keys::Lane;
+use crate::router::{DeliveryTicket, Message, ShareGroup};
+use crate::store::keys::QueueId;
 
-/// What one session is sent of a message.
+/// A message queued for one session, with its per-subscriber delivery options.
 #[derive(Debug)]
 pub(crate) struct MessageCopy {
     pub(crate) message: Arc<Message>,
-    /// Minimum of published and granted.
+    /// The lower of the published and the granted QoS.
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
     pub(crate) subscription_ids: SubscriptionIds,
-    /// Place among the copies of QoS 1 and 2 in its queue, which gives it. The packet identifier follows from it.
+    /// Sequence number in the queue, for QoS 1 and 2. Determines the packet identifier.
     pub(crate) seq: u64,
-    /// When it is kept, in a session that outlives the process.
-    pub(crate) kept: Token,
-    /// Whoever waits for the client's acknowledgement.
-    pub(crate) ticket: Option<Ticket>,
-    /// The shared subscription that gets it back when the session ends first.
+    /// Commits when the copy is persisted.
+    pub(crate) commit: JournalToken,
+    /// Reports the client's acknowledgement to the waiting route.
+    pub(crate) ticket: Option<DeliveryTicket>,
+    /// The shared subscription that takes the copy back if the session ends.
     pub(crate) share: Option<Arc<ShareGroup>>,
-    /// The lane where it is kept under its number, if anywhere.
-    pub(crate) lane: Option<Lane>,
-    /// Its part of what all sessions may hold.
-    pub(crate) body: Body,
+    /// The stored queue that holds the copy, if it is persisted.
+    pub(crate) queue_id: Option<QueueId>,
+    /// The memory charged for the payload.
+    pub(crate) payload_reservation: PayloadReservation,
 }
 
 impl MessageCopy {
-    /// A copy that nobody asked anything of yet.
+    /// Creates a copy with default delivery options.
     pub(crate) fn new(message: Arc<Message>, qos: QoS) -> Self {
         Self {
             message,
@@ -40,30 +40,30 @@ impl MessageCopy {
             retain: false,
             subscription_ids: SubscriptionIds::default(),
             seq: 0,
-            kept: Token::KEPT,
+            commit: JournalToken::COMMITTED,
             ticket: None,
             share: None,
-            lane: None,
-            body: Body::default(),
+            queue_id: None,
+            payload_reservation: PayloadReservation::default(),
         }
     }
 
-    /// Stops a route from waiting for this copy. See [`Ticket::into_overdue`].
+    /// Stops a route from waiting for this copy. See [`DeliveryTicket::into_overdue`].
     pub(crate) fn mark_overdue(&mut self) {
-        self.ticket = self.ticket.take().and_then(Ticket::into_overdue);
+        self.ticket = self.ticket.take().and_then(DeliveryTicket::into_overdue);
     }
 
-    /// Where it is kept.
+    /// Returns the copy's key in the store, if it is persisted.
     pub(crate) fn key(&self) -> Option<CopyKey> {
-        self.lane.map(|lane| (lane, self.seq))
+        self.queue_id.map(|queue_id| (queue_id, self.seq))
     }
 }
 
-/// A copy of QoS 1 or 2 that was sent and is not finished.
+/// A QoS 1 or 2 copy that was sent and is not complete yet.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct InFlightCopy {
     pub(crate) copy: MessageCopy,
     pub(crate) packet_id: PacketId,
-    /// QoS 2: the client has it, PUBREL is what it waits for.
-    pub(crate) received: bool,
+    /// Whether PUBREC was received, so that PUBREL is next.
+    pub(crate) pubrec_received: bool,
 }

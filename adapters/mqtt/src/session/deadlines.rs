@@ -1,4 +1,4 @@
-//! When something is due for sessions whose client is away: a queue in order of time, not a scan, not a task each.
+//! A timer queue for the expiry and will deadlines of offline sessions.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,16 +8,16 @@ use tokio::time::{Instant, sleep_until};
 
 use super::TableKey;
 
-/// At most one moment per session, so as many as there are sessions.
+/// The next deadline of each offline session, in time order.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     due: Mutex<BTreeMap<(Instant, u64), TableKey>>,
-    /// Something is due earlier than before.
+    /// Notified when a new deadline becomes the earliest.
     earlier: Notify,
 }
 
 impl Deadlines {
-    /// Wakes whoever waits at `at` for session `number`.
+    /// Schedules a deadline for session `number`.
     pub(super) fn set(&self, at: Instant, number: u64, key: TableKey) {
         let mut due = self.lock();
         let first = due.first_key_value().is_none_or(|(next, _)| at < next.0);
@@ -32,22 +32,22 @@ impl Deadlines {
         self.lock().remove(&(at, number));
     }
 
-    /// A session whose moment has come by `now`.
-    pub(super) fn due(&self, now: Instant) -> Option<(u64, TableKey)> {
+    /// Removes and returns a session whose deadline has passed.
+    pub(super) fn pop_due(&self, now: Instant) -> Option<(u64, TableKey)> {
         let mut due = self.lock();
         let first = due.first_entry().filter(|first| first.key().0 <= now)?;
         let ((_, number), key) = first.remove_entry();
         Some((number, key))
     }
 
-    /// The next session whose moment has come.
+    /// Waits for the next deadline and returns its session.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost.
+    /// This method is cancel safe.
     pub(super) async fn next(&self) -> (u64, TableKey) {
         loop {
-            if let Some(due) = self.due(Instant::now()) {
+            if let Some(due) = self.pop_due(Instant::now()) {
                 return due;
             }
             let next = self.lock().first_key_value().map(|((at, _), _)| *at);
@@ -75,9 +75,8 @@ mod tests {
         TableKey::new("g".into(), None, id.into())
     }
 
-    /// In order of time, woken by an earlier one, silent about what was cleared.
     #[tokio::test(start_paused = true)]
-    async fn deadlines_come_in_order_of_time() {
+    async fn deadlines_fire_in_time_order() {
         let deadlines = Deadlines::default();
         let start = Instant::now();
         let at = |secs| start + Duration::from_secs(secs);

@@ -1,8 +1,8 @@
-//! What a session promises must be kept first: the seam between session code and whatever keeps it. [mqtt 4.3]
+//! The interface between sessions and persistence.
 //!
-//! Session code hands every change of a session that outlives the process to a [`Journal`] and gets a [`Token`]. The packet
-//! that promises the change waits until the token is kept; nothing else does. A [`Keeper`] is the journal as one session or
-//! one shared subscription sees it.
+//! A durable session reports each change to a [`Journal`] and receives a [`JournalToken`]. Only the
+//! packet that acknowledges the change waits for the token to commit. A [`Persister`] binds the
+//! journal to one session or shared subscription.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -14,119 +14,135 @@ use tokio::time::Instant;
 use weida_bridge::BoxFuture;
 
 use super::MessageCopy;
-use super::received::Print;
-use crate::auth::Accepted;
+use super::inbound_qos2::PayloadDigest;
+use crate::auth::ClientIdentity;
 use crate::codec::{PacketId, TopicFilter, TopicName, Will};
-use crate::router::{Message, Stored, Subscription};
-use crate::store::keys::{Lane, StoredKey};
+use crate::router::{ContentLocation, Message, Subscription};
+use crate::store::keys::{QueueId, StoredKey};
 
-/// Keeps changes of sessions, in the order it is told them. What is not overridden is not kept, and waits for nothing.
+/// Persists session changes in order. The default methods store nothing and return committed
+/// tokens.
 pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
-    /// What is told while this is held is kept whole or not at all.
+    /// Returns a guard under which all changes are committed atomically.
     ///
-    /// Taken where something begins: a pass of a connection, the end of a session. Never inside another one, and for a few
-    /// lines only: nothing is written meanwhile.
-    fn whole(&self) -> Whole<'_> {
-        Whole::new(None)
+    /// Do not nest guards, and hold one only briefly, because it blocks the writer.
+    fn atomic_batch(&self) -> AtomicBatch<'_> {
+        AtomicBatch::new(None)
     }
 
-    /// The session as it is from now on. CONNACK waits for it.
-    fn lives(&self, _: StoredKey, _: &Life<'_>) -> Token {
-        Token::KEPT
+    /// Saves the session record. CONNACK waits for the token.
+    fn save_session(&self, _: StoredKey, _: &SessionRecord<'_>) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// The session is over. What it had is told one by one.
-    fn ended(&self, _: StoredKey) -> Token {
-        Token::KEPT
+    /// Deletes the session record. Its other rows are deleted by separate calls.
+    fn delete_session(&self, _: StoredKey) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// The will of the session's newest connection; `None` when it has none any more.
-    fn will(&self, _: StoredKey, _: Option<&Will>) -> Token {
-        Token::KEPT
+    /// Saves the session's will, or deletes it for `None`.
+    fn save_will(&self, _: StoredKey, _: Option<&Will>) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// A subscription is new or replaced. SUBACK waits for it.
-    fn subscribed(&self, _: StoredKey, _: &TopicFilter, _: &Subscription) -> Token {
-        Token::KEPT
+    /// Saves a subscription. SUBACK waits for the token.
+    fn save_subscription(&self, _: StoredKey, _: &TopicFilter, _: &Subscription) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// A subscription is gone. UNSUBACK waits for it.
-    fn unsubscribed(&self, _: StoredKey, _filter: &[u8]) -> Token {
-        Token::KEPT
+    /// Deletes a subscription. UNSUBACK waits for the token.
+    fn delete_subscription(&self, _: StoredKey, _filter: &[u8]) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// A QoS 2 message was handed out under this identifier. PUBREC waits for it. What tells it from others is kept where somebody may
-    /// ask.
-    fn received(&self, _: StoredKey, _: PacketId, _: Option<Print>) -> Token {
-        Token::KEPT
+    /// Saves the identifier, and optionally the digest, of a forwarded QoS 2 message. PUBREC waits
+    /// for the token.
+    fn save_packet_id(&self, _: StoredKey, _: PacketId, _: Option<PayloadDigest>) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// The identifier is free. PUBCOMP waits for it: were it still there, the next message under it would be taken for a
-    /// repeat.
-    fn released(&self, _: StoredKey, _: PacketId) -> Token {
-        Token::KEPT
+    /// Deletes a QoS 2 identifier. PUBCOMP waits for the token, or the next message with this
+    /// identifier could be mistaken for a duplicate.
+    fn delete_packet_id(&self, _: StoredKey, _: PacketId) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// A copy of QoS 1 or 2 waits in a lane, under its number. The publisher's acknowledgement waits for it. `soon`: its
-    /// client is there and may have finished it before it is written.
+    /// Saves a queued QoS 1 or 2 copy. The publisher's acknowledgement waits for the token.
     ///
-    /// `from`: where it was kept until now. It is in one place, whatever happens to the process, and whoever waited for the
-    /// old one waits for the new one.
-    fn queued(&self, _: Lane, _: &MessageCopy, _from: Option<CopyKey>, _soon: bool) -> Token {
-        Token::KEPT
+    /// `from` is the copy's previous key. The move is atomic, and tokens for the old row follow the
+    /// copy. `online` means that the client may acknowledge the copy before it is written.
+    fn save_copy(
+        &self,
+        _: QueueId,
+        _: &MessageCopy,
+        _from: Option<CopyKey>,
+        _online: bool,
+    ) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// The client has a copy of QoS 2. PUBREL waits for it: the client forgets the message with it.
-    fn received_by_client(&self, _: CopyKey, _: &Arc<Message>) -> Token {
-        Token::KEPT
+    /// Records PUBREC for an outgoing copy. PUBREL waits for the token, because the client then
+    /// forgets the message.
+    fn save_pubrec(&self, _: CopyKey, _: &Arc<Message>) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// A copy is finished and may be forgotten whenever it suits.
-    fn finished(&self, _: CopyKey, _: Content) {}
+    /// Deletes a completed copy. The deletion may be delayed.
+    fn delete_copy(&self, _: CopyKey, _: ContentRef) {}
 
-    /// The retained message of a topic in a listener group is another one, or none.
-    fn retained(&self, _: &RetainedChange<'_>) -> Token {
-        Token::KEPT
+    /// Saves or deletes the retained message of a topic.
+    fn save_retained(&self, _: &RetainedChange<'_>) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
-    /// How well changes are kept at the moment.
-    fn condition(&self) -> Condition {
-        Condition::Well
+    /// Returns the health of the underlying store.
+    fn health(&self) -> StoreHealth {
+        StoreHealth::Healthy
     }
 
-    /// Ready once everything that `token` stands for is kept; wakes `cx` when that may have changed. `at` is what the journal
-    /// knows of this waiter.
-    fn poll_kept(&self, _: Token, _waiter: u64, _at: &mut Token, _: &mut Context<'_>) -> Poll<()> {
+    /// Polls whether the token is committed. `registered` tracks where this waiter's waker is
+    /// stored.
+    fn poll_committed(
+        &self,
+        _: JournalToken,
+        _waiter: u64,
+        _registered: &mut JournalToken,
+        _: &mut Context<'_>,
+    ) -> Poll<()> {
         Poll::Ready(())
     }
 
-    /// Whether that is kept by now.
-    fn is_kept(&self, _: Token) -> bool {
+    /// Returns whether the token is committed.
+    fn is_committed(&self, _: JournalToken) -> bool {
         true
     }
 
-    /// Reads copies of a lane that are kept; those that are not there, or damaged, are missing. It tries until the medium
-    /// answers.
-    fn recall(&self, _: Lane, _: RangeInclusive<u64>) -> BoxFuture<'static, Vec<MessageCopy>> {
+    /// Loads stored copies of a queue, skipping missing or corrupt ones. Retries until the store
+    /// responds.
+    fn load_copies(
+        &self,
+        _: QueueId,
+        _: RangeInclusive<u64>,
+    ) -> BoxFuture<'static, Vec<MessageCopy>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// The waiter is gone.
-    fn forget(&self, _waiter: u64, _at: Token) {}
+    /// Removes a waiter's waker.
+    fn remove_waiter(&self, _waiter: u64, _registered: JournalToken) {}
 }
 
-/// Where a copy is kept: its lane, and its number there.
-pub(crate) type CopyKey = (Lane, u64);
+/// The key of a stored copy: its queue and its sequence number.
+pub(crate) type CopyKey = (QueueId, u64);
 
-/// What the row of a finished copy had of its message.
+/// The message content that the row of a completed copy refers to.
 #[derive(Debug, Clone)]
-pub(crate) enum Content {
-    /// Nothing any more: the client had said that it has it.
-    Nothing,
-    /// This message, wherever that is written.
-    Of(Arc<Message>),
-    /// What is written there.
-    At(Stored),
+pub(crate) enum ContentRef {
+    /// None, because PUBREC has already released it.
+    Released,
+    /// This message, wherever it is stored.
+    Message(Arc<Message>),
+    /// The content at this location.
+    Stored(ContentLocation),
 }
 
 /// A changed retained message.
@@ -135,62 +151,62 @@ pub(crate) struct RetainedChange<'a> {
     /// The listener group.
     pub(crate) group: &'a str,
     pub(crate) topic: &'a TopicName,
-    /// `None`: the topic has none any more.
+    /// The new message, or `None` to delete it.
     pub(crate) message: Option<&'a Message>,
-    /// Who published it, when that is a client.
-    pub(crate) publisher: Option<Publisher<'a>>,
-    /// The topic had another one before.
+    /// The publisher, if it is a client.
+    pub(crate) publisher: Option<PublisherIdentity<'a>>,
+    /// Whether the store may hold a previous message for the topic.
     pub(crate) replaces: bool,
 }
 
-/// The client that published something, as grants judge it.
+/// The identity of a publishing client, as needed for ACL checks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Publisher<'a> {
-    pub(crate) login: &'a Accepted,
+pub(crate) struct PublisherIdentity<'a> {
+    pub(crate) login: &'a ClientIdentity,
     pub(crate) client_id: &'a str,
-    /// The listener that took it.
+    /// The listener that received the message.
     pub(crate) listener: &'a str,
 }
 
-/// How well a journal keeps what it is told.
+/// The health of a journal's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Condition {
-    /// Everything is kept soon.
-    Well,
-    /// There is no room: what is finished makes some, what is new waits.
+pub(crate) enum StoreHealth {
+    /// Writes succeed.
+    Healthy,
+    /// The store is full. Deletions proceed and new rows wait.
     Full,
-    /// Nothing is kept until the medium works again.
+    /// All writes fail.
     Failing,
 }
 
-/// Held while changes are told that belong together.
+/// A guard that makes a group of journal changes atomic.
 #[derive(Debug)]
 #[must_use = "the batch ends when the guard is dropped"]
-pub(crate) struct Whole<'a> {
-    _held: Option<RwLockReadGuard<'a, ()>>,
+pub(crate) struct AtomicBatch<'a> {
+    _guard: Option<RwLockReadGuard<'a, ()>>,
 }
 
-impl<'a> Whole<'a> {
-    pub(crate) fn new(held: Option<RwLockReadGuard<'a, ()>>) -> Self {
-        Self { _held: held }
+impl<'a> AtomicBatch<'a> {
+    pub(crate) fn new(guard: Option<RwLockReadGuard<'a, ()>>) -> Self {
+        Self { _guard: guard }
     }
 }
 
-/// Positions in the journal; later ones are greater.
+/// Identifies journal changes, so that a caller can wait until they are committed.
 ///
-/// There are two lines of them. Messages may wait long, when there is no room for them; a client that comes to take some
-/// away must not wait behind them.
+/// It has two independent sequence numbers. Message writes can stall while the store is full, and a
+/// subscriber that connects to drain its queue must not wait behind them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Token {
-    /// In the line of messages and of what publishers are told.
+pub(crate) struct JournalToken {
+    /// Position among message writes, which publishers wait for.
     pub(crate) messages: u64,
-    /// In the line of sessions and of what subscribers are told.
+    /// Position among session writes, which subscribers wait for.
     pub(crate) sessions: u64,
 }
 
-impl Token {
-    /// Nothing has to be waited for.
-    pub(crate) const KEPT: Self = Self {
+impl JournalToken {
+    /// A token that is always committed.
+    pub(crate) const COMMITTED: Self = Self {
         messages: 0,
         sessions: 0,
     };
@@ -209,7 +225,7 @@ impl Token {
         }
     }
 
-    /// Kept when both are.
+    /// Returns a token that commits when both do.
     pub(crate) fn max(self, other: Self) -> Self {
         Self {
             messages: self.messages.max(other.messages),
@@ -218,189 +234,210 @@ impl Token {
     }
 }
 
-/// Somebody who waits until things are kept. Dropped, it waits no longer, and leaves nothing behind.
+/// Waits for tokens to commit. Deregisters its waker on drop.
 #[derive(Debug)]
-pub(crate) struct Waiter {
+pub(crate) struct CommitWaiter {
     journal: Arc<dyn Journal>,
     number: u64,
-    /// The earliest positions at which the journal wakes it.
-    at: Token,
+    /// The positions at which the waker is registered.
+    registered: JournalToken,
 }
 
-impl Waiter {
+impl CommitWaiter {
     pub(crate) fn new(journal: &Arc<dyn Journal>) -> Self {
-        static NUMBERS: AtomicU64 = AtomicU64::new(0);
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         Self {
             journal: Arc::clone(journal),
-            number: NUMBERS.fetch_add(1, Ordering::Relaxed),
-            at: Token::KEPT,
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            registered: JournalToken::COMMITTED,
         }
     }
 
-    /// Ready when there is nothing to wait for any more; asks the journal only when there was something. Whoever is woken
-    /// asks again for everything it waits for.
-    pub(crate) fn poll(&mut self, token: Token, cx: &mut Context<'_>) -> Poll<()> {
-        if token == Token::KEPT {
+    /// Polls whether `token` is committed. After a wake-up, poll every outstanding token again.
+    pub(crate) fn poll(&mut self, token: JournalToken, cx: &mut Context<'_>) -> Poll<()> {
+        if token == JournalToken::COMMITTED {
             return Poll::Ready(());
         }
-        self.journal.poll_kept(token, self.number, &mut self.at, cx)
+        self.journal
+            .poll_committed(token, self.number, &mut self.registered, cx)
     }
 }
 
-impl Drop for Waiter {
+impl Drop for CommitWaiter {
     fn drop(&mut self) {
-        if self.at != Token::KEPT {
-            self.journal.forget(self.number, self.at);
+        if self.registered != JournalToken::COMMITTED {
+            self.journal.remove_waiter(self.number, self.registered);
         }
     }
 }
 
-/// What is kept of a session itself.
+/// The persisted attributes of a session.
 #[derive(Debug)]
-pub(crate) struct Life<'a> {
+pub(crate) struct SessionRecord<'a> {
     pub(crate) group: &'a str,
     pub(crate) client_id: &'a str,
-    /// Whoever logged in, with all spellings that grants may have.
-    pub(crate) login: &'a Accepted,
-    /// Seconds that it outlives a connection.
+    /// The authenticated identity, including its aliases.
+    pub(crate) login: &'a ClientIdentity,
+    /// Session Expiry Interval in seconds.
     pub(crate) expiry_secs: u32,
-    /// Since when its client is away, and below which number its copies were sent.
-    pub(crate) left: Option<(Instant, u64)>,
+    /// For an offline client: the disconnect time and the first sequence number that was not sent.
+    pub(crate) disconnected: Option<(Instant, u64)>,
 }
 
-/// The journal of a process whose sessions live as long as itself: the sessions are all there is to keep.
+/// A journal that persists nothing.
 #[derive(Debug)]
-pub(crate) struct InMemory;
+pub(crate) struct NoopJournal;
 
-impl Journal for InMemory {}
+impl Journal for NoopJournal {}
 
-/// Where the changes of one lane of copies are kept, and those of the session it belongs to.
+/// A journal bound to the queue of one session or shared subscription.
 #[derive(Debug, Clone)]
-pub(crate) struct Keeper {
+pub(crate) struct Persister {
     journal: Arc<dyn Journal>,
-    /// `None`: it ends with the process.
-    lane: Option<Lane>,
+    /// `None` if the queue is not durable.
+    queue_id: Option<QueueId>,
 }
 
-impl Default for Keeper {
+impl Default for Persister {
     fn default() -> Self {
-        Self::new(Arc::new(InMemory), None)
+        Self::new(Arc::new(NoopJournal), None)
     }
 }
 
-impl Keeper {
-    pub(crate) fn new(journal: Arc<dyn Journal>, lane: Option<Lane>) -> Self {
-        Self { journal, lane }
+impl Persister {
+    pub(crate) fn new(journal: Arc<dyn Journal>, queue_id: Option<QueueId>) -> Self {
+        Self { journal, queue_id }
     }
 
     pub(crate) fn journal(&self) -> &Arc<dyn Journal> {
         &self.journal
     }
 
-    /// Whether anything is kept.
-    pub(crate) const fn keeps(&self) -> bool {
-        self.lane.is_some()
+    /// Returns whether changes are persisted.
+    pub(crate) const fn is_durable(&self) -> bool {
+        self.queue_id.is_some()
     }
 
     fn session(&self) -> Option<StoredKey> {
-        match self.lane {
-            Some(Lane::Session(key)) => Some(key),
-            Some(Lane::Shared(_)) | None => None,
+        match self.queue_id {
+            Some(QueueId::Session(key)) => Some(key),
+            Some(QueueId::Shared(_)) | None => None,
         }
     }
 
-    fn told(&self, tell: impl FnOnce(&dyn Journal, StoredKey) -> Token) -> Token {
-        self.session()
-            .map_or(Token::KEPT, |session| tell(&*self.journal, session))
-    }
-
-    pub(crate) fn lives(&self, life: &Life<'_>) -> Token {
-        self.told(|journal, session| journal.lives(session, life))
-    }
-
-    pub(crate) fn ended(&self) -> Token {
-        self.told(|journal, session| journal.ended(session))
-    }
-
-    pub(crate) fn will(&self, will: Option<&Will>) -> Token {
-        self.told(|journal, session| journal.will(session, will))
-    }
-
-    pub(crate) fn subscribed(&self, filter: &TopicFilter, kept: &Subscription) -> Token {
-        self.told(|journal, session| journal.subscribed(session, filter, kept))
-    }
-
-    pub(crate) fn unsubscribed(&self, filter: &[u8]) -> Token {
-        self.told(|journal, session| journal.unsubscribed(session, filter))
-    }
-
-    pub(crate) fn received(&self, packet_id: PacketId, print: Option<Print>) -> Token {
-        self.told(|journal, session| journal.received(session, packet_id, print))
-    }
-
-    pub(crate) fn released(&self, packet_id: PacketId) -> Token {
-        self.told(|journal, session| journal.released(session, packet_id))
-    }
-
-    /// Keeps a copy here, under `seq`. Where it was kept before it is not any more.
-    pub(crate) fn take(&self, copy: &mut MessageCopy, seq: u64, soon: bool) -> Token {
-        let from = copy.key();
-        copy.seq = seq;
-        copy.lane = self.lane;
-        match (self.lane, from) {
-            (Some(lane), from) => self.journal.queued(lane, copy, from, soon),
-            (None, Some(from)) => {
-                let content = Content::Of(Arc::clone(&copy.message));
-                self.journal.finished(from, content);
-                Token::KEPT
-            }
-            (None, None) => Token::KEPT,
-        }
-    }
-
-    /// Keeps of a copy only that its number is taken, as if its client had the message already.
-    pub(crate) fn take_number(&self, copy: &mut MessageCopy, seq: u64) -> Token {
-        copy.seq = seq;
-        copy.lane = self.lane;
-        self.received_by_client(copy)
-    }
-
-    /// The copy is in a place that is not kept, or in none.
-    pub(crate) fn let_go(&self, copy: &mut MessageCopy) {
-        self.finished(copy, false);
-        copy.lane = None;
-    }
-
-    pub(crate) fn received_by_client(&self, copy: &MessageCopy) -> Token {
-        copy.key().map_or(Token::KEPT, |key| {
-            self.journal.received_by_client(key, &copy.message)
+    fn with_session(
+        &self,
+        write: impl FnOnce(&dyn Journal, StoredKey) -> JournalToken,
+    ) -> JournalToken {
+        self.session().map_or(JournalToken::COMMITTED, |session| {
+            write(&*self.journal, session)
         })
     }
 
-    /// Reads copies of this lane.
-    pub(crate) fn recall(
-        &self,
-        copies: RangeInclusive<u64>,
-    ) -> Option<BoxFuture<'static, Vec<MessageCopy>>> {
-        self.lane.map(|lane| self.journal.recall(lane, copies))
+    pub(crate) fn save_session(&self, record: &SessionRecord<'_>) -> JournalToken {
+        self.with_session(|journal, session| journal.save_session(session, record))
     }
 
-    /// As [`finished`](Self::finished), for a copy that is in the store only.
-    pub(crate) fn finished_at(&self, seq: u64, content: Stored) {
-        if let Some(lane) = self.lane {
-            self.journal.finished((lane, seq), Content::At(content));
+    pub(crate) fn delete_session(&self) -> JournalToken {
+        self.with_session(|journal, session| journal.delete_session(session))
+    }
+
+    pub(crate) fn save_will(&self, will: Option<&Will>) -> JournalToken {
+        self.with_session(|journal, session| journal.save_will(session, will))
+    }
+
+    pub(crate) fn save_subscription(
+        &self,
+        filter: &TopicFilter,
+        subscription: &Subscription,
+    ) -> JournalToken {
+        self.with_session(|journal, session| {
+            journal.save_subscription(session, filter, subscription)
+        })
+    }
+
+    pub(crate) fn delete_subscription(&self, filter: &[u8]) -> JournalToken {
+        self.with_session(|journal, session| journal.delete_subscription(session, filter))
+    }
+
+    pub(crate) fn save_packet_id(
+        &self,
+        packet_id: PacketId,
+        digest: Option<PayloadDigest>,
+    ) -> JournalToken {
+        self.with_session(|journal, session| journal.save_packet_id(session, packet_id, digest))
+    }
+
+    pub(crate) fn delete_packet_id(&self, packet_id: PacketId) -> JournalToken {
+        self.with_session(|journal, session| journal.delete_packet_id(session, packet_id))
+    }
+
+    /// Persists a copy in this queue under `seq`, replacing any previous row.
+    pub(crate) fn store_copy(
+        &self,
+        copy: &mut MessageCopy,
+        seq: u64,
+        online: bool,
+    ) -> JournalToken {
+        let from = copy.key();
+        copy.seq = seq;
+        copy.queue_id = self.queue_id;
+        match (self.queue_id, from) {
+            (Some(queue_id), from) => self.journal.save_copy(queue_id, copy, from, online),
+            (None, Some(from)) => {
+                let content = ContentRef::Message(Arc::clone(&copy.message));
+                self.journal.delete_copy(from, content);
+                JournalToken::COMMITTED
+            }
+            (None, None) => JournalToken::COMMITTED,
         }
     }
 
-    /// `received`: the client had said that it has the copy.
-    pub(crate) fn finished(&self, copy: &MessageCopy, received: bool) {
+    /// Persists only the copy's sequence number, as if PUBREC had been received.
+    pub(crate) fn store_seq_only(&self, copy: &mut MessageCopy, seq: u64) -> JournalToken {
+        copy.seq = seq;
+        copy.queue_id = self.queue_id;
+        self.save_pubrec(copy)
+    }
+
+    /// Deletes the copy's row, if any, and marks the copy as not persisted.
+    pub(crate) fn unstore_copy(&self, copy: &mut MessageCopy) {
+        self.delete_copy(copy, false);
+        copy.queue_id = None;
+    }
+
+    pub(crate) fn save_pubrec(&self, copy: &MessageCopy) -> JournalToken {
+        copy.key().map_or(JournalToken::COMMITTED, |key| {
+            self.journal.save_pubrec(key, &copy.message)
+        })
+    }
+
+    /// Loads stored copies of this queue.
+    pub(crate) fn load_copies(
+        &self,
+        copies: RangeInclusive<u64>,
+    ) -> Option<BoxFuture<'static, Vec<MessageCopy>>> {
+        self.queue_id
+            .map(|queue_id| self.journal.load_copies(queue_id, copies))
+    }
+
+    /// Like [`delete_copy`](Self::delete_copy), for a copy that is not in memory.
+    pub(crate) fn delete_stored_copy(&self, seq: u64, content: ContentLocation) {
+        if let Some(queue_id) = self.queue_id {
+            self.journal
+                .delete_copy((queue_id, seq), ContentRef::Stored(content));
+        }
+    }
+
+    /// Deletes a completed copy.
+    pub(crate) fn delete_copy(&self, copy: &MessageCopy, pubrec_received: bool) {
         if let Some(key) = copy.key() {
-            let content = if received {
-                Content::Nothing
+            let content = if pubrec_received {
+                ContentRef::Released
             } else {
-                Content::Of(Arc::clone(&copy.message))
+                ContentRef::Message(Arc::clone(&copy.message))
             };
-            self.journal.finished(key, content);
+            self.journal.delete_copy(key, content);
         }
     }
 }

@@ -1,17 +1,17 @@
-//! What makes two sessions the same. [mqtt 4.1]
+//! The key of the session table.
 
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState};
 use std::sync::{Arc, LazyLock};
 
 use weida_bridge::Principal;
 
-/// Strangers choose ClientIDs: nobody can know which of them fall into one place.
-static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+/// Random hash keys, because client IDs are attacker-controlled.
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// With one owner per ClientID the principal is not part of it.
+/// Identifies a session. `principal` is `None` if client IDs are unique across principals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TableKey {
-    /// Of the rest: each connection looks its key up several times.
+    /// Cached hash of the other fields, because each connection looks its key up several times.
     hash: u64,
     group: Arc<str>,
     principal: Option<Principal>,
@@ -21,16 +21,16 @@ pub(crate) struct TableKey {
 impl TableKey {
     pub(crate) fn new(group: Arc<str>, principal: Option<Principal>, client_id: Arc<str>) -> Self {
         Self {
-            hash: SECRET.hash_one((&group, &principal, &client_id)),
+            hash: HASHER.hash_one((&group, &principal, &client_id)),
             group,
             principal,
             client_id,
         }
     }
 
-    /// One of `count` shards.
+    /// Returns the key's shard among `count` shards.
     pub(super) fn shard(&self, count: usize) -> usize {
-        // The table itself uses the low bits and the highest seven.
+        // Use the middle bits, because `HashMap` uses the low bits and the top seven.
         (self.hash >> 32) as usize % count
     }
 }
@@ -41,14 +41,14 @@ impl Hash for TableKey {
     }
 }
 
-/// For tables of [`TableKey`], which is hashed already.
-pub(super) type Hashed = BuildHasherDefault<Taken>;
+/// The hasher for maps of [`TableKey`], which carries its own hash.
+pub(super) type BuildIdentityHasher = BuildHasherDefault<IdentityHasher>;
 
-/// Takes the one number it is given.
+/// A hasher that passes a precomputed hash through.
 #[derive(Debug, Default)]
-pub(super) struct Taken(u64);
+pub(super) struct IdentityHasher(u64);
 
-impl Hasher for Taken {
+impl Hasher for IdentityHasher {
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = self.0.rotate_left(8) ^ u64::from(*byte);

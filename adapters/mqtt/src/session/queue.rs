@@ -1,11 +1,12 @@
-//! The queue of one session toward its client: two lanes of copies, both bounded. [mqtt 8.2]
+//! A session's bounded outbound queue.
 //!
-//! QoS 0 copies wait for the socket only and make room for newer ones; copies of QoS 1 and 2 wait for the window, or for
-//! the client to come back, and are bounded together with those in flight. Control packets never come here.
+//! QoS 0 copies wait only for the socket, and the oldest are dropped on overflow. QoS 1 and 2
+//! copies wait for the send window or for the client to reconnect, and count against the limits
+//! until they are acknowledged. Control packets bypass the queue.
 
-mod away;
 mod backlog;
-mod room;
+mod lifecycle;
+mod overflow;
 mod routed;
 
 use std::collections::VecDeque;
@@ -14,190 +15,195 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use self::backlog::Backlog;
-pub(crate) use self::backlog::{Entry, StoredCopy};
-use super::budget::QueueShare;
-use super::patience::{Patience, Place, Room};
-use super::{Keeper, MessageCopy, Row, Token};
+pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
+use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
+use super::budget::QueueReservation;
+use super::{InFlightCopy, JournalToken, MessageCopy, Persister};
 use crate::codec::{QoS, Version};
 use crate::config::{QueueFull, QueueLimits};
 use crate::metrics::ListenerMetrics;
 
-/// Copies more than the gauges know of, at most, for a client that does not read.
+/// Number of queued copies after which the gauges are updated even if the client does not read.
 const REPORT_EVERY: usize = 64;
 
-/// The client that reads a queue now.
+/// The limits of the client that is connected to a queue.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reader {
-    /// QoS 1 and 2 copies it takes at once.
+pub(crate) struct ReceiverLimits {
+    /// Maximum number of QoS 1 and 2 copies in flight.
     pub(crate) window: usize,
-    /// What it reads.
+    /// Protocol version.
     pub(crate) version: Version,
     /// Its Maximum Packet Size.
     pub(crate) max_packet_bytes: usize,
 }
 
-/// What became of a copy.
+/// The result of queueing a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Enqueued {
-    /// It waits; there is much room.
-    Room,
-    /// It waits; the lane is more than half full, so a source that can pause should.
-    Tight,
-    /// It was dropped and counted.
+pub(crate) enum EnqueueResult {
+    /// Queued.
+    Queued,
+    /// Queued, and the queue is more than half full. The publisher should yield.
+    Congested,
+    /// Dropped and counted.
     Dropped,
-    /// The policy ends the session.
+    /// The overflow policy ends the session.
     EndSession,
 }
 
-/// What [`Outbound::push`] did.
+/// The result of [`OutboundQueue::push`].
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pushed {
-    pub(super) enqueued: Enqueued,
-    /// When the copy is kept.
-    pub(super) kept: Token,
+pub(super) struct PushResult {
+    pub(super) enqueued: EnqueueResult,
+    /// Commits when the copy is persisted.
+    pub(super) commit: JournalToken,
     /// The driver must be woken.
     pub(super) wake: bool,
-    /// There is little room, so at once.
+    /// The queue is filling up, so the wake-up must not be deferred.
     pub(super) urgent: bool,
 }
 
-impl Pushed {
+impl PushResult {
     const DROPPED: Self = Self {
-        enqueued: Enqueued::Dropped,
-        kept: Token::KEPT,
+        enqueued: EnqueueResult::Dropped,
+        commit: JournalToken::COMMITTED,
         wake: false,
         urgent: false,
     };
 }
 
-/// What the driver may take at once.
+/// Limits for one call of [`OutboundQueue::pull`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pull {
-    /// Bytes of copies, roughly; at least one is given when there is one.
+pub(crate) struct PullLimits {
+    /// Soft limit on the size of the copies. The last copy may exceed it.
     pub(crate) bytes: usize,
-    /// Free places of the window.
+    /// Free slots in the send window.
     pub(crate) window: usize,
 }
 
-/// Both lanes of one session.
+/// The outbound queue of one session.
 #[derive(Debug)]
-pub(crate) struct Outbound {
+pub(crate) struct OutboundQueue {
     limits: QueueLimits,
     metrics: Arc<ListenerMetrics>,
-    keeper: Keeper,
+    persister: Persister,
     qos0: VecDeque<MessageCopy>,
     qos0_bytes: usize,
     waiting: Backlog,
-    /// Some of them are being read from the store.
-    recalling: bool,
-    /// When the first of those expires, or earlier.
+    /// Whether a read from the store is in progress.
+    is_loading: bool,
+    /// Lower bound on the earliest expiry in `waiting`.
     next_expiry: Option<Instant>,
     next_seq: u64,
-    /// What the last connection left in flight, in the order it was sent.
-    unfinished: VecDeque<Row>,
-    /// Copies of QoS 1 and 2 that wait or are in flight.
-    held: usize,
-    held_bytes: usize,
-    /// As much of that as the listener's gauges know.
+    /// Copies that were in flight when the last connection closed, in send order.
+    unfinished: VecDeque<InFlightCopy>,
+    /// Number of QoS 1 and 2 copies that are queued or in flight.
+    unacked: usize,
+    unacked_bytes: usize,
+    /// The count and size last added to the listener's gauges.
     reported: (usize, usize),
-    /// Copies for which there was no room and whose publishers wait for it; behind all others, at most as many. They are kept
-    /// like those: a publisher whose QoS 2 message is known sends it no second time.
-    blocked: VecDeque<(MessageCopy, Place)>,
-    /// Both lanes' part of what all sessions may hold.
-    share: QueueShare,
-    reader: Option<Reader>,
-    /// The driver was woken and did not look yet.
+    /// Copies whose publishers wait for space, bounded by the message limit. They are already
+    /// persisted, because a QoS 2 publisher does not resend a message whose identifier is stored.
+    blocked: VecDeque<(MessageCopy, BlockedCopy)>,
+    /// The queue's part of the memory budget.
+    reservation: QueueReservation,
+    receiver: Option<ReceiverLimits>,
+    /// The driver was woken and has not pulled yet.
     signalled: bool,
-    /// It was woken again because there was little room.
+    /// The driver was woken a second time because the queue is filling up.
     urged: bool,
-    client: Client,
-    /// The session ends: nothing is taken in any more.
-    over: bool,
+    client: ClientState,
+    /// The session is ending and the queue accepts no more copies.
+    is_closing: bool,
     /// The client has stopped acknowledging or reading.
     stalled: bool,
-    /// A routed copy was turned back, and its route waits for room.
+    /// A routed copy was rejected, and its route waits for space.
     route_waits: bool,
     /// The queue held more than twice its limit at a stall. It enforces the limit until it drains.
     is_overfull: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Client {
-    Here,
-    Away,
-    /// There is no session any more.
-    Gone,
+enum ClientState {
+    Online,
+    Offline,
+    /// The session has ended.
+    Ended,
 }
 
-impl Outbound {
+impl OutboundQueue {
     pub(crate) fn new(
         limits: QueueLimits,
         metrics: Arc<ListenerMetrics>,
-        share: QueueShare,
-        keeper: Keeper,
+        reservation: QueueReservation,
+        persister: Persister,
     ) -> Self {
         Self {
             limits,
-            share,
+            reservation,
             metrics,
-            keeper,
+            persister,
             qos0: VecDeque::new(),
             qos0_bytes: 0,
             waiting: Backlog::new(limits.cache),
-            recalling: false,
+            is_loading: false,
             next_expiry: None,
             next_seq: 0,
             unfinished: VecDeque::new(),
-            held: 0,
-            held_bytes: 0,
+            unacked: 0,
+            unacked_bytes: 0,
             reported: (0, 0),
             blocked: VecDeque::new(),
-            reader: None,
+            receiver: None,
             signalled: false,
             urged: false,
-            client: Client::Here,
-            over: false,
+            client: ClientState::Online,
+            is_closing: false,
             stalled: false,
             route_waits: false,
             is_overfull: false,
         }
     }
 
-    /// Takes a copy in, or applies the policy. With a `room` the publisher can wait.
-    pub(super) fn push(&mut self, copy: MessageCopy, room: Option<&Room>) -> Pushed {
+    /// Queues a copy or applies the overflow policy. The publisher can only block if it passes a
+    /// `blocked_slot`.
+    pub(super) fn push(
+        &mut self,
+        copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+    ) -> PushResult {
         match self.client {
-            _ if self.over => return Pushed::DROPPED,
-            Client::Here => {}
-            Client::Away => {
+            _ if self.is_closing => return PushResult::DROPPED,
+            ClientState::Online => {}
+            ClientState::Offline => {
                 if copy.qos == QoS::AtMostOnce && !self.limits.qos0_offline {
-                    self.metrics.qos0_away.add(1);
-                    return Pushed::DROPPED;
+                    self.metrics.qos0_offline.add(1);
+                    return PushResult::DROPPED;
                 }
             }
-            Client::Gone => return Pushed::DROPPED,
+            ClientState::Ended => return PushResult::DROPPED,
         }
-        let (enqueued, kept) = match copy.qos {
-            QoS::AtMostOnce => (self.push_qos0(copy), Token::KEPT),
-            QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_kept(copy, room),
+        let (enqueued, commit) = match copy.qos {
+            QoS::AtMostOnce => (self.push_qos0(copy), JournalToken::COMMITTED),
+            QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_acknowledged(copy, blocked_slot),
         };
-        self.pushed(enqueued, kept)
+        self.pushed(enqueued, commit)
     }
 
-    fn pushed(&mut self, enqueued: Enqueued, kept: Token) -> Pushed {
-        if self.client != Client::Here || self.held >= self.reported.0 + REPORT_EVERY {
-            self.report();
+    fn pushed(&mut self, enqueued: EnqueueResult, commit: JournalToken) -> PushResult {
+        if self.client != ClientState::Online || self.unacked >= self.reported.0 + REPORT_EVERY {
+            self.update_gauges();
         }
-        Pushed {
+        PushResult {
             enqueued,
-            kept,
+            commit,
             wake: !std::mem::replace(&mut self.signalled, true),
-            urgent: enqueued != Enqueued::Room && !std::mem::replace(&mut self.urged, true),
+            urgent: enqueued != EnqueueResult::Queued && !std::mem::replace(&mut self.urged, true),
         }
     }
 
-    /// Takes a copy in as it is, or gives it back: for whoever has others to ask, or can come again.
-    pub(super) fn accept(&mut self, mut copy: MessageCopy) -> Result<Pushed, MessageCopy> {
-        if self.over || self.reader.is_none() {
+    /// Queues a copy, or returns it instead of applying the overflow policy.
+    pub(super) fn try_push(&mut self, mut copy: MessageCopy) -> Result<PushResult, MessageCopy> {
+        if self.is_closing || self.receiver.is_none() {
             return Err(copy);
         }
         let qos0 = copy.qos == QoS::AtMostOnce;
@@ -205,55 +211,55 @@ impl Outbound {
         if !qos0 && !fits {
             return Err(copy);
         }
-        let Some(body) = self.share.take(&copy.message) else {
+        let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) else {
             return Err(copy);
         };
-        copy.body = body;
+        copy.payload_reservation = payload_reservation;
         if self.stalled {
             copy.mark_overdue();
         }
-        let kept = if qos0 {
+        let commit = if qos0 {
             if let Some(ticket) = copy.ticket.take() {
                 ticket.sent();
             }
-            self.keeper.let_go(&mut copy);
+            self.persister.unstore_copy(&mut copy);
             self.qos0_bytes += copy.message.cost();
             self.qos0.push_back(copy);
             while self.qos0_bytes > self.limits.write_buffer_bytes
                 && self.qos0.len() > 1
                 && self.drop_oldest_qos0()
             {}
-            Token::KEPT
+            JournalToken::COMMITTED
         } else {
             self.append(copy)
         };
-        Ok(Pushed {
-            enqueued: Enqueued::Room,
-            kept,
+        Ok(PushResult {
+            enqueued: EnqueueResult::Queued,
+            commit,
             wake: !std::mem::replace(&mut self.signalled, true),
             urgent: false,
         })
     }
 
-    fn push_qos0(&mut self, mut copy: MessageCopy) -> Enqueued {
+    fn push_qos0(&mut self, mut copy: MessageCopy) -> EnqueueResult {
         let bytes = copy.message.cost();
         let max = self.limits.write_buffer_bytes;
         while self.qos0_bytes + bytes > max && self.drop_oldest_qos0() {}
-        copy.body = loop {
-            if let Some(body) = self.share.take(&copy.message) {
-                break body;
+        copy.payload_reservation = loop {
+            if let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) {
+                break payload_reservation;
             }
             if !self.drop_oldest_qos0() {
                 self.metrics.qos0_dropped.add(1);
-                return Enqueued::Dropped;
+                return EnqueueResult::Dropped;
             }
         };
         self.qos0_bytes += bytes;
         self.qos0.push_back(copy);
         if self.qos0_bytes * 2 > max {
-            Enqueued::Tight
+            EnqueueResult::Congested
         } else {
-            Enqueued::Room
+            EnqueueResult::Queued
         }
     }
 
@@ -262,108 +268,118 @@ impl Outbound {
             return false;
         };
         self.qos0_bytes -= oldest.message.cost();
-        self.share.give_back(&oldest.message);
+        self.reservation.release(&oldest.message);
         self.metrics.qos0_dropped.add(1);
         true
     }
 
-    fn push_kept(&mut self, mut copy: MessageCopy, room: Option<&Room>) -> (Enqueued, Token) {
+    fn push_acknowledged(
+        &mut self,
+        mut copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+    ) -> (EnqueueResult, JournalToken) {
         let bytes = copy.message.cost();
         let full = self.limits.full;
         loop {
-            let own = self.blocked.is_empty() && self.fits(bytes);
-            if own && let Some(body) = self.share.take(&copy.message) {
-                copy.body = body;
+            let within_limits = self.blocked.is_empty() && self.fits(bytes);
+            if within_limits
+                && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
+            {
+                copy.payload_reservation = payload_reservation;
                 break;
             }
-            if own && self.squeeze() {
+            if within_limits && self.spill_one() {
                 continue;
             }
-            // Whoever comes now finds no place taken by what nobody will be sent any more.
+            // Drop expired messages before live ones.
             if self.drop_expired(copy.message.received_at()) {
                 continue;
             }
-            let away = self.client == Client::Away;
+            let offline = self.client == ClientState::Offline;
             match full {
                 QueueFull::DropNewest => {
                     self.metrics.queue_dropped(full).add(1);
-                    return (dropped(copy), Token::KEPT);
+                    return (reject(copy), JournalToken::COMMITTED);
                 }
-                QueueFull::Block => return (self.block(copy, room), Token::KEPT),
-                // What promises nothing goes first, when that helps.
-                QueueFull::DropOldestQos0First if (own || away) && self.drop_oldest_qos0() => {}
+                QueueFull::Block => {
+                    return (self.block(copy, blocked_slot), JournalToken::COMMITTED);
+                }
+                // Drop QoS 0 copies first if that frees the exhausted resource.
+                QueueFull::DropOldestQos0First
+                    if (within_limits || offline) && self.drop_oldest_qos0() => {}
                 QueueFull::DropOldest | QueueFull::DropOldestQos0First => {
                     self.metrics.queue_dropped(full).add(1);
-                    // All in flight: nothing older can be taken back.
+                    // Copies in flight cannot be evicted.
                     let Some(oldest) = self.waiting.pop() else {
-                        return (dropped(copy), Token::KEPT);
+                        return (reject(copy), JournalToken::COMMITTED);
                     };
-                    self.lose(oldest);
+                    self.discard(oldest);
                 }
                 QueueFull::EndSession => {
                     self.metrics.queue_dropped(full).add(1);
-                    dropped(copy);
-                    // Before anybody else may have the session's key.
-                    self.over = true;
-                    return (Enqueued::EndSession, self.keeper.ended());
+                    reject(copy);
+                    // Delete the session before another connection can acquire its key.
+                    self.is_closing = true;
+                    return (EnqueueResult::EndSession, self.persister.delete_session());
                 }
             }
         }
-        let kept = self.append(copy);
-        let tight = self.held * 2 > self.limits.messages || self.held_bytes * 2 > self.limits.bytes;
-        let enqueued = if tight {
-            Enqueued::Tight
+        let commit = self.append(copy);
+        let congested =
+            self.unacked * 2 > self.limits.messages || self.unacked_bytes * 2 > self.limits.bytes;
+        let enqueued = if congested {
+            EnqueueResult::Congested
         } else {
-            Enqueued::Room
+            EnqueueResult::Queued
         };
-        (enqueued, kept)
+        (enqueued, commit)
     }
 
-    /// Whether the session's own bounds leave room for a further copy.
+    /// Returns whether the queue limits allow another copy of this size.
     fn fits(&self, bytes: usize) -> bool {
-        // What QoS 0 left for a client that is away counts with the rest.
+        // While the client is offline, QoS 0 copies count against the same limits.
         let (others, other_bytes) = match self.client {
-            Client::Away => (self.qos0.len(), self.qos0_bytes),
-            Client::Here | Client::Gone => (0, 0),
+            ClientState::Offline => (self.qos0.len(), self.qos0_bytes),
+            ClientState::Online | ClientState::Ended => (0, 0),
         };
-        let held = self.held + others;
-        held < self.limits.messages
-            && (held == 0 || self.held_bytes + other_bytes + bytes <= self.limits.bytes)
+        let count = self.unacked + others;
+        count < self.limits.messages
+            && (count == 0 || self.unacked_bytes + other_bytes + bytes <= self.limits.bytes)
     }
 
-    fn append(&mut self, mut copy: MessageCopy) -> Token {
-        self.count(copy.message.cost());
-        let kept = self.number(&mut copy);
-        self.keep(Entry::Here(copy));
+    fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
+        self.add_usage(copy.message.cost());
+        let commit = self.assign_seq(&mut copy);
+        self.push_backlog(BacklogEntry::InMemory(copy));
         self.spill();
-        kept
+        commit
     }
 
-    /// Gives the copy its place behind all others, and says when it is kept there.
-    fn number(&mut self, copy: &mut MessageCopy) -> Token {
+    /// Assigns the next sequence number to the copy and persists it.
+    fn assign_seq(&mut self, copy: &mut MessageCopy) -> JournalToken {
         let seq = self.next_seq;
         self.next_seq += 1;
-        let soon = self.client == Client::Here;
-        copy.kept = self.keeper.take(copy, seq, soon);
-        copy.kept
+        let online = self.client == ClientState::Online;
+        copy.commit = self.persister.store_copy(copy, seq, online);
+        copy.commit
     }
 
-    fn count(&mut self, bytes: usize) {
-        self.held += 1;
-        self.held_bytes += bytes;
+    fn add_usage(&mut self, bytes: usize) {
+        self.unacked += 1;
+        self.unacked_bytes += bytes;
     }
 
-    /// Brings the gauges up to date: when the reader looks, and with every copy while there is none. All sessions share them, so
-    /// not for each copy that is on its way through.
-    fn report(&mut self) {
+    /// Updates the gauges. They are shared by all sessions, so updates are batched while a client
+    /// is connected.
+    fn update_gauges(&mut self) {
         let Self {
             metrics,
-            held,
-            held_bytes,
+            unacked: held,
+            unacked_bytes,
             reported,
             ..
         } = self;
-        let now = (*held, *held_bytes);
+        let now = (*held, *unacked_bytes);
         let (messages, bytes) = std::mem::replace(reported, now);
         metrics
             .queue_messages
@@ -375,79 +391,80 @@ impl Outbound {
         metrics.queue_bytes.sub(bytes.saturating_sub(now.1) as u64);
     }
 
-    fn keep(&mut self, entry: Entry) {
-        self.expect_expiry(entry.expires_at());
+    fn push_backlog(&mut self, entry: BacklogEntry) {
+        self.track_expiry(entry.expires_at());
         self.waiting.push_back(entry);
     }
 
-    fn expect_expiry(&mut self, expires_at: Option<Instant>) {
+    fn track_expiry(&mut self, expires_at: Option<Instant>) {
         let expiries = [self.next_expiry, expires_at];
         self.next_expiry = expiries.into_iter().flatten().min();
     }
 
-    /// Moves copies to the driver, QoS 1 and 2 first, and re-arms the wake-up. True when the store should be asked for the
-    /// next ones.
-    pub(crate) fn pull(&mut self, pull: Pull, into: &mut VecDeque<MessageCopy>) -> bool {
+    /// Moves copies to the driver, QoS 1 and 2 first, and re-arms the wake-up. Returns whether more
+    /// copies should be loaded from the store.
+    pub(crate) fn pull(&mut self, pull: PullLimits, into: &mut VecDeque<MessageCopy>) -> bool {
         (self.signalled, self.urged) = (false, false);
-        self.report();
-        let mut taken = 0;
+        self.update_gauges();
+        let mut pulled_bytes = 0;
         for _ in 0..pull.window {
-            if taken >= pull.bytes {
+            if pulled_bytes >= pull.bytes {
                 break;
             }
-            let Some(copy) = self.waiting.pop_here() else {
+            let Some(copy) = self.waiting.pop_in_memory() else {
                 break;
             };
-            taken += copy.message.cost();
+            pulled_bytes += copy.message.cost();
             into.push_back(copy);
         }
-        while taken < pull.bytes {
+        while pulled_bytes < pull.bytes {
             let Some(copy) = self.qos0.pop_front() else {
                 break;
             };
             let bytes = copy.message.cost();
             self.qos0_bytes -= bytes;
-            taken += bytes;
-            self.share.give_back(&copy.message);
+            pulled_bytes += bytes;
+            self.reservation.release(&copy.message);
             into.push_back(copy);
         }
-        !self.recalling && self.waiting.wanted().is_some()
+        !self.is_loading && self.waiting.range_to_load().is_some()
     }
 
-    /// Names the client that reads from now on.
-    pub(crate) fn read_by(&mut self, reader: Reader) {
-        self.reader = Some(reader);
+    /// Sets the limits of the connected client.
+    pub(crate) fn set_receiver(&mut self, receiver: ReceiverLimits) {
+        self.receiver = Some(receiver);
     }
 
-    /// The client that reads, when one is connected.
-    pub(crate) fn reader(&self) -> Option<Reader> {
-        self.reader
+    /// Returns the limits of the connected client, if any.
+    pub(crate) fn receiver(&self) -> Option<ReceiverLimits> {
+        self.receiver
     }
 
-    /// QoS 1 copies that wait or are in flight; `None` when the client could not be sent a further one now.
+    /// Returns the number of unacknowledged copies, or `None` if the client is offline or its
+    /// window is full.
     pub(crate) fn load(&self) -> Option<usize> {
-        self.reader
-            .filter(|reader| self.held < reader.window)
-            .map(|_| self.held)
+        self.receiver
+            .filter(|receiver| self.unacked < receiver.window)
+            .map(|_| self.unacked)
     }
 
-    /// Copies that wait or are in flight, and their bytes.
+    /// Returns the number and size of the copies that are queued or in flight.
     pub(super) fn backlog(&self) -> (usize, usize) {
-        let copies = self.qos0.len() + self.held + self.blocked.len();
-        (copies, self.qos0_bytes + self.held_bytes)
+        let copies = self.qos0.len() + self.unacked + self.blocked.len();
+        (copies, self.qos0_bytes + self.unacked_bytes)
     }
 
-    /// Whether the client could be sent a copy at once.
-    pub(crate) fn is_open(&self, qos: QoS, bytes: usize) -> bool {
+    /// Returns whether a copy could be sent to the client immediately.
+    pub(crate) fn can_send_now(&self, qos: QoS, bytes: usize) -> bool {
         match qos {
-            QoS::AtMostOnce => self.reader.is_some() && self.has_room(qos, bytes),
+            QoS::AtMostOnce => self.receiver.is_some() && self.has_room(qos, bytes),
             QoS::AtLeastOnce | QoS::ExactlyOnce => {
                 self.load().is_some() && self.blocked.is_empty() && self.fits(bytes)
             }
         }
     }
 
-    /// Whether a copy fits while its lane stays no more than half full: for whoever can wait with it.
+    /// Returns whether the queue would be at most half full with another copy.
     pub(crate) fn has_room(&self, qos: QoS, bytes: usize) -> bool {
         match qos {
             QoS::AtMostOnce => {
@@ -460,46 +477,46 @@ impl Outbound {
                     bytes: max_bytes,
                     ..
                 } = self.limits;
-                self.held == 0
-                    || (self.held < messages / 2 && self.held_bytes + bytes <= max_bytes / 2)
+                self.unacked == 0
+                    || (self.unacked < messages / 2 && self.unacked_bytes + bytes <= max_bytes / 2)
             }
         }
     }
 
-    /// Copies of QoS 1 or 2 are finished: acknowledged, expired or too large for the client. Beside each: whether it had said
-    /// before that it has it.
-    pub(crate) fn settled(&mut self, copies: &[(MessageCopy, bool)]) {
-        if self.client == Client::Gone {
+    /// Removes QoS 1 and 2 copies that were acknowledged, expired or too large. The flag is whether
+    /// PUBREC was received.
+    pub(crate) fn complete(&mut self, copies: &[(MessageCopy, bool)]) {
+        if self.client == ClientState::Ended {
             return;
         }
-        for (copy, received) in copies {
-            self.forget(copy, *received);
+        for (copy, pubrec_received) in copies {
+            self.remove(copy, *pubrec_received);
         }
         self.unblock();
-        self.report();
+        self.update_gauges();
     }
 
-    fn forget(&mut self, copy: &MessageCopy, received: bool) {
-        self.discount(copy);
-        self.keeper.finished(copy, received);
+    fn remove(&mut self, copy: &MessageCopy, pubrec_received: bool) {
+        self.release_usage(copy);
+        self.persister.delete_copy(copy, pubrec_received);
     }
 
-    fn discount(&mut self, copy: &MessageCopy) {
-        self.share.give_back(&copy.message);
-        self.uncount(copy.message.cost());
+    fn release_usage(&mut self, copy: &MessageCopy) {
+        self.reservation.release(&copy.message);
+        self.sub_usage(copy.message.cost());
     }
 
-    fn uncount(&mut self, bytes: usize) {
-        self.held -= 1;
-        self.held_bytes -= bytes;
+    fn sub_usage(&mut self, bytes: usize) {
+        self.unacked -= 1;
+        self.unacked_bytes -= bytes;
     }
 }
 
-fn dropped(mut copy: MessageCopy) -> Enqueued {
+fn reject(mut copy: MessageCopy) -> EnqueueResult {
     if let Some(ticket) = copy.ticket.take() {
-        ticket.refused();
+        ticket.rejected();
     }
-    Enqueued::Dropped
+    EnqueueResult::Dropped
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! The filters one session holds, bounded, so that its end can take them out of the router.
+//! The topic filters of one session, needed to unsubscribe them when it ends.
 
 use std::collections::HashSet;
 
 use crate::codec::TopicFilter;
 
-/// A filter as the router knows it.
+/// A topic filter as bytes.
 type SubscriptionKey = Box<[u8]>;
 
 /// Filters of one session.

@@ -1,11 +1,11 @@
-//! All sessions by their key, whether a client is there or not, and what ends them. [mqtt 4.1] [mqtt 4.2]
+//! The session table: all online and offline sessions, and their expiry.
 //!
 //! ```text
-//!          claim                       release, expiry > 0
-//! none ------------> attached ------------------------------> away
+//!         acquire                      release, expiry > 0
+//! none ------------> attached ------------------------------> offline
 //!                     ^   |                                   | |
 //!                     |   +--- release, expiry 0 ---> none <--+ | expiry, clean start, full queue
-//!                     +------------------------ claim ----------+
+//!                     +----------------------- acquire ---------+
 //! ```
 
 use std::collections::{HashMap, VecDeque};
@@ -19,99 +19,103 @@ use weida_bridge::adapter::ClientSession;
 use weida_bridge::{Pressure, Principal};
 
 use super::deadlines::Deadlines;
-use super::key::{Hashed, TableKey};
-use super::will::{DueWill, Estate, NEVER, publication};
-use super::{Attachment, Budget, Ending, Journal, NoClaim, Session, Strays, Token, lock, view};
-use crate::router::give_back;
+use super::key::{BuildIdentityHasher, TableKey};
+use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
+use super::{
+    AcquireError, ConnectionHandle, DisconnectRequest, Journal, JournalToken, MemoryBudget,
+    OrphanedPacketIds, Session, lock, view,
+};
+use crate::router::return_to_groups;
 
 const SHARDS: usize = 16;
 
 /// All sessions of the adapter.
 #[derive(Debug)]
-pub(crate) struct Sessions {
+pub(crate) struct SessionTable {
     shards: [Mutex<Entries>; SHARDS],
     count: AtomicUsize,
     max: AtomicUsize,
     principals: Mutex<HashMap<Principal, usize>>,
     pub(super) deadlines: Arc<Deadlines>,
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     journal: Arc<dyn Journal>,
-    pub(super) strays: Arc<Strays>,
+    pub(super) orphaned_ids: Arc<OrphanedPacketIds>,
     max_per_principal: AtomicUsize,
     pub(super) takeovers_per_minute: AtomicU32,
-    /// How long a newcomer waits for the incumbent to let go.
-    pub(super) handover: Duration,
+    /// How long a takeover waits for the existing connection to release the session.
+    pub(super) takeover_timeout: Duration,
 }
 
-pub(super) type Entries = HashMap<TableKey, Entry, Hashed>;
+pub(super) type Entries = HashMap<TableKey, SessionEntry, BuildIdentityHasher>;
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct SessionEntry {
     pub(super) session: Arc<Session>,
-    pub(super) life: Life,
+    pub(super) state: SessionState,
     pub(super) takeovers: VecDeque<Instant>,
 }
 
 #[derive(Debug)]
-pub(super) enum Life {
-    Attached(Arc<Attachment>),
-    Away(Away),
+pub(super) enum SessionState {
+    Attached(Arc<ConnectionHandle>),
+    Offline(OfflineDeadlines),
 }
 
-impl Life {
-    pub(super) fn into_away(self) -> Option<Away> {
+impl SessionState {
+    pub(super) fn into_offline(self) -> Option<OfflineDeadlines> {
         match self {
             Self::Attached(_) => None,
-            Self::Away(away) => Some(away),
+            Self::Offline(offline) => Some(offline),
         }
     }
 }
 
-/// What is due while no client is there.
+/// The deadlines of an offline session.
 #[derive(Debug)]
-pub(super) struct Away {
-    /// `None` for never.
-    ends_at: Option<Instant>,
-    will: Option<(Instant, DueWill)>,
+pub(super) struct OfflineDeadlines {
+    /// `None` if the session never expires.
+    expires_at: Option<Instant>,
+    will: Option<(Instant, PendingWill)>,
 }
 
-impl Away {
-    pub(super) fn next(&self) -> Option<Instant> {
+impl OfflineDeadlines {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         let will = self.will.as_ref().map(|(at, _)| *at);
-        self.ends_at.into_iter().chain(will).min()
+        self.expires_at.into_iter().chain(will).min()
     }
 
-    pub(super) fn is_over(&self, now: Instant) -> bool {
-        self.ends_at.is_some_and(|at| at <= now)
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
     }
 }
 
-/// A session that ended and left the table; [`settle`](Self::settle) does the rest outside its locks.
+/// A session that was removed from the table. Call [`finish`](Self::finish) outside the table's
+/// locks.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct EndedSession {
     session: Arc<Session>,
-    will: Option<DueWill>,
-    /// When nothing of it is kept.
-    gone: Token,
+    will: Option<PendingWill>,
+    /// Commits when the session's rows are deleted.
+    deleted: JournalToken,
 }
 
-impl Ended {
-    /// Publishes the will: nobody can cancel it any more. In the same whole change as the end. The token says when nothing of
-    /// the session is kept.
-    pub(super) fn settle(self) -> Token {
+impl EndedSession {
+    /// Publishes the pending will and returns the token for the session's deletion. Call it in the
+    /// same atomic batch as the removal.
+    pub(super) fn finish(self) -> JournalToken {
         if let Some(will) = self.will {
             will.publish();
         }
-        self.gone
+        self.deleted
     }
 
-    /// The number behind all copies it ever had.
+    /// Returns the sequence number after the session's last copy.
     pub(super) fn next_seq(&self) -> u64 {
         self.session.outbound().next_seq()
     }
 }
 
-impl Sessions {
+impl SessionTable {
     pub(crate) fn new(limits: &crate::config::Limits, journal: Arc<dyn Journal>) -> Self {
         Self {
             shards: Default::default(),
@@ -119,301 +123,349 @@ impl Sessions {
             max: limits.max_sessions.get().into(),
             principals: Mutex::default(),
             deadlines: Arc::default(),
-            budget: Budget::new(limits.max_held_bytes.get()),
-            strays: Strays::new(limits.max_sessions.get(), Arc::clone(&journal)),
+            budget: MemoryBudget::new(limits.max_held_bytes.get()),
+            orphaned_ids: OrphanedPacketIds::new(limits.max_sessions.get(), Arc::clone(&journal)),
             journal,
             max_per_principal: limits.max_sessions_per_principal.get().into(),
             takeovers_per_minute: limits.takeovers_per_minute.as_u32().into(),
-            handover: Duration::from_secs(5),
+            takeover_timeout: Duration::from_secs(5),
         }
     }
 
-    /// Obeys the process when it is short of memory. Before anybody has a part of the budget.
-    pub(crate) fn under(mut self, pressure: Pressure) -> Self {
-        self.budget = Budget::under(self.budget.max(), pressure);
+    /// Makes the budget respond to memory pressure. Call it before any session exists.
+    pub(crate) fn with_pressure(mut self, pressure: Pressure) -> Self {
+        self.budget = MemoryBudget::with_pressure(self.budget.max(), pressure);
         self
     }
 
-    /// Other bounds, which hold for what comes from now on.
-    pub(crate) fn bound(&self, limits: &crate::config::Limits) {
-        let (max, each) = (
+    /// Applies new limits. Existing sessions are not affected.
+    pub(crate) fn set_limits(&self, limits: &crate::config::Limits) {
+        let (max, per_principal) = (
             limits.max_sessions.get(),
             limits.max_sessions_per_principal.get(),
         );
         self.max.store(max, Ordering::Relaxed);
-        self.max_per_principal.store(each, Ordering::Relaxed);
+        self.max_per_principal
+            .store(per_principal, Ordering::Relaxed);
         self.takeovers_per_minute
             .store(limits.takeovers_per_minute.as_u32(), Ordering::Relaxed);
-        self.budget.bound(limits.max_held_bytes.get());
+        self.budget.set_max(limits.max_held_bytes.get());
     }
 
-    /// Lets every connection look for its configuration; with other `grants`, what sessions get is judged anew.
-    pub(crate) fn renew(&self, grants: bool) {
+    /// Wakes all connections to pick up a new configuration. If `acl_changed`, deliveries are
+    /// authorized again.
+    pub(crate) fn notify_reload(&self, acl_changed: bool) {
         for shard in &self.shards {
             for entry in lock(shard).values() {
-                if grants {
-                    entry.session.judge();
+                if acl_changed {
+                    entry.session.mark_acl_changed();
                 }
                 entry.session.waker().wake();
             }
         }
     }
 
-    /// Whether there is a session with this key.
+    /// Returns whether a session with this key exists.
     pub(crate) fn contains(&self, key: &TableKey) -> bool {
         self.shard(key).contains_key(key)
     }
 
-    /// What all of them may hold together.
-    pub(crate) fn budget(&self) -> &Arc<Budget> {
+    /// Returns the memory budget of all sessions.
+    pub(crate) fn budget(&self) -> &Arc<MemoryBudget> {
         &self.budget
     }
 
-    /// Who keeps what sessions promise.
+    /// Returns the journal that persists sessions.
     pub(crate) fn journal(&self) -> &Arc<dyn Journal> {
         &self.journal
     }
 
-    /// What sessions left open of QoS 2 that ended with their connections.
-    pub(crate) fn strays(&self) -> &Strays {
-        &self.strays
+    /// Returns the QoS 2 identifiers left by non-persistent sessions.
+    pub(crate) fn orphaned_ids(&self) -> &OrphanedPacketIds {
+        &self.orphaned_ids
     }
 
-    /// Sessions now, clients there or not.
+    /// Returns the number of sessions, online and offline.
     pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Ends what is due, for as long as it is polled.
-    pub(crate) async fn watch(&self) {
+    /// Expires sessions and publishes delayed wills. Never returns.
+    pub(crate) async fn run_deadlines(&self) {
         loop {
             let (number, key) = self.deadlines.next().await;
             self.on_due(number, &key);
-            // A fleet may expire at once; others get their turn between two of it.
+            // Many sessions may expire at once; do not starve other tasks.
             tokio::task::yield_now().await;
         }
     }
 
     fn on_due(&self, number: u64, key: &TableKey) {
         let now = Instant::now();
-        let _whole = self.journal.whole();
+        let _batch = self.journal.atomic_batch();
         let mut shard = self.shard(key);
         let Some(entry) = shard.get_mut(key) else {
             return;
         };
-        let Life::Away(away) = &mut entry.life else {
+        let SessionState::Offline(offline) = &mut entry.state else {
             return;
         };
         if entry.session.number() != number {
             return;
         }
-        if away.is_over(now) || entry.session.is_over() {
-            let ended = self.take(&mut shard, key);
+        if offline.is_expired(now) || entry.session.has_ended() {
+            let ended = self.remove_session(&mut shard, key);
             drop(shard);
             if let Some(ended) = ended {
                 debug!(claimed_id = ?key.client_id, "session expired");
-                ended.settle();
+                ended.finish();
             }
             return;
         }
-        let will = away.will.take_if(|(at, _)| *at <= now);
-        if let Some(at) = away.next() {
+        let will = offline.will.take_if(|(at, _)| *at <= now);
+        if let Some(at) = offline.next_deadline() {
             self.deadlines.set(at, number, key.clone());
         }
         let session = Arc::clone(&entry.session);
         drop(shard);
         if let Some((_, will)) = will {
-            session.keeper().will(None);
+            session.persister().save_will(None);
             will.publish();
         }
     }
 
-    /// Ends what was due while the process was away.
+    /// Processes the deadlines that passed while the process was stopped.
     pub(crate) fn catch_up(&self) {
-        while let Some((number, key)) = self.deadlines.due(Instant::now()) {
+        while let Some((number, key)) = self.deadlines.pop_due(Instant::now()) {
             self.on_due(number, &key);
         }
     }
 
-    /// Puts a session back that an earlier run of the process kept. Its client is away; what it has counts although a bound
-    /// may be smaller now. Where there is one with its key, it ends.
+    /// Inserts an offline session from the store, ignoring the session limits. Ends it instead if
+    /// its key is taken.
     pub(crate) fn restore(
         &self,
         session: Arc<Session>,
-        ends_at: Option<Instant>,
-        will: Option<(Instant, DueWill)>,
+        expires_at: Option<Instant>,
+        will: Option<(Instant, PendingWill)>,
     ) {
         session.set_persistent(true);
         let key = session.table_key.clone();
-        let will = will.map(|(at, will)| (at, will.waiting()));
-        let away = Away { ends_at, will };
-        let next = away.next();
+        let will = will.map(|(at, will)| (at, will.counted()));
+        let offline = OfflineDeadlines { expires_at, will };
+        let next = offline.next_deadline();
         let mut shard = self.shard(&key);
         if shard.contains_key(&key) {
             drop(shard);
             session.end();
             return;
         }
-        self.enter(&session.key().principal);
+        self.count_restored(&session.key().principal);
         if let Some(at) = next {
             self.deadlines.set(at, session.number(), key.clone());
         }
-        let entry = Entry {
+        let entry = SessionEntry {
             session,
-            life: Life::Away(away),
+            state: SessionState::Offline(offline),
             takeovers: VecDeque::new(),
         };
         shard.insert(key, entry);
     }
 
-    /// Ends a session whose client is away, and takes it out of the table: in this order, and under the lock that whoever
-    /// wants its key needs. The caller holds the journal's whole change, which comes before that lock.
-    pub(super) fn take(&self, shard: &mut Entries, key: &TableKey) -> Option<Ended> {
-        let gone = shard.get(key)?.session.end();
-        let Entry { session, life, .. } = shard.remove(key)?;
-        self.leave(&session.key().principal);
-        let will = match life {
-            Life::Attached(_) => None,
-            Life::Away(away) => {
-                if let Some(at) = away.next() {
+    /// Ends an offline session and then removes it, both under the shard lock.
+    ///
+    /// The caller must hold an atomic batch, which is acquired before the shard lock.
+    pub(super) fn remove_session(
+        &self,
+        shard: &mut Entries,
+        key: &TableKey,
+    ) -> Option<EndedSession> {
+        let deleted = shard.get(key)?.session.end();
+        let SessionEntry { session, state, .. } = shard.remove(key)?;
+        self.uncount(&session.key().principal);
+        let will = match state {
+            SessionState::Attached(_) => None,
+            SessionState::Offline(offline) => {
+                if let Some(at) = offline.next_deadline() {
                     self.deadlines.clear(at, session.number());
                 }
-                away.will.map(|(_, will)| will)
+                offline.will.map(|(_, will)| will)
             }
         };
-        Some(Ended {
+        Some(EndedSession {
             session,
             will,
-            gone,
+            deleted,
         })
     }
 
-    /// A connection lets go of its session, which ends or goes on without a client.
-    pub(super) fn release(&self, key: &TableKey, attached: &Arc<Attachment>, mut estate: Estate) {
+    /// Detaches a connection from its session, which then ends or goes offline.
+    pub(super) fn release(
+        &self,
+        key: &TableKey,
+        attached: &Arc<ConnectionHandle>,
+        mut on_disconnect: DisconnectPolicy,
+    ) {
         let session = attached.session();
-        let whole = session.journal().whole();
-        let owned = |will| DueWill::new(Arc::clone(attached), will);
-        if session.is_over() {
-            estate.expiry_secs = 0;
+        let batch = session.journal().atomic_batch();
+        let pending_will = |will| PendingWill::new(Arc::clone(attached), will);
+        if session.has_ended() {
+            on_disconnect.expiry_secs = 0;
         }
-        // A connection that was never served has left nothing; others did this before.
-        let shared = session.outbound().leave(VecDeque::new(), VecDeque::new());
-        give_back(shared);
-        let due = estate.will_due_at_once().map(owned);
-        if estate.expiry_secs == 0 {
+        // Needed only if the driver never ran. Otherwise it has already done this.
+        let shared = session
+            .outbound()
+            .on_disconnect(VecDeque::new(), VecDeque::new());
+        return_to_groups(shared);
+        let due = on_disconnect.take_immediate_will().map(pending_will);
+        if on_disconnect.expiry_secs == 0 {
             session.end();
             let mut shard = self.shard(key);
             if shard
                 .get(key)
-                .is_some_and(|it| it.session.number() == session.number())
+                .is_some_and(|entry| entry.session.number() == session.number())
             {
-                // The history of the key goes with the newcomer that read it, or ends here.
+                // A connection that is taking over has already copied the takeover history.
                 shard.remove(key);
-                self.leave(&session.key().principal);
+                self.uncount(&session.key().principal);
             }
         } else {
             let now = Instant::now();
-            let delay = estate.will_delay();
-            let will = estate.will.take().filter(|_| !estate.will_stays);
-            if will.is_none() && !estate.will_stays {
-                session.keeper().will(None);
+            let delay = on_disconnect.will_delay();
+            let will = on_disconnect
+                .will
+                .take()
+                .filter(|_| !on_disconnect.keep_will_stored);
+            if will.is_none() && !on_disconnect.keep_will_stored {
+                session.persister().save_will(None);
             }
-            let away = Away {
-                ends_at: estate.expiry().map(|expiry| now + expiry),
-                will: will.map(|will| (now + delay, owned(publication(*will)).waiting())),
+            let offline = OfflineDeadlines {
+                expires_at: on_disconnect.expiry().map(|expiry| now + expiry),
+                will: will
+                    .map(|will| (now + delay, pending_will(will_to_publish(*will)).counted())),
             };
-            self.go_on_without(key, attached, away, estate.expiry_secs);
+            self.set_offline(key, attached, offline, on_disconnect.expiry_secs);
         }
         if let Some(will) = due {
             will.publish();
         }
-        drop(whole);
+        drop(batch);
         attached.released().cancel();
     }
 
-    /// The session goes on, and its client is away.
-    fn go_on_without(&self, key: &TableKey, attached: &Attachment, away: Away, expiry_secs: u32) {
+    /// Marks the session as offline and schedules its deadlines.
+    fn set_offline(
+        &self,
+        key: &TableKey,
+        attached: &ConnectionHandle,
+        offline: OfflineDeadlines,
+        expiry_secs: u32,
+    ) {
         let (session, now) = (attached.session(), Instant::now());
         session.set_persistent(true);
         session.stall();
-        let mut next = away.next();
+        let mut next = offline.next_deadline();
         let mut shard = self.shard(key);
         let outbound = session.outbound();
-        if outbound.is_over() {
-            // Its queue overflowed a moment ago. It is not kept any more, and ends when others had their turn.
+        if outbound.has_ended() {
+            // The queue just overflowed and the session's record is deleted. Let the deadline task
+            // end it.
             next = Some(now);
         } else {
-            let left = Some((now, outbound.sent()));
-            session.keeper().lives(&attached.life(expiry_secs, left));
+            let disconnected = Some((now, outbound.first_unsent_seq()));
+            session
+                .persister()
+                .save_session(&attached.session_record(expiry_secs, disconnected));
         }
         drop(outbound);
         if let Some(entry) = shard.get_mut(key) {
-            entry.life = Life::Away(away);
+            entry.state = SessionState::Offline(offline);
             if let Some(at) = next {
                 self.deadlines.set(at, session.number(), key.clone());
             }
         }
     }
 
-    /// A connection that was refused in the end lets go of a session that is older than itself: everything is due as it was before.
-    pub(super) fn give_up(&self, key: &TableKey, attached: &Arc<Attachment>, before: Away) {
+    /// Detaches a connection that resumed a session but was then refused, and restores the previous
+    /// deadlines.
+    pub(super) fn roll_back(
+        &self,
+        key: &TableKey,
+        attached: &Arc<ConnectionHandle>,
+        before: OfflineDeadlines,
+    ) {
         let session = attached.session();
-        let whole = session.journal().whole();
-        give_back(session.outbound().leave(VecDeque::new(), VecDeque::new()));
+        let batch = session.journal().atomic_batch();
+        return_to_groups(
+            session
+                .outbound()
+                .on_disconnect(VecDeque::new(), VecDeque::new()),
+        );
         let now = Instant::now();
-        // A moment that passed meanwhile is dealt with at once, and after a restart too.
-        let left = |at: Instant| {
+        // A deadline that has passed in the meantime fires immediately, also after a restart.
+        let secs_until = |at: Instant| {
             let millis = at.saturating_duration_since(now).as_millis();
-            u32::try_from(millis.div_ceil(1000)).unwrap_or(NEVER).max(1)
+            u32::try_from(millis.div_ceil(1000))
+                .unwrap_or(NEVER_EXPIRES)
+                .max(1)
         };
         let will = before.will.as_ref();
-        let will = will.map(|(at, will)| will.as_said(left(*at)));
-        session.keeper().will(will.as_ref());
-        let expiry_secs = before.ends_at.map_or(NEVER, left);
-        self.go_on_without(key, attached, before, expiry_secs);
-        drop(whole);
+        let will = will.map(|(at, will)| will.to_will(secs_until(*at)));
+        session.persister().save_will(will.as_ref());
+        let expiry_secs = before.expires_at.map_or(NEVER_EXPIRES, secs_until);
+        self.set_offline(key, attached, before, expiry_secs);
+        drop(batch);
         attached.released().cancel();
     }
 
-    /// Says goodbye to every connected client.
-    pub(crate) fn end_connections(&self, ending: Ending) {
-        self.end_some(ending, |_| true);
+    /// Closes all connections.
+    pub(crate) fn close_connections(&self, reason: DisconnectRequest) {
+        self.close_matching(reason, |_| true);
     }
 
-    /// Says goodbye to the clients of one listener.
-    pub(crate) fn end_connections_at(&self, listener: &str) {
-        self.end_some(Ending::Shutdown, |it| &*it.shown().listener == listener);
+    /// Closes the connections of one listener.
+    pub(crate) fn close_listener_connections(&self, listener: &str) {
+        self.close_matching(DisconnectRequest::Shutdown, |connection| {
+            &*connection.session_ref().listener == listener
+        });
     }
 
-    fn end_some(&self, ending: Ending, meant: impl Fn(&Attachment) -> bool) {
+    fn close_matching(
+        &self,
+        reason: DisconnectRequest,
+        predicate: impl Fn(&ConnectionHandle) -> bool,
+    ) {
         for shard in &self.shards {
             for entry in lock(shard).values() {
-                if let Life::Attached(attached) = &entry.life
-                    && meant(attached)
+                if let SessionState::Attached(attached) = &entry.state
+                    && predicate(attached)
                 {
-                    attached.end(ending);
+                    attached.close(reason);
                 }
             }
         }
     }
 
-    /// What is shown of every session.
+    /// Returns all sessions for the admin API.
     pub(crate) fn list(&self) -> Vec<ClientSession> {
         let mut all = Vec::with_capacity(self.len());
         for shard in &self.shards {
-            let held: Vec<_> = lock(shard)
+            let snapshot: Vec<_> = lock(shard)
                 .values()
                 .map(|entry| {
-                    let attached = match &entry.life {
-                        Life::Attached(attached) => Some(Arc::clone(attached)),
-                        Life::Away(_) => None,
+                    let attached = match &entry.state {
+                        SessionState::Attached(attached) => Some(Arc::clone(attached)),
+                        SessionState::Offline(_) => None,
                     };
                     (Arc::clone(&entry.session), attached)
                 })
                 .collect();
-            // Outside the lock: whoever logs in does not wait for a look.
-            let each = held.iter();
-            all.extend(each.map(|(session, client)| view::of(session, client.as_deref())));
+            // Build the views outside the lock so that logins are not delayed.
+            let sessions = snapshot.iter();
+            all.extend(
+                sessions
+                    .map(|(session, client)| view::to_client_session(session, client.as_deref())),
+            );
         }
         all
     }
@@ -423,7 +475,7 @@ impl Sessions {
     pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
         let mut killed = false;
         for shard in &self.shards {
-            let _whole = self.journal.whole();
+            let _batch = self.journal.atomic_batch();
             let mut shard = lock(shard);
             let found = shard
                 .iter()
@@ -431,50 +483,54 @@ impl Sessions {
             let keys: Vec<TableKey> = found.map(|(key, _)| key.clone()).collect();
             let mut ended = Vec::new();
             for key in &keys {
-                match shard.get(key).map(|entry| &entry.life) {
-                    Some(Life::Attached(attached)) => attached.end(Ending::Killed { purged }),
-                    Some(Life::Away(_)) if purged => ended.extend(self.take(&mut shard, key)),
-                    Some(Life::Away(_)) | None => continue,
+                match shard.get(key).map(|entry| &entry.state) {
+                    Some(SessionState::Attached(attached)) => {
+                        attached.close(DisconnectRequest::Killed { purged })
+                    }
+                    Some(SessionState::Offline(_)) if purged => {
+                        ended.extend(self.remove_session(&mut shard, key))
+                    }
+                    Some(SessionState::Offline(_)) | None => continue,
                 }
                 killed = true;
             }
             drop(shard);
             for ended in ended {
-                ended.settle();
+                ended.finish();
             }
         }
         killed
     }
 
-    /// The process stops. Sessions that live no longer than it end here, and their wills go out; the others stay as they are
-    /// kept.
+    /// Ends non-durable sessions at shutdown and publishes their wills. Durable sessions stay in
+    /// the store.
     pub(crate) fn end_all(&self) {
         for shard in &self.shards {
             let (mut ended, mut wills) = (Vec::new(), Vec::new());
-            let _whole = self.journal.whole();
+            let _batch = self.journal.atomic_batch();
             let mut shard = lock(shard);
-            let mut over = Vec::new();
+            let mut transient = Vec::new();
             for (key, entry) in &mut *shard {
-                let Life::Away(away) = &mut entry.life else {
+                let SessionState::Offline(offline) = &mut entry.state else {
                     continue;
                 };
-                if !entry.session.keeper().keeps() {
-                    over.push(key.clone());
+                if !entry.session.persister().is_durable() {
+                    transient.push(key.clone());
                 } else if let Some((_, will)) =
-                    away.will.take_if(|(_, will)| will.is_due_on_shutdown())
+                    offline.will.take_if(|(_, will)| will.is_due_on_shutdown())
                 {
                     wills.push((Arc::clone(&entry.session), will));
                 }
             }
-            for key in &over {
-                ended.extend(self.take(&mut shard, key));
+            for key in &transient {
+                ended.extend(self.remove_session(&mut shard, key));
             }
             drop(shard);
             for ended in ended {
-                ended.settle();
+                ended.finish();
             }
             for (session, will) in wills {
-                session.keeper().will(None);
+                session.persister().save_will(None);
                 will.publish();
             }
         }
@@ -484,15 +540,15 @@ impl Sessions {
         lock(&self.shards[key.shard(SHARDS)])
     }
 
-    /// Counts one more session.
-    pub(super) fn admit(&self, principal: Principal) -> Result<(), NoClaim> {
+    /// Counts a new session, unless that exceeds a limit.
+    pub(super) fn admit(&self, principal: Principal) -> Result<(), AcquireError> {
         let max = match self.budget.pressure().refuses_sessions() {
             true => 0,
             false => self.max.load(Ordering::Relaxed),
         };
         if self.count.fetch_add(1, Ordering::Relaxed) >= max {
             self.count.fetch_sub(1, Ordering::Relaxed);
-            return Err(NoClaim::Limit);
+            return Err(AcquireError::Limit);
         }
         if principal.is_anonymous() {
             return Ok(());
@@ -501,21 +557,21 @@ impl Sessions {
         let sessions = principals.entry(principal).or_default();
         if *sessions >= self.max_per_principal.load(Ordering::Relaxed) {
             self.count.fetch_sub(1, Ordering::Relaxed);
-            return Err(NoClaim::Limit);
+            return Err(AcquireError::Limit);
         }
         *sessions += 1;
         Ok(())
     }
 
-    /// Counts a session that is there already, whatever the bounds say.
-    fn enter(&self, principal: &Principal) {
+    /// Counts a restored session, ignoring the limits.
+    fn count_restored(&self, principal: &Principal) {
         self.count.fetch_add(1, Ordering::Relaxed);
         if !principal.is_anonymous() {
             *lock(&self.principals).entry(principal.clone()).or_default() += 1;
         }
     }
 
-    fn leave(&self, principal: &Principal) {
+    fn uncount(&self, principal: &Principal) {
         self.count.fetch_sub(1, Ordering::Relaxed);
         let mut principals = lock(&self.principals);
         if let Some(sessions) = principals.get_mut(principal) {

@@ -1,7 +1,7 @@
-//! How a connection gets its session: a new one, the one it left, or one it takes over. [mqtt 4.2] [mqtt 4.7]
+//! Acquiring a session for a new connection: creating it, resuming it or taking it over.
 //!
-//! A newcomer is authenticated and authorised completely before it comes here, so a refused one never disturbs the
-//! incumbent. Claims of one key are serialised by the key's shard; the last one wins.
+//! The client is fully authenticated and authorized first, so a refused client never disturbs the
+//! existing connection. The shard lock serializes requests for one key, and the last one wins.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -12,285 +12,310 @@ use tokio::time::{Instant, timeout_at};
 use tracing::info;
 use weida_bridge::SessionKey;
 
-use super::attachment::Link;
-use super::table::{Away, Ended, Entry, Life};
-use super::will::Estate;
-use super::{Attachment, Ending, Keeper, Outbound, Session, Sessions, TableKey, Token};
+use super::connection_handle::ConnectionInfo;
+use super::table::{EndedSession, OfflineDeadlines, SessionEntry, SessionState};
+use super::will::DisconnectPolicy;
+use super::{
+    ConnectionHandle, DisconnectRequest, JournalToken, OutboundQueue, Persister, Session,
+    SessionTable, TableKey,
+};
 use crate::config::QueueLimits;
 use crate::metrics::ListenerMetrics;
 use crate::router::Router;
-use crate::store::keys::{Lane, StoredKey};
+use crate::store::keys::{QueueId, StoredKey};
 
-const WINDOW: Duration = Duration::from_secs(60);
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
 
-/// A client that is let in and has no session yet.
+/// An authenticated client's request for a session.
 #[derive(Debug)]
-pub(crate) struct Newcomer {
+pub(crate) struct SessionRequest {
     pub(crate) table_key: TableKey,
     pub(crate) key: SessionKey,
-    /// Whatever there is of an older session ends.
+    /// Whether to discard an existing session.
     pub(crate) clean_start: bool,
-    /// A session that is new goes on when its connection ends.
-    pub(crate) survives: bool,
-    pub(crate) link: Link,
-    pub(crate) home: Home,
+    /// Whether a new session outlives its connection.
+    pub(crate) persistent: bool,
+    pub(crate) info: ConnectionInfo,
+    pub(crate) settings: SessionSettings,
 }
 
-/// What a new session takes from the listener where it begins.
+/// The listener settings that a new session uses.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct SessionSettings {
     pub(crate) queue: QueueLimits,
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) router: Weak<Router>,
-    /// Sessions that outlive their connections outlive the process too.
+    /// Whether persistent sessions are written to the store.
     pub(crate) durable: bool,
-    /// What a session that does not leaves open of QoS 2 is remembered for its client.
-    pub(crate) remembers_repeats: bool,
+    /// Whether the QoS 2 identifiers of a non-persistent session are remembered after it ends.
+    pub(crate) transient_dedup: bool,
 }
 
-/// Why a session may not begin.
+/// An error acquiring a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoClaim {
-    /// Another principal owns the ClientID: 0x85.
+pub(crate) enum AcquireError {
+    /// Another principal owns the client ID (0x85).
     OtherPrincipal,
-    /// The key changes hands too often; the newest address is banned for it: 0x8A.
+    /// Too many takeovers per minute. The newest address is banned (0x8A).
     Flapping,
-    /// The incumbent did not let go in time: 0x89.
+    /// The existing connection did not release the session in time (0x89).
     Busy,
-    /// A bound of sessions is reached: 0x97.
+    /// A session limit is reached (0x97).
     Limit,
 }
 
-/// A session that is held by a connection; dropped, the connection lets go and its estate is dealt with. A connection that was not
-/// [let in](Self::enter) leaves nothing.
+/// A connection's ownership of a session.
+///
+/// Dropping the guard releases the session and applies `on_disconnect`. Without a prior
+/// [`confirm`](Self::confirm), it rolls the acquisition back instead.
 #[derive(Debug)]
-pub(crate) struct Claim {
-    sessions: Arc<Sessions>,
+pub(crate) struct SessionGuard {
+    sessions: Arc<SessionTable>,
     key: TableKey,
-    pub(crate) attached: Arc<Attachment>,
-    /// What is left if the connection ends now.
-    pub(crate) estate: Estate,
-    /// A connection was ended for it.
+    pub(crate) attached: Arc<ConnectionHandle>,
+    /// The expiry and will that apply if the connection closes now.
+    pub(crate) on_disconnect: DisconnectPolicy,
+    /// Whether another connection was closed for this one.
     pub(crate) took_over: bool,
-    /// The session is older than the connection.
+    /// Whether the session already existed.
     pub(crate) resumed: bool,
-    /// When nothing of a session is kept that ended for it.
-    gone: Token,
-    standing: Standing,
+    /// Commits when the rows of the replaced session are deleted.
+    deleted: JournalToken,
+    state: GuardState,
 }
 
-/// Whether the client was told that it has the session.
+/// Whether the connection has been accepted with CONNACK.
 #[derive(Debug)]
-enum Standing {
-    Entered,
-    /// Not yet; what was due until it came, when the session is older.
-    Waits(Option<Away>),
+enum GuardState {
+    Confirmed,
+    /// Not yet. Holds the deadlines of a resumed session, for a rollback.
+    Unconfirmed(Option<OfflineDeadlines>),
 }
 
-impl Claim {
-    /// Says how the session goes on, and what is left when the connection ends. CONNACK waits for the token.
-    pub(crate) fn begin(&mut self, estate: Estate) -> Token {
+impl SessionGuard {
+    /// Persists the session's expiry and will. CONNACK waits for the token.
+    pub(crate) fn persist(&mut self, on_disconnect: DisconnectPolicy) -> JournalToken {
         let session = self.attached.session();
-        let _whole = session.journal().whole();
-        session.set_persistent(estate.expiry_secs > 0);
-        let will = session.keeper().will(estate.will.as_deref());
-        let life = self.attached.life(estate.expiry_secs, None);
-        let lives = session.keeper().lives(&life);
-        self.estate = estate;
-        self.gone.max(will).max(lives)
+        let _batch = session.journal().atomic_batch();
+        session.set_persistent(on_disconnect.expiry_secs > 0);
+        let will = session.persister().save_will(on_disconnect.will.as_deref());
+        let record = self
+            .attached
+            .session_record(on_disconnect.expiry_secs, None);
+        let saved = session.persister().save_session(&record);
+        self.on_disconnect = on_disconnect;
+        self.deleted.max(will).max(saved)
     }
 
-    /// The client is in: what was due while it was away is not any more.
-    pub(crate) fn enter(&mut self) {
-        self.standing = Standing::Entered;
+    /// Confirms the connection, which cancels the session's previous expiry and delayed will.
+    pub(crate) fn confirm(&mut self) {
+        self.state = GuardState::Confirmed;
     }
 }
 
-impl Drop for Claim {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
-        let estate = std::mem::take(&mut self.estate);
+        let on_disconnect = std::mem::take(&mut self.on_disconnect);
         let (sessions, key, attached) = (&self.sessions, &self.key, &self.attached);
-        match std::mem::replace(&mut self.standing, Standing::Entered) {
-            Standing::Entered => sessions.release(key, attached, estate),
-            Standing::Waits(None) => sessions.release(key, attached, Estate::default()),
-            Standing::Waits(Some(before)) => sessions.give_up(key, attached, before),
+        match std::mem::replace(&mut self.state, GuardState::Confirmed) {
+            GuardState::Confirmed => sessions.release(key, attached, on_disconnect),
+            GuardState::Unconfirmed(None) => {
+                sessions.release(key, attached, DisconnectPolicy::default())
+            }
+            GuardState::Unconfirmed(Some(before)) => sessions.roll_back(key, attached, before),
         }
     }
 }
 
-/// How one try to get the key ended.
+/// The result of one attempt to acquire a session.
 enum Attempt {
-    Got {
-        attached: Arc<Attachment>,
-        /// What was due of a session that is older.
-        before: Option<Away>,
-        /// When nothing of a session is kept that ended for it.
-        gone: Token,
+    Acquired {
+        attached: Arc<ConnectionHandle>,
+        /// The deadlines of a resumed session.
+        before: Option<OfflineDeadlines>,
+        /// Commits when the rows of the replaced session are deleted.
+        deleted: JournalToken,
     },
-    Occupied(Arc<Attachment>),
+    Occupied(Arc<ConnectionHandle>),
 }
 
-impl Sessions {
-    /// Takes the session of `newcomer`'s key, ending an incumbent of the same principal first.
+impl SessionTable {
+    /// Acquires the requested session, first closing any existing connection of the same principal.
     ///
     /// # Cancel safety
     ///
-    /// Dropped before it returns it has at most ended an incumbent.
-    pub(crate) async fn claim(self: &Arc<Self>, newcomer: &Newcomer) -> Result<Claim, NoClaim> {
-        let deadline = Instant::now() + self.handover;
+    /// If cancelled, it may have closed the existing connection but has no other effect.
+    pub(crate) async fn acquire(
+        self: &Arc<Self>,
+        request: &SessionRequest,
+    ) -> Result<SessionGuard, AcquireError> {
+        let deadline = Instant::now() + self.takeover_timeout;
         let mut takeovers = VecDeque::new();
         let mut took_over = false;
         loop {
-            let incumbent = match self.attempt(newcomer, &mut takeovers)? {
-                Attempt::Occupied(incumbent) => incumbent,
-                Attempt::Got {
+            let existing = match self.attempt(request, &mut takeovers)? {
+                Attempt::Occupied(existing) => existing,
+                Attempt::Acquired {
                     attached,
                     before,
-                    gone,
+                    deleted,
                 } => {
-                    let claim = Claim {
+                    let guard = SessionGuard {
                         sessions: Arc::clone(self),
-                        key: newcomer.table_key.clone(),
+                        key: request.table_key.clone(),
                         attached,
-                        estate: Estate::default(),
+                        on_disconnect: DisconnectPolicy::default(),
                         took_over,
                         resumed: before.is_some(),
-                        gone,
-                        standing: Standing::Waits(before),
+                        deleted,
+                        state: GuardState::Unconfirmed(before),
                     };
-                    return Ok(claim);
+                    return Ok(guard);
                 }
             };
             info!(
-                claimed_id = ?newcomer.key.foreign_id,
-                principal = %newcomer.key.principal,
-                old_address = %incumbent.caller(),
-                new_address = %newcomer.link.caller,
+                claimed_id = ?request.key.client_id,
+                principal = %request.key.principal,
+                old_address = %existing.peer_addr(),
+                new_address = %request.info.peer_addr,
                 "session taken over"
             );
             took_over = true;
-            incumbent.end(Ending::TakenOver);
-            let released = incumbent.released().cancelled();
+            existing.close(DisconnectRequest::TakenOver);
+            let released = existing.released().cancelled();
             timeout_at(deadline, released)
                 .await
-                .map_err(|_| NoClaim::Busy)?;
+                .map_err(|_| AcquireError::Busy)?;
         }
     }
 
     fn attempt(
         &self,
-        newcomer: &Newcomer,
+        request: &SessionRequest,
         takeovers: &mut VecDeque<Instant>,
-    ) -> Result<Attempt, NoClaim> {
-        let key = &newcomer.table_key;
+    ) -> Result<Attempt, AcquireError> {
+        let key = &request.table_key;
         let now = Instant::now();
-        let _whole = self.journal().whole();
+        let _batch = self.journal().atomic_batch();
         let mut shard = self.shard(key);
         let mut ended = None;
         if let Some(entry) = shard.get_mut(key) {
-            let over = match &entry.life {
-                Life::Attached(_) => false,
-                // Due, and not dealt with yet.
-                Life::Away(away) => away.is_over(now) || entry.session.is_over(),
-            };
-            if !over && entry.session.key().principal != newcomer.key.principal {
-                return Err(NoClaim::OtherPrincipal);
-            }
-            match &entry.life {
-                Life::Attached(incumbent) => {
-                    *takeovers = self.record(&entry.takeovers, now)?;
-                    return Ok(Attempt::Occupied(Arc::clone(incumbent)));
+            let expired = match &entry.state {
+                SessionState::Attached(_) => false,
+                // Expired, but not yet removed by the deadline task.
+                SessionState::Offline(offline) => {
+                    offline.is_expired(now) || entry.session.has_ended()
                 }
-                Life::Away(away) if !over && !newcomer.clean_start => {
-                    if let Some(at) = away.next() {
+            };
+            if !expired && entry.session.key().principal != request.key.principal {
+                return Err(AcquireError::OtherPrincipal);
+            }
+            match &entry.state {
+                SessionState::Attached(existing) => {
+                    *takeovers = self.record_takeover(&entry.takeovers, now)?;
+                    return Ok(Attempt::Occupied(Arc::clone(existing)));
+                }
+                SessionState::Offline(offline) if !expired && !request.clean_start => {
+                    if let Some(at) = offline.next_deadline() {
                         self.deadlines.clear(at, entry.session.number());
                     }
-                    let attached = Attachment::new(Arc::clone(&entry.session), &newcomer.link);
-                    let now = Life::Attached(Arc::clone(&attached));
-                    let before = std::mem::replace(&mut entry.life, now).into_away();
+                    let attached = ConnectionHandle::new(Arc::clone(&entry.session), &request.info);
+                    let state = SessionState::Attached(Arc::clone(&attached));
+                    let before = std::mem::replace(&mut entry.state, state).into_offline();
                     if !takeovers.is_empty() {
                         entry.takeovers = std::mem::take(takeovers);
                     }
-                    return Ok(Attempt::Got {
+                    return Ok(Attempt::Acquired {
                         attached,
                         before,
-                        gone: Token::KEPT,
+                        deleted: JournalToken::COMMITTED,
                     });
                 }
-                Life::Away(_) => ended = self.take(&mut shard, key),
+                SessionState::Offline(_) => ended = self.remove_session(&mut shard, key),
             }
         }
-        if let Err(full) = self.admit(newcomer.key.principal.clone()) {
+        if let Err(full) = self.admit(request.key.principal.clone()) {
             drop(shard);
             if let Some(ended) = ended {
-                ended.settle();
+                ended.finish();
             }
             return Err(full);
         }
-        let first_seq = ended.as_ref().map_or(0, Ended::next_seq);
-        let session = self.begin(newcomer, first_seq);
-        let attached = Attachment::new(session, &newcomer.link);
-        let entry = Entry {
+        let first_seq = ended.as_ref().map_or(0, EndedSession::next_seq);
+        let session = self.create(request, first_seq);
+        let attached = ConnectionHandle::new(session, &request.info);
+        let entry = SessionEntry {
             session: Arc::clone(attached.session()),
-            life: Life::Attached(Arc::clone(&attached)),
+            state: SessionState::Attached(Arc::clone(&attached)),
             takeovers: std::mem::take(takeovers),
         };
         shard.insert(key.clone(), entry);
         drop(shard);
-        Ok(Attempt::Got {
+        Ok(Attempt::Acquired {
             attached,
             before: None,
-            gone: ended.map_or(Token::KEPT, Ended::settle),
+            deleted: ended.map_or(JournalToken::COMMITTED, EndedSession::finish),
         })
     }
 
-    /// A new session; its copies are numbered from `first_seq` on, so that none of them is taken for one of the session that
-    /// ended for it.
-    fn begin(&self, newcomer: &Newcomer, first_seq: u64) -> Arc<Session> {
-        let kept = newcomer.survives && newcomer.home.durable;
-        // A hash, so only for those who need it.
+    /// Creates a session whose sequence numbers start at `first_seq`, so that its rows cannot
+    /// collide with those of the replaced session.
+    fn create(&self, request: &SessionRequest, first_seq: u64) -> Arc<Session> {
+        let durable = request.persistent && request.settings.durable;
+        // Compute the hash only if it is needed.
         let stored =
-            (kept || newcomer.home.remembers_repeats).then(|| StoredKey::of(&newcomer.key));
-        let lane = stored.filter(|_| kept).map(Lane::Session);
-        let mut session = self.session(&newcomer.table_key, &newcomer.key, &newcomer.home, lane);
+            (durable || request.settings.transient_dedup).then(|| StoredKey::of(&request.key));
+        let queue_id = stored.filter(|_| durable).map(QueueId::Session);
+        let mut session = self.new_session(
+            &request.table_key,
+            &request.key,
+            &request.settings,
+            queue_id,
+        );
         session.start_at(first_seq);
         match stored {
-            // They are kept in the rows that are this session's now.
-            Some(stored) if kept => self.strays.forget(stored, self.strays.take(stored)),
-            Some(stored) => session.received().inherit(&self.strays, stored),
+            // The orphaned identifiers occupy rows that now belong to this session.
+            Some(stored) if durable => self
+                .orphaned_ids
+                .delete_stored(stored, self.orphaned_ids.take(stored)),
+            Some(stored) => session.inbound_qos2().inherit(&self.orphaned_ids, stored),
             None => {}
         }
         Arc::new(session)
     }
 
-    /// A session that is in no table yet.
-    pub(crate) fn session(
+    /// Creates a session without inserting it.
+    pub(crate) fn new_session(
         &self,
         table_key: &TableKey,
         key: &SessionKey,
-        home: &Home,
-        lane: Option<Lane>,
+        settings: &SessionSettings,
+        queue_id: Option<QueueId>,
     ) -> Session {
-        let keeper = Keeper::new(Arc::clone(self.journal()), lane);
-        let metrics = Arc::clone(&home.metrics);
-        let share = self.budget().queue();
+        let persister = Persister::new(Arc::clone(self.journal()), queue_id);
+        let metrics = Arc::clone(&settings.metrics);
+        let reservation = self.budget().queue_reservation();
         Session::new(
             key.clone(),
             table_key.clone(),
-            Outbound::new(home.queue, metrics, share, keeper.clone()),
-            Weak::clone(&home.router),
+            OutboundQueue::new(settings.queue, metrics, reservation, persister.clone()),
+            Weak::clone(&settings.router),
             Arc::clone(&self.deadlines),
-            keeper,
-            self.budget().share(),
+            persister,
+            self.budget().reservation(),
         )
     }
 
-    /// The history with this takeover in it, or the verdict that it is one too many.
-    fn record(&self, past: &VecDeque<Instant>, now: Instant) -> Result<VecDeque<Instant>, NoClaim> {
-        let recent = |at: &&Instant| now.saturating_duration_since(**at) < WINDOW;
+    /// Returns the takeover history including `now`, or an error if the rate limit is exceeded.
+    fn record_takeover(
+        &self,
+        past: &VecDeque<Instant>,
+        now: Instant,
+    ) -> Result<VecDeque<Instant>, AcquireError> {
+        let recent = |at: &&Instant| now.saturating_duration_since(**at) < TAKEOVER_WINDOW;
         let mut takeovers: VecDeque<Instant> = past.iter().filter(recent).copied().collect();
         if takeovers.len() >= self.takeovers_per_minute.load(Ordering::Relaxed) as usize {
-            return Err(NoClaim::Flapping);
+            return Err(AcquireError::Flapping);
         }
         takeovers.push_back(now);
         Ok(takeovers)

@@ -4,23 +4,26 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 use weida_bridge::adapter::ClientSession;
-use weida_bridge::roster::Load;
+use weida_bridge::clients::ClientLoad;
 
-use super::{Attachment, Session};
+use super::{ConnectionHandle, Session};
 
-pub(super) fn of(session: &Session, client: Option<&Attachment>) -> ClientSession {
+pub(super) fn to_client_session(
+    session: &Session,
+    client: Option<&ConnectionHandle>,
+) -> ClientSession {
     let key = session.key();
-    let shown = client.map(Attachment::shown);
+    let session_ref = client.map(ConnectionHandle::session_ref);
     let (queued, queued_bytes) = session.outbound().backlog();
     ClientSession {
         number: session.number(),
-        listener: shown.map(|shown| shown.listener.to_string()),
-        client_id: key.foreign_id.to_string(),
+        listener: session_ref.map(|session_ref| session_ref.listener.to_string()),
+        client_id: key.client_id.to_string(),
         principal: key.principal.to_string(),
-        address: shown.and_then(|shown| shown.address.clone()),
+        address: session_ref.and_then(|session_ref| session_ref.address.clone()),
         connected: client.is_some(),
         ages: client.map(|client| client.activity.ages(Instant::now())),
-        load: Load {
+        load: ClientLoad {
             filters: session.subscriptions().len(),
             in_flight: client.map_or(0, |client| client.in_flight.load(Ordering::Relaxed)),
             queued,

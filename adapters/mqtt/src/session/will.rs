@@ -1,100 +1,101 @@
-//! The will of a connection: when it is due, and the message it becomes. [mqtt 7]
+//! Will Messages: their delay and their publication.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Attachment;
+use super::ConnectionHandle;
 use crate::codec::{Publish, PublishProperties, Will, WillProperties};
 use crate::metrics::ListenerMetrics;
 
-/// Publishes wills of connections that are gone. A listener does it: the will takes the way of its owner's other publishes.
-pub(crate) trait Executor: fmt::Debug + Send + Sync {
-    fn publish_will(self: Arc<Self>, owner: &Arc<Attachment>, will: Publish);
+/// Publishes the wills of closed connections. Implemented by the listener, so that a will takes the
+/// same path as the client's other messages.
+pub(crate) trait WillPublisher: fmt::Debug + Send + Sync {
+    fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish);
 
-    /// Whether wills go out when the process stops, though their sessions go on after it.
+    /// Returns whether the wills of durable sessions are published at shutdown.
     fn publishes_on_shutdown(&self) -> bool;
 
-    /// Where those that wait are counted.
+    /// Returns the metrics that count pending wills.
     fn metrics(&self) -> &Arc<ListenerMetrics>;
 }
 
-/// What a connection leaves when it ends.
+/// The session expiry and will that apply when a connection closes.
 #[derive(Debug, Default)]
-pub(crate) struct Estate {
-    /// Seconds that the session goes on without a client; [`NEVER`] for no end.
+pub(crate) struct DisconnectPolicy {
+    /// Session Expiry Interval in seconds, or [`NEVER_EXPIRES`].
     pub(crate) expiry_secs: u32,
     pub(crate) will: Option<Box<Will>>,
-    /// The process stops and starts again: the will waits for that with its session.
-    pub(crate) will_stays: bool,
+    /// Set at shutdown: the will stays in the store with its session instead of being published.
+    pub(crate) keep_will_stored: bool,
 }
 
-/// A Session Expiry Interval without end. [MQTT5 3.1.2.11.2]
-pub(crate) const NEVER: u32 = u32::MAX;
+/// The Session Expiry Interval of a session that never expires. [MQTT5 3.1.2.11.2]
+pub(crate) const NEVER_EXPIRES: u32 = u32::MAX;
 
-impl Estate {
-    /// How long the will waits: the session may end first, and then it fires.
+impl DisconnectPolicy {
+    /// Returns the will delay, capped by the session expiry.
     pub(crate) fn will_delay(&self) -> Duration {
-        let asked = self
+        let requested = self
             .will
             .as_ref()
             .and_then(|will| will.properties.delay_secs);
-        Duration::from_secs(asked.unwrap_or_default().min(self.expiry_secs).into())
+        Duration::from_secs(requested.unwrap_or_default().min(self.expiry_secs).into())
     }
 
-    /// The will, if it waits for nothing.
-    pub(crate) fn will_due_at_once(&mut self) -> Option<Publish> {
-        if self.will_stays || !self.will_delay().is_zero() {
+    /// Takes the will if it has no delay.
+    pub(crate) fn take_immediate_will(&mut self) -> Option<Publish> {
+        if self.keep_will_stored || !self.will_delay().is_zero() {
             return None;
         }
-        self.will.take().map(|will| publication(*will))
+        self.will.take().map(|will| will_to_publish(*will))
     }
 
-    /// How long the session goes on; `None` for ever.
+    /// Returns the session expiry, or `None` if the session never expires.
     pub(crate) fn expiry(&self) -> Option<Duration> {
-        (self.expiry_secs != NEVER).then(|| Duration::from_secs(self.expiry_secs.into()))
+        (self.expiry_secs != NEVER_EXPIRES).then(|| Duration::from_secs(self.expiry_secs.into()))
     }
 }
 
-/// A will that nobody can cancel any more.
+/// The will of a closed connection, waiting to be published.
 #[derive(Debug)]
-pub(crate) struct DueWill {
-    owner: Arc<Attachment>,
+pub(crate) struct PendingWill {
+    owner: Arc<ConnectionHandle>,
     will: Box<Publish>,
-    waits: Option<Waits>,
+    gauge: Option<PendingWillGauge>,
 }
 
-/// One will of the gauge.
+/// Decrements the `wills_pending` gauge on drop.
 #[derive(Debug)]
-struct Waits(Arc<ListenerMetrics>);
+struct PendingWillGauge(Arc<ListenerMetrics>);
 
-impl Drop for Waits {
+impl Drop for PendingWillGauge {
     fn drop(&mut self) {
         self.0.wills_pending.sub(1);
     }
 }
 
-impl DueWill {
-    pub(crate) fn new(owner: Arc<Attachment>, will: Publish) -> Self {
+impl PendingWill {
+    pub(crate) fn new(owner: Arc<ConnectionHandle>, will: Publish) -> Self {
         Self {
             owner,
             will: Box::new(will),
-            waits: None,
+            gauge: None,
         }
     }
 
-    /// It waits from now on, and counts among those that do.
-    pub(super) fn waiting(mut self) -> Self {
-        self.waits = self.owner.executor().map(|executor| {
-            let metrics = Arc::clone(executor.metrics());
+    /// Counts the will in the `wills_pending` gauge.
+    pub(super) fn counted(mut self) -> Self {
+        self.gauge = self.owner.will_publisher().map(|publisher| {
+            let metrics = Arc::clone(publisher.metrics());
             metrics.wills_pending.add(1);
-            Waits(metrics)
+            PendingWillGauge(metrics)
         });
         self
     }
 
-    /// As its client said it, to be published in `delay_secs`.
-    pub(super) fn as_said(&self, delay_secs: u32) -> Will {
+    /// Converts the message back to a [`Will`] with the given delay.
+    pub(super) fn to_will(&self, delay_secs: u32) -> Will {
         let publish = Publish::clone(&self.will);
         Will {
             topic: publish.topic,
@@ -108,21 +109,21 @@ impl DueWill {
         }
     }
 
-    /// Whether it goes out when the process stops.
+    /// Returns whether the will is published at shutdown.
     pub(super) fn is_due_on_shutdown(&self) -> bool {
-        let executor = self.owner.executor();
-        executor.is_some_and(|executor| executor.publishes_on_shutdown())
+        let publisher = self.owner.will_publisher();
+        publisher.is_some_and(|publisher| publisher.publishes_on_shutdown())
     }
 
     pub(super) fn publish(self) {
-        if let Some(executor) = self.owner.executor() {
-            executor.publish_will(&self.owner, *self.will);
+        if let Some(publisher) = self.owner.will_publisher() {
+            publisher.publish_will(&self.owner, *self.will);
         }
     }
 }
 
-/// The will as a publish of its owner.
-pub(crate) fn publication(will: Will) -> Publish {
+/// Converts a will to a PUBLISH.
+pub(crate) fn will_to_publish(will: Will) -> Publish {
     Publish {
         dup: false,
         qos: will.qos,

@@ -1,13 +1,12 @@
-//! Topic aliases: numbers that stand for topics, one table per direction, dead with the connection. [MQTT5 3.3.2.3.4]
-//! [mqtt 5.6]
+//! Topic Alias tables, one per direction of a connection. [MQTT5 3.3.2.3.4]
 
 use std::num::NonZeroU16;
 
 use bytes::BytesMut;
 
-use crate::codec::{EncodeError, Encoder, Hop, Publish, SAID_BY_ALIAS, TopicName, Violation};
+use crate::codec::{EMPTY_TOPIC, EncodeError, Encoder, Publish, PublishRef, TopicName, Violation};
 
-/// What the peer taught us. Bounded by the Topic Alias Maximum that we announced.
+/// Aliases set by the peer, bounded by the advertised Topic Alias Maximum.
 #[derive(Debug, Clone)]
 pub struct InboundAliases {
     slots: Vec<Slot>,
@@ -18,12 +17,12 @@ pub struct InboundAliases {
 enum Slot {
     Unset,
     Topic(TopicName),
-    /// A topic that was refused for its size: the number stays usable and refused, and keeps no bytes.
-    Refused(Violation),
+    /// An alias for an oversized topic. Later uses are rejected too, without storing the topic.
+    Rejected(Violation),
 }
 
 impl InboundAliases {
-    /// With the maximum we announced; grows with use only.
+    /// Creates an empty table for the advertised maximum. The table grows on demand.
     #[must_use]
     pub const fn new(max: u16) -> Self {
         Self {
@@ -32,20 +31,20 @@ impl InboundAliases {
         }
     }
 
-    /// Puts the topic into a PUBLISH that only names its alias, or learns the alias of one that names both. `judge`
-    /// says whether a new topic is one we take at all.
+    /// Replaces the alias in `publish` with its topic, or records the alias if the packet has both.
+    /// `validate` is called for every topic that the packet spells out.
     ///
     /// # Errors
     ///
-    /// [`Violation::TopicAliasRange`] above the maximum, [`Violation::TopicAliasUnknown`] for a number never set, and
-    /// what `judge` says.
+    /// Returns [`Violation::TopicAliasRange`] above the maximum, [`Violation::TopicAliasUnknown`]
+    /// for an alias that was never set, or the error from `validate`.
     pub fn resolve(
         &mut self,
         publish: &mut Publish,
-        judge: impl Fn(&TopicName) -> Result<(), Violation>,
+        validate: impl Fn(&TopicName) -> Result<(), Violation>,
     ) -> Result<(), Violation> {
         let Some(alias) = publish.properties.topic_alias.take() else {
-            return judge(&publish.topic);
+            return validate(&publish.topic);
         };
         if alias.get() > self.max {
             return Err(Violation::TopicAliasRange {
@@ -60,57 +59,57 @@ impl InboundAliases {
                     publish.topic = topic.clone();
                     Ok(())
                 }
-                Some(Slot::Refused(violation)) => Err(*violation),
+                Some(Slot::Rejected(violation)) => Err(*violation),
                 Some(Slot::Unset) | None => {
                     Err(Violation::TopicAliasUnknown { alias: alias.get() })
                 }
             };
         }
-        let judged = judge(&publish.topic);
+        let validated = validate(&publish.topic);
         if self.slots.len() <= index {
             self.slots.resize(index.saturating_add(1), Slot::Unset);
         }
         if let Some(slot) = self.slots.get_mut(index) {
-            *slot = match judged {
+            *slot = match validated {
                 // Detached: a table entry must not keep a read buffer alive.
                 Ok(()) => Slot::Topic(publish.topic.detached()),
-                Err(violation) => Slot::Refused(violation),
+                Err(violation) => Slot::Rejected(violation),
             };
         }
-        judged
+        validated
     }
 
-    /// The maximum we announced.
+    /// Returns the advertised Topic Alias Maximum.
     #[must_use]
     pub const fn max(&self) -> u16 {
         self.max
     }
 }
 
-/// What we taught the peer: the least recently used topic gives its number up.
+/// Aliases sent to the peer, with least-recently-used eviction.
 #[derive(Debug, Clone)]
 pub struct OutboundAliases {
     entries: Vec<Entry>,
     max: u16,
-    /// Counts uses; the smallest stamp is the oldest.
+    /// Logical clock for the LRU order.
     clock: u64,
 }
 
 #[derive(Debug, Clone)]
 struct Entry {
     topic: TopicName,
-    used: u64,
+    last_used: u64,
 }
 
-/// The table entry that a use of [`OutboundAliases`] made or only touched.
+/// The result of looking up a topic in [`OutboundAliases`].
 #[derive(Debug, Clone, Copy)]
-struct Used {
+struct AliasLookup {
     index: usize,
-    fresh: bool,
+    is_new: bool,
 }
 
 impl OutboundAliases {
-    /// Room for `min(peer_max, ours)` topics; 0 switches aliases off.
+    /// Creates a table for up to `max` aliases. 0 disables aliases.
     #[must_use]
     pub const fn new(max: u16) -> Self {
         Self {
@@ -120,83 +119,86 @@ impl OutboundAliases {
         }
     }
 
-    /// How many numbers may be in use.
+    /// Returns the maximum number of aliases.
     #[must_use]
     pub const fn max(&self) -> u16 {
         self.max
     }
 
-    /// Writes a message, by its number where it has one. What is not written teaches nothing. A retransmission keeps its
-    /// full topic and no alias: the peer's table may be newer than the packet.
+    /// Encodes a PUBLISH, using an alias where possible. A failed write records no alias.
+    ///
+    /// Retransmissions always carry the full topic, because the peer's table may have changed.
     pub(super) fn write(
         &mut self,
         encoder: &Encoder,
-        publish: Hop<'_>,
+        publish: PublishRef<'_>,
         dst: &mut BytesMut,
     ) -> Result<usize, EncodeError> {
-        let whole = Hop {
+        let full_topic = PublishRef {
             topic_alias: None,
             ..publish
         };
         if self.max == 0 || publish.dup {
-            return encoder.encode_publish(whole, dst);
+            return encoder.encode_publish(full_topic, dst);
         }
-        let Some(used) = self.take(publish.topic) else {
-            return encoder.encode_publish(whole, dst);
+        let Some(lookup) = self.get_or_assign(publish.topic) else {
+            return encoder.encode_publish(full_topic, dst);
         };
-        let short = Hop {
-            topic_alias: u16::try_from(used.index.saturating_add(1))
+        let aliased = PublishRef {
+            topic_alias: u16::try_from(lookup.index.saturating_add(1))
                 .ok()
                 .and_then(NonZeroU16::new),
-            topic: if used.fresh {
+            topic: if lookup.is_new {
                 publish.topic
             } else {
-                &SAID_BY_ALIAS
+                &EMPTY_TOPIC
             },
-            ..whole
+            ..full_topic
         };
-        let written = encoder.encode_publish(short, dst);
-        if written.is_err() && used.fresh {
-            self.free(used.index);
+        let written = encoder.encode_publish(aliased, dst);
+        if written.is_err() && lookup.is_new {
+            self.free(lookup.index);
         }
         match written {
-            // The alias itself takes three bytes; without it the message may fit.
-            Err(EncodeError::TooLarge { .. }) => encoder.encode_publish(whole, dst),
+            // The alias property adds three bytes, so the message may fit without it.
+            Err(EncodeError::TooLarge { .. }) => encoder.encode_publish(full_topic, dst),
             written => written,
         }
     }
 
-    /// The number of a topic, or a new one for it.
-    fn take(&mut self, topic: &TopicName) -> Option<Used> {
+    /// Returns the topic's alias, assigning one if needed.
+    fn get_or_assign(&mut self, topic: &TopicName) -> Option<AliasLookup> {
         self.clock = self.clock.saturating_add(1);
         let clock = self.clock;
         let mut entries = self.entries.iter_mut().enumerate();
         if let Some((index, entry)) = entries.find(|(_, entry)| entry.topic == *topic) {
-            entry.used = clock;
-            return Some(Used {
+            entry.last_used = clock;
+            return Some(AliasLookup {
                 index,
-                fresh: false,
+                is_new: false,
             });
         }
-        self.take_slot(topic, clock)
-            .map(|index| Used { index, fresh: true })
+        self.assign_slot(topic, clock).map(|index| AliasLookup {
+            index,
+            is_new: true,
+        })
     }
 
-    /// Forgets what a number would have meant.
+    /// Frees an alias that was never sent.
     fn free(&mut self, index: usize) {
         if let Some(entry) = self.entries.get_mut(index) {
-            // An empty topic matches no PUBLISH and marks a number that is free.
+            // An empty topic marks a free slot.
             *entry = Entry {
                 topic: TopicName::default(),
-                used: 0,
+                last_used: 0,
             };
         }
     }
 
-    fn take_slot(&mut self, topic: &TopicName, used: u64) -> Option<usize> {
+    fn assign_slot(&mut self, topic: &TopicName, last_used: u64) -> Option<usize> {
         let entry = Entry {
             topic: topic.detached(),
-            used,
+            last_used,
         };
         if let Some(index) = self.entries.iter().position(|entry| entry.topic.is_empty()) {
             *self.entries.get_mut(index)? = entry;
@@ -210,7 +212,7 @@ impl OutboundAliases {
             .entries
             .iter_mut()
             .enumerate()
-            .min_by_key(|(_, e)| e.used)?;
+            .min_by_key(|(_, e)| e.last_used)?;
         *oldest = entry;
         Some(index)
     }

@@ -1,10 +1,10 @@
-//! The machine of one connection that we opened: what the server granted, and what its packets mean. [mqtt 13]
+//! State machine for a client-side MQTT connection.
 //!
 //! ```text
 //!                 CONNACK 0x00                DISCONNECT, close()
 //! AwaitConnack ---------------> Connected -------------------------> Closing
 //!      |                            |                                   ^
-//!      +--- refusal, timeout, fault +---- fault, silence ---------------+
+//!      +-- refused, timeout, error -+---- error, ping timeout ----------+
 //! ```
 
 use std::num::{NonZeroU16, NonZeroU32};
@@ -12,107 +12,109 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 
-use super::heartbeat::{Beat, Heartbeat};
-use super::{Admitted, InboundAliases, InboundQuota, OutboundAliases};
+use super::heartbeat::{Heartbeat, HeartbeatAction};
+use super::{InboundAliases, InboundQuota, OutboundAliases, QuotaCheck};
 use crate::codec::{
-    Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Head, Hop, Limits,
-    Packet, PacketId, PacketType, Publish, QoS, ReasonCode, Suback, Trim, Unsuback, Version,
-    Violation,
+    Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Limits, Packet,
+    PacketId, PacketType, PayloadSkipper, Publish, PublishRef, QoS, ReasonCode, SizeCheck, Suback,
+    Unsuback, Version, Violation,
 };
 
-/// How long a server may take for its CONNACK. [mqtt 3.2]
-const CONNACK_WITHIN: Duration = Duration::from_secs(10);
+/// Time to wait for CONNACK.
+const CONNACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What we hold a server to, beside what our CONNECT says.
+/// Local limits of a client connection, in addition to those in its CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClientTerms {
-    /// Largest packet taken, fixed header included.
+pub struct ClientLimits {
+    /// Maximum size of an incoming packet, including the fixed header.
     pub max_packet_bytes: NonZeroU32,
-    /// In flight toward a server, below its own Receive Maximum. 3.1.1 servers cannot say, and get this.
+    /// Maximum number of outgoing messages in flight. A 5.0 server's Receive Maximum may lower it.
     pub max_inflight: u16,
-    /// Most topic aliases that we use of what the server grants.
+    /// Maximum number of outgoing topic aliases. The server may lower it.
     pub topic_aliases: u16,
 }
 
-/// What the server's CONNACK grants; everything where it says nothing. [MQTT5 3.2.2.3]
+/// Connection parameters from the server's CONNACK, with defaults for absent properties.
+/// [MQTT5 3.2.2.3]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Granted {
+pub struct NegotiatedParams {
     /// Version of the connection.
     pub version: Version,
-    /// It continues the session of an earlier connection.
+    /// Whether an existing session was resumed.
     pub session_present: bool,
-    /// Messages of ours that may be unfinished at once.
+    /// Maximum number of outgoing messages in flight.
     pub send_window: u16,
-    /// Largest packet it takes.
+    /// The server's Maximum Packet Size.
     pub max_packet_bytes: u32,
-    /// Highest QoS it takes.
+    /// The server's Maximum QoS.
     pub max_qos: QoS,
-    /// Whether it takes retained messages.
+    /// Whether the server supports retained messages.
     pub retain: bool,
-    /// Whether it takes filters with wildcards.
+    /// Whether the server supports wildcard subscriptions.
     pub wildcards: bool,
-    /// Whether it takes shared subscriptions.
+    /// Whether the server supports shared subscriptions.
     pub shared: bool,
-    /// Whether it gives Subscription Identifiers back. Never in 3.1.1.
+    /// Whether the server supports Subscription Identifiers. Always `false` in 3.1.1.
     pub subscription_ids: bool,
-    /// Keep Alive in force.
+    /// Negotiated Keep Alive in seconds.
     pub keep_alive_secs: u16,
-    /// Session Expiry Interval in force; `u32::MAX` is never.
+    /// Negotiated Session Expiry Interval in seconds; `u32::MAX` means no expiry.
     pub session_expiry_secs: u32,
 }
 
-/// What a packet of the server means.
+/// An event produced by a packet from the server.
 #[derive(Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ServerEvent {
-    /// We are in; it is the first event of a connection.
-    Accepted(Granted),
-    /// We are not; nothing follows.
+    /// The server accepted the connection. Precedes all other events.
+    Accepted(NegotiatedParams),
+    /// The server refused the connection. No events follow.
     Refused(Box<Connack>),
-    /// A message with its topic in place. QoS 1 and 2: [`ClientConnection::acknowledge`] once its fate is known.
+    /// A message, with any topic alias resolved. At QoS 1 and 2, call
+    /// [`ClientConnection::acknowledge`] once it is processed.
     Publish(Publish),
-    /// A message above [`ClientTerms::max_packet_bytes`]. Its payload is thrown away as it comes; it is
-    /// acknowledged like any other, or the server would send it again for ever.
+    /// A message above [`ClientLimits::max_packet_bytes`], whose payload is discarded. It must
+    /// still be acknowledged, or the server redelivers it forever.
     TooLarge {
         /// The message with an empty payload.
         publish: Publish,
-        /// How long that was.
+        /// Size of the discarded payload.
         payload_bytes: usize,
     },
-    /// A message whose identifier belongs to an exchange that is open already: nothing to hand on.
-    Repeated {
+    /// A duplicate of a message that is still in flight. It must not be forwarded.
+    Duplicate {
         /// Its identifier.
         packet_id: PacketId,
-        /// QoS 2 is answered again when its PUBREC is on record.
+        /// Its QoS. At QoS 2, resend PUBREC if one was already recorded.
         qos: QoS,
     },
-    /// PUBREL: forget the identifier and answer [`ClientConnection::complete`].
+    /// PUBREL. Forget the identifier and reply with [`ClientConnection::complete`].
     Release(PacketId),
-    /// PUBACK, PUBREC or PUBCOMP of one of our messages.
+    /// PUBACK, PUBREC or PUBCOMP for an outgoing message.
     Acknowledged(PacketType, Ack),
-    /// The answer to a SUBSCRIBE.
+    /// SUBACK.
     Suback(Suback),
-    /// The answer to an UNSUBSCRIBE.
+    /// UNSUBACK.
     Unsuback(Unsuback),
-    /// PINGRESP, after this long.
-    Alive(Option<Duration>),
-    /// The server ends the connection and says why.
+    /// PINGRESP, with the round-trip time if a PINGREQ was outstanding.
+    Pong(Option<Duration>),
+    /// DISCONNECT from the server.
     Disconnect(Disconnect),
 }
 
-/// One connection in the client role: bytes to [`ServerEvent`]s, messages and answers to bytes.
+/// A client-side connection. Decodes bytes into [`ServerEvent`]s and encodes outgoing packets.
 #[derive(Debug)]
 pub struct ClientConnection {
-    terms: ClientTerms,
-    asked: Asked,
-    trim: Trim,
+    limits: ClientLimits,
+    requested: RequestedParams,
+    skipper: PayloadSkipper,
     decoder: Decoder,
     phase: Phase,
 }
 
-/// What our CONNECT asked for.
+/// Parameters requested in CONNECT.
 #[derive(Debug, Clone, Copy)]
-struct Asked {
+struct RequestedParams {
     version: Version,
     keep_alive_secs: u16,
     session_expiry_secs: u32,
@@ -122,14 +124,14 @@ struct Asked {
 #[derive(Debug)]
 enum Phase {
     AwaitConnack { deadline: Instant },
-    Connected(Box<Open>),
+    Connected(Box<Established>),
     Closing,
 }
 
-/// What exists only while connected.
+/// State of an established connection.
 #[derive(Debug)]
-struct Open {
-    granted: Granted,
+struct Established {
+    negotiated: NegotiatedParams,
     encoder: Encoder,
     heartbeat: Heartbeat,
     inbound_aliases: InboundAliases,
@@ -138,47 +140,49 @@ struct Open {
 }
 
 impl ClientConnection {
-    /// A connection on which `connect` is about to be written.
+    /// Creates a connection that is about to send `connect`.
     #[must_use]
-    pub fn new(connect: &Connect, terms: ClientTerms, now: Instant) -> Self {
-        let limits = Limits {
-            max_packet_bytes: terms.max_packet_bytes.get(),
+    pub fn new(connect: &Connect, limits: ClientLimits, now: Instant) -> Self {
+        let decoder_limits = Limits {
+            max_packet_bytes: limits.max_packet_bytes.get(),
             max_connect_bytes: 0,
-            // A server hands on what other clients wrote: closing over it would bring the same message back.
+            // The server forwards strings from other clients, and disconnecting would only cause a
+            // redelivery.
             strict_utf8: false,
         };
         let properties = &connect.properties;
         let v5 = connect.version.is_v5();
         let clean_session = connect.version == Version::V311 && connect.clean_start;
         Self {
-            terms,
-            asked: Asked {
+            limits,
+            requested: RequestedParams {
                 version: connect.version,
                 keep_alive_secs: connect.keep_alive_secs,
                 session_expiry_secs: match v5 {
                     true => properties.session_expiry_secs.unwrap_or_default(),
-                    // 3.1.1 knows "with the connection" and "for ever". [MQTT311 3.1.2.4]
+                    // A 3.1.1 session ends with the connection or never. [MQTT311 3.1.2.4]
                     false if clean_session => 0,
                     false => u32::MAX,
                 },
                 topic_alias_maximum: properties.topic_alias_maximum.unwrap_or_default(),
             },
-            trim: Trim::new(
+            skipper: PayloadSkipper::new(
                 connect.version,
-                usize::try_from(limits.max_packet_bytes).unwrap_or(usize::MAX),
+                usize::try_from(decoder_limits.max_packet_bytes).unwrap_or(usize::MAX),
             ),
-            decoder: Decoder::client(connect.version, limits),
+            decoder: Decoder::client(connect.version, decoder_limits),
             phase: Phase::AwaitConnack {
-                deadline: now.checked_add(CONNACK_WITHIN).unwrap_or(now),
+                deadline: now.checked_add(CONNACK_TIMEOUT).unwrap_or(now),
             },
         }
     }
 
-    /// Takes the next packet off `src`; `None` when it needs more bytes.
+    /// Decodes the next packet from `src`. Returns `None` if more bytes are needed.
     ///
     /// # Errors
     ///
-    /// A [`Violation`] that ends the connection: write what [`close`](Self::close) returns.
+    /// Returns a [`Violation`] that ends the connection. Write the packet that
+    /// [`close`](Self::close) returns.
     pub fn receive(
         &mut self,
         src: &mut BytesMut,
@@ -189,7 +193,7 @@ impl ClientConnection {
             return Ok(None);
         }
         let before = src.len();
-        let skipped = self.trim.skip(src);
+        let skipped = self.skipper.skip(src);
         if src.len() < before
             && let Phase::Connected(open) = &mut self.phase
         {
@@ -198,10 +202,10 @@ impl ClientConnection {
         if !skipped {
             return Ok(None);
         }
-        match self.trim.head(src) {
-            Head::Usual => {}
-            Head::Incomplete => return Ok(None),
-            Head::Of(mut head, payload_bytes) => {
+        match self.skipper.check_next(src) {
+            SizeCheck::Unchanged => {}
+            SizeCheck::Incomplete => return Ok(None),
+            SizeCheck::Oversized(mut head, payload_bytes) => {
                 let event = self.decode(&mut head, now)?;
                 return Ok(event.map(|event| match event {
                     ServerEvent::Publish(publish) => ServerEvent::TooLarge {
@@ -251,7 +255,7 @@ impl ClientConnection {
             Packet::PubRel(ack) => ServerEvent::Release(ack.packet_id),
             Packet::Suback(suback) => ServerEvent::Suback(suback),
             Packet::Unsuback(unsuback) => ServerEvent::Unsuback(unsuback),
-            Packet::Pingresp => ServerEvent::Alive(open.heartbeat.on_answer(now)),
+            Packet::Pingresp => ServerEvent::Pong(open.heartbeat.on_pingresp(now)),
             Packet::Disconnect(disconnect) => {
                 self.phase = Phase::Closing;
                 ServerEvent::Disconnect(disconnect)
@@ -274,39 +278,39 @@ impl ClientConnection {
             self.phase = Phase::Closing;
             return ServerEvent::Refused(connack);
         }
-        let granted = self.grant(&connack);
+        let negotiated = self.negotiate(&connack);
         let properties = &connack.properties;
         let aliases = properties
             .topic_alias_maximum
             .unwrap_or_default()
-            .min(self.terms.topic_aliases);
-        self.phase = Phase::Connected(Box::new(Open {
-            granted,
+            .min(self.limits.topic_aliases);
+        self.phase = Phase::Connected(Box::new(Established {
+            negotiated,
             encoder: Encoder {
-                version: granted.version,
-                peer_max_packet_bytes: granted.max_packet_bytes,
+                version: negotiated.version,
+                peer_max_packet_bytes: negotiated.max_packet_bytes,
                 problem_information: true,
             },
-            heartbeat: Heartbeat::new(granted.keep_alive_secs, now),
-            inbound_aliases: InboundAliases::new(self.asked.topic_alias_maximum),
+            heartbeat: Heartbeat::new(negotiated.keep_alive_secs, now),
+            inbound_aliases: InboundAliases::new(self.requested.topic_alias_maximum),
             outbound_aliases: OutboundAliases::new(aliases),
-            // Mosquitto 2.0.11 sends more than it was asked for when it is busy. An end for that would make it send all of it again, so
-            // whoever reads the connection stops at a bound of its own.
+            // Under load, Mosquitto 2.0.11 exceeds the client's Receive Maximum. Disconnecting
+            // would make it resend everything, so the driver applies its own bound instead.
             quota: InboundQuota::new(None),
         }));
-        ServerEvent::Accepted(granted)
+        ServerEvent::Accepted(negotiated)
     }
 
-    fn grant(&self, connack: &Connack) -> Granted {
+    fn negotiate(&self, connack: &Connack) -> NegotiatedParams {
         let properties = &connack.properties;
-        let version = self.asked.version;
-        Granted {
+        let version = self.requested.version;
+        NegotiatedParams {
             version,
             session_present: connack.session_present,
             send_window: properties
                 .receive_maximum
                 .map_or(u16::MAX, NonZeroU16::get)
-                .min(self.terms.max_inflight)
+                .min(self.limits.max_inflight)
                 .max(1),
             max_packet_bytes: properties
                 .maximum_packet_bytes
@@ -319,22 +323,22 @@ impl ClientConnection {
                 && properties.subscription_id_available.unwrap_or(true),
             keep_alive_secs: properties
                 .server_keep_alive_secs
-                .unwrap_or(self.asked.keep_alive_secs),
+                .unwrap_or(self.requested.keep_alive_secs),
             session_expiry_secs: properties
                 .session_expiry_secs
-                .unwrap_or(self.asked.session_expiry_secs),
+                .unwrap_or(self.requested.session_expiry_secs),
         }
     }
 
-    /// Writes a message in its wire form: aliases are used, the server's Maximum Packet Size is obeyed. The packet
-    /// identifier is the caller's.
+    /// Encodes a PUBLISH, using topic aliases and respecting the server's Maximum Packet Size. The
+    /// caller assigns the packet identifier.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`]; nothing was written then and no alias was taught.
+    /// On [`EncodeError`], nothing is written and no alias is assigned.
     pub fn publish<'a>(
         &mut self,
-        publish: impl Into<Hop<'a>>,
+        publish: impl Into<PublishRef<'a>>,
         dst: &mut BytesMut,
     ) -> Result<usize, EncodeError> {
         let Phase::Connected(open) = &mut self.phase else {
@@ -346,21 +350,21 @@ impl ClientConnection {
             .write(&open.encoder, publish.into(), dst)
     }
 
-    /// Writes any other packet.
+    /// Encodes any packet other than PUBLISH.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`]; nothing was written then.
+    /// On [`EncodeError`], nothing is written.
     pub fn write(&self, packet: &Packet, dst: &mut BytesMut) -> Result<usize, EncodeError> {
         match &self.phase {
             Phase::Connected(open) => open.encoder.encode(packet, dst),
             Phase::AwaitConnack { .. } | Phase::Closing => {
-                Encoder::new(self.asked.version).encode(packet, dst)
+                Encoder::new(self.requested.version).encode(packet, dst)
             }
         }
     }
 
-    /// The PUBACK or PUBREC of a message. 3.1.1 hears no code.
+    /// Returns the PUBACK or PUBREC for a message. 3.1.1 omits the reason code.
     pub fn acknowledge(&mut self, packet_id: PacketId, qos: QoS, reason: ReasonCode) -> Packet {
         let ack = Ack::new(packet_id, reason);
         if qos != QoS::ExactlyOnce || reason.is_error() {
@@ -372,10 +376,10 @@ impl ClientConnection {
         }
     }
 
-    /// The PUBCOMP of a message; `known` says whether its PUBREC was on record.
+    /// Returns the PUBCOMP for a message. `known` is whether its PUBREC was recorded.
     pub fn complete(&mut self, packet_id: PacketId, known: bool) -> Packet {
         self.release(packet_id);
-        let v5 = self.asked.version.is_v5();
+        let v5 = self.requested.version.is_v5();
         let reason = match known || !v5 {
             true => ReasonCode::Success,
             false => ReasonCode::PacketIdentifierNotFound,
@@ -389,52 +393,54 @@ impl ClientConnection {
         }
     }
 
-    /// What the clock wants. [`Beat::Dead`] before CONNACK means that it did not come in time.
-    pub fn beat(&mut self, now: Instant) -> Beat {
+    /// Returns the due keep-alive action. Before CONNACK, [`HeartbeatAction::TimedOut`] means that
+    /// CONNACK timed out.
+    pub fn poll_keep_alive(&mut self, now: Instant) -> HeartbeatAction {
         match &mut self.phase {
-            Phase::AwaitConnack { deadline } if now >= *deadline => Beat::Dead,
-            Phase::AwaitConnack { deadline } => Beat::Until(Some(*deadline)),
+            Phase::AwaitConnack { deadline } if now >= *deadline => HeartbeatAction::TimedOut,
+            Phase::AwaitConnack { deadline } => HeartbeatAction::WaitUntil(Some(*deadline)),
             Phase::Connected(open) => open.heartbeat.poll(now),
-            Phase::Closing => Beat::Until(None),
+            Phase::Closing => HeartbeatAction::WaitUntil(None),
         }
     }
 
-    /// Ends the connection: what to write last, if the version has it.
+    /// Closes the connection and returns the DISCONNECT to send, if any.
     pub fn close(&mut self, reason: ReasonCode) -> Option<Packet> {
-        let said = matches!(self.phase, Phase::Connected(_)) && self.asked.version.is_v5();
-        let bare = matches!(self.phase, Phase::Connected(_)) && reason == ReasonCode::Success;
+        let has_reason_code =
+            matches!(self.phase, Phase::Connected(_)) && self.requested.version.is_v5();
+        let is_normal = matches!(self.phase, Phase::Connected(_)) && reason == ReasonCode::Success;
         self.phase = Phase::Closing;
-        let reason = match reason.may_stand_in(PacketType::Disconnect, crate::codec::Role::Client) {
+        let reason = match reason.is_valid_in(PacketType::Disconnect, crate::codec::Role::Client) {
             true => reason,
             false => ReasonCode::UnspecifiedError,
         };
-        // A 3.1.1 DISCONNECT says that all is well, so it is left out when it is not. [MQTT311 3.14]
-        (said || bare).then(|| Packet::Disconnect(Disconnect::new(reason)))
+        // A 3.1.1 DISCONNECT always means a normal close, so omit it on errors. [MQTT311 3.14]
+        (has_reason_code || is_normal).then(|| Packet::Disconnect(Disconnect::new(reason)))
     }
 
-    /// What the server granted, while connected.
+    /// Returns the negotiated parameters while connected.
     #[must_use]
-    pub fn granted(&self) -> Option<&Granted> {
+    pub fn negotiated(&self) -> Option<&NegotiatedParams> {
         match &self.phase {
-            Phase::Connected(open) => Some(&open.granted),
+            Phase::Connected(open) => Some(&open.negotiated),
             Phase::AwaitConnack { .. } | Phase::Closing => None,
         }
     }
 }
 
-impl Open {
+impl Established {
     fn on_publish(&mut self, mut publish: Publish) -> Result<ServerEvent, Violation> {
         self.inbound_aliases.resolve(&mut publish, |_| Ok(()))?;
         let Some(packet_id) = publish.packet_id else {
             return Ok(ServerEvent::Publish(publish));
         };
         match self.quota.admit(packet_id, publish.qos) {
-            Admitted::New => Ok(ServerEvent::Publish(publish)),
-            Admitted::Again | Admitted::InUse => Ok(ServerEvent::Repeated {
+            QuotaCheck::New => Ok(ServerEvent::Publish(publish)),
+            QuotaCheck::Duplicate | QuotaCheck::InUse => Ok(ServerEvent::Duplicate {
                 packet_id,
                 qos: publish.qos,
             }),
-            Admitted::Exceeded { max } => Err(Violation::ReceiveMaximumExceeded { max }),
+            QuotaCheck::Exceeded { max } => Err(Violation::ReceiveMaximumExceeded { max }),
         }
     }
 }

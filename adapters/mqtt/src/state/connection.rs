@@ -1,179 +1,187 @@
-//! The machine of one accepted connection: which packet is legal when, and what it means.
+//! State machine for a server-side MQTT connection.
 //!
 //! ```text
-//!                 CONNECT              accept()                DISCONNECT, close()
-//! AwaitConnect ------------> Deciding ----------> Connected ----------------------> Closing
-//!      |                        |                     |                                ^
-//!      +---- timeout, fault ----+---- refuse() -------+---- fault, keep-alive ---------+
+//!                CONNECT                    accept()             DISCONNECT, close()
+//! AwaitConnect ----------> Authenticating ----------> Connected --------------------> Closing
+//!      |                         |                        |                              ^
+//!      +---- timeout, error -----+------- close() --------+---- error, keep-alive -------+
 //! ```
 //!
-//! `Deciding` may ask the client more (`auth()`): `Challenged` takes the AUTH that answers, and decides again.
+//! During enhanced authentication, `auth()` moves from `Authenticating` to `Challenged`, and the
+//! client's AUTH moves back.
 
-mod open;
+mod established;
 
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use self::open::Open;
-use super::inflight::{Release, WindowFull};
-use super::{Peer, Terms};
+use self::established::Established;
+use super::inflight::{AckEffect, WindowFull};
+use super::{ClientParams, ServerLimits};
 use crate::codec::{
     Ack, Auth, AuthProperties, ClientId, Connack, Connect, Decoded, Decoder, Disconnect,
-    EncodeError, Encoder, Head, Hop, Limits, Packet, PacketId, PacketType, Publish, QoS,
-    ReasonCode, Role, Subscribe, Trim, Unsubscribe, Utf8Bytes, Version, Violation,
+    EncodeError, Encoder, Limits, Packet, PacketId, PacketType, PayloadSkipper, Publish,
+    PublishRef, QoS, ReasonCode, Role, SizeCheck, Subscribe, Unsubscribe, Utf8Bytes, Version,
+    Violation,
 };
 
-/// A PUBACK without reason code and properties.
-const BARE_PUBACK_BYTES: usize = 4;
-/// PUBACKs taken in a row; others have their turn behind them.
-const MAX_ROW: usize = 256;
+/// Size of a PUBACK without a reason code and properties.
+const MIN_PUBACK_BYTES: usize = 4;
+/// Maximum number of PUBACKs processed in one batch, so that other work is not starved.
+const MAX_PUBACK_BATCH: usize = 256;
 
-/// One connection in the server role: bytes to [`Event`]s, messages and answers to bytes.
+/// A server-side connection. Decodes bytes into [`Event`]s and encodes outgoing packets.
 ///
-/// The driver reads into a buffer and calls [`receive`](Self::receive) until it says `None`; it answers every event in
-/// order. On an `Err` it writes what [`close`](Self::close) returns, then closes.
+/// The driver reads into a buffer, calls [`receive`](Self::receive) until it returns `None`, and
+/// handles the events in order. On an error, it writes the packet that [`close`](Self::close)
+/// returns and closes the socket.
 ///
 /// ```
 /// use std::time::Instant;
 /// use bytes::BytesMut;
-/// use weida_mqtt::state::{Admission, Connection, Event, Terms};
+/// use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 ///
 /// # fn demo(now: Instant) -> Result<(), weida_mqtt::codec::Violation> {
-/// let mut connection = Connection::new(Terms::default(), now);
+/// let mut connection = Connection::new(ServerLimits::default(), now);
 /// let mut input = BytesMut::from(&b"\x10\x0e\x00\x04MQTT\x04\x02\x00\x3c\x00\x02s7"[..]);
 /// let Some(Event::Connect(connect)) = connection.receive(&mut input, now)? else { panic!() };
 /// assert_eq!(connect.keep_alive_secs, 60);
 /// let mut output = BytesMut::new();
-/// let connack = connection.accept(Admission::default(), now);
+/// let connack = connection.accept(AcceptParams::default(), now);
 /// connection.write(&connack, &mut output).unwrap();
 /// assert_eq!(&output[..], b"\x20\x02\x00\x00");
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
 pub struct Connection {
-    terms: Terms,
+    limits: ServerLimits,
     decoder: Decoder,
     phase: Phase,
     /// Set while the payload of an oversized message is being discarded.
-    trim: Option<Box<Trim>>,
+    skipper: Option<Box<PayloadSkipper>>,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// Nothing but CONNECT may come, and soon.
+    /// Waiting for CONNECT until the deadline.
     AwaitConnect {
         deadline: Instant,
     },
-    /// The upper floors authenticate; pipelined packets wait in the read buffer.
-    Deciding(Peer),
-    /// An AUTH of ours waits for the client's.
-    Challenged(Peer),
-    Connected(Box<Open>),
-    /// Nothing is read any more.
+    /// The caller is authenticating the client. Pipelined packets stay in the read buffer.
+    Authenticating(ClientParams),
+    /// Waiting for the client's response to an AUTH.
+    Challenged(ClientParams),
+    Connected(Box<Established>),
+    /// All further input is discarded.
     Closing,
 }
 
-/// What a packet means to the floors above. Every variant wants exactly the answer its text names.
+/// An event produced by a packet from the client. Each variant documents the required response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// Decide, then [`Connection::accept`] or [`Connection::close`].
+    /// CONNECT. Authenticate the client, then call [`Connection::accept`] or [`Connection::close`].
     Connect(Box<Connect>),
-    /// A message with its topic in place. Once its fate is known, QoS 1: [`Connection::puback`], QoS 2:
-    /// [`Connection::pubrec`]. A QoS 2 message may come again; what is known of its identifier decides. [mqtt 4.5]
+    /// A message, with any topic alias resolved. Once it is processed, call [`Connection::puback`]
+    /// at QoS 1 or [`Connection::pubrec`] at QoS 2. The session must detect QoS 2 duplicates by
+    /// their identifier.
     Publish(Publish),
-    /// A message above the packet limit from an MQTT 3.1.1 client, which cannot be told the limit
-    /// and would send it again after a disconnect.
+    /// A message above the packet limit from an MQTT 3.1.1 client, which cannot learn the limit and
+    /// would resend the message after a disconnect.
     TooLarge {
         /// The message without its payload.
         publish: Publish,
         /// The size of the discarded payload.
         payload_bytes: usize,
     },
-    /// A message that is refused by its form alone; nothing of it is counted as open. 5.0 with an identifier: write
-    /// PUBACK or PUBREC with the violation's code. QoS 0: drop and count. 3.1.1: the listener's `v3_deny_action`.
-    PublishRefused {
+    /// A message that failed validation. It does not count against the Receive Maximum.
+    ///
+    /// For 5.0, send PUBACK or PUBREC with the violation's code. For 3.1.1, apply the listener's
+    /// `v3_deny_action`. At QoS 0, drop and count it.
+    PublishRejected {
         /// Identifier, none at QoS 0.
         packet_id: Option<PacketId>,
-        /// What it was sent with.
+        /// QoS of the message.
         qos: QoS,
-        /// Why; its reach is the message.
+        /// The cause, whose scope is the message.
         violation: Violation,
     },
-    /// The client is done with a QoS 2 identifier: forget it, then [`Connection::pubcomp`].
+    /// PUBREL. Forget the identifier, then call [`Connection::pubcomp`].
     Released {
         /// The identifier, which may be unknown.
         packet_id: PacketId,
     },
-    /// The client has a QoS 2 message of ours, and may say so again: keep that, then write PUBREL.
+    /// PUBREC, possibly repeated. Record it, then send PUBREL.
     Received {
-        /// Its identifier, which stays taken.
+        /// The identifier, which stays in use.
         packet_id: PacketId,
     },
-    /// One of our messages is finished, well or not.
+    /// An outgoing message completed, successfully or not.
     Acknowledged {
-        /// What said so: PUBACK, PUBCOMP, or a PUBREC that refuses.
+        /// The completing packet: PUBACK, PUBCOMP, or PUBREC with an error code.
         packet: PacketType,
         /// Its identifier, free again.
         packet_id: PacketId,
-        /// The peer's word; 0x80 and above means it did not want it.
+        /// The reason code. 0x80 and above means that the client rejected the message.
         reason: ReasonCode,
     },
-    /// Answer each filter in one SUBACK.
+    /// SUBSCRIBE. Reply with one SUBACK.
     Subscribe(Subscribe),
-    /// Answer with one UNSUBACK.
+    /// UNSUBSCRIBE. Reply with one UNSUBACK.
     Unsubscribe(Unsubscribe),
-    /// Write this now, on the control lane.
-    Answer(Packet),
-    /// An acknowledgement of nothing, legal after an expiry: count it.
+    /// A control packet to send immediately.
+    Reply(Packet),
+    /// An acknowledgement for an unknown identifier, which can follow an expiry. Count it.
     Unmatched {
-        /// Which acknowledgement.
+        /// Type of the acknowledgement.
         packet: PacketType,
         /// Its identifier.
         packet_id: PacketId,
     },
-    /// A step of enhanced authentication, by the method that CONNECT named. Before CONNACK: decide again. Later: answer with
-    /// [`Connection::auth`], while everything else goes on. [MQTT5 4.12]
+    /// A step of enhanced authentication. Before CONNACK, continue authenticating. Afterwards it is
+    /// a re-authentication: reply with [`Connection::auth`] while other traffic continues.
+    /// [MQTT5 4.12]
     Auth(Auth),
-    /// The client leaves; the connection is closing and reads no more.
+    /// DISCONNECT. The connection is closing and ignores further input.
     Disconnect(Disconnect),
 }
 
-/// What the upper floors decided about a CONNECT that they let in.
+/// Parameters for accepting a CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Admission {
-    /// A stored session is continued.
+pub struct AcceptParams {
+    /// Whether an existing session is resumed.
     pub session_present: bool,
-    /// The session expiry in force; announced when it differs from what was asked.
+    /// The effective Session Expiry Interval. Sent in CONNACK if it differs from the requested one.
     pub session_expiry_secs: u32,
-    /// The label given to a client that had none.
+    /// The client ID assigned to a client that sent none.
     pub assigned_client_id: Option<ClientId>,
-    /// The last word of enhanced authentication.
+    /// The final Authentication Data of enhanced authentication.
     pub authentication_data: Option<Bytes>,
-    /// Where others can answer this client, when it asked.
+    /// Response Information, if the client requested it.
     pub response_information: Option<Utf8Bytes>,
-    /// It is sent one message at a time, whatever its window. [mqtt 4.6]
+    /// Whether to keep only one message in flight, regardless of the client's Receive Maximum.
     pub ordered: bool,
 }
 
-/// A message that was written.
+/// A successfully encoded PUBLISH.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
+pub struct SentPublish {
     /// Its identifier; none at QoS 0.
     pub packet_id: Option<PacketId>,
     /// Size of the packet.
     pub packet_bytes: usize,
 }
 
-/// Why a message was not written; nothing was counted or taught.
+/// An error sending a message. The connection's state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
     /// Wait for an acknowledgement.
     #[error(transparent)]
     WindowFull(#[from] WindowFull),
-    /// It cannot be sent to this client at all: counts as finished, `too_large_for_peer`. [MQTT-3.1.2-24]
+    /// The message cannot be encoded for this client. Treat it as delivered and count it as
+    /// `too_large_for_peer`. [MQTT-3.1.2-24]
     #[error(transparent)]
     Encode(#[from] EncodeError),
     /// There is no established connection.
@@ -182,34 +190,35 @@ pub enum SendError {
 }
 
 impl Connection {
-    /// A connection that was just accepted and has until `deadline` to send CONNECT.
+    /// Creates a connection that must receive CONNECT by `deadline`.
     #[must_use]
-    pub fn new(terms: Terms, deadline: Instant) -> Self {
-        let limits = Limits {
-            max_packet_bytes: terms.max_packet_bytes.get(),
-            max_connect_bytes: terms.max_connect_bytes,
-            strict_utf8: terms.strict_utf8,
+    pub fn new(limits: ServerLimits, deadline: Instant) -> Self {
+        let decoder_limits = Limits {
+            max_packet_bytes: limits.max_packet_bytes.get(),
+            max_connect_bytes: limits.max_connect_bytes,
+            strict_utf8: limits.strict_utf8,
         };
         Self {
-            terms,
-            decoder: Decoder::server(limits),
+            limits,
+            decoder: Decoder::server(decoder_limits),
             phase: Phase::AwaitConnect { deadline },
-            trim: None,
+            skipper: None,
         }
     }
 
-    /// Takes the next packet off `src`; `None` when it needs more bytes, or while CONNECT is being decided.
+    /// Decodes the next packet from `src`. Returns `None` if more bytes are needed or
+    /// authentication is in progress.
     ///
     /// # Errors
     ///
-    /// A [`Violation`] that ends the connection: call [`close`](Self::close) with its code.
+    /// Returns a [`Violation`] that ends the connection. Call [`close`](Self::close) with its code.
     pub fn receive(
         &mut self,
         src: &mut BytesMut,
         now: Instant,
     ) -> Result<Option<Event>, Violation> {
         match self.phase {
-            Phase::Deciding(_) => return Ok(None),
+            Phase::Authenticating(_) => return Ok(None),
             Phase::Closing => {
                 src.clear();
                 return Ok(None);
@@ -219,22 +228,22 @@ impl Connection {
         if let Phase::Connected(open) = &mut self.phase
             && self.decoder.version() == Some(Version::V311)
         {
-            if let Some(trim) = &mut self.trim {
+            if let Some(skipper) = &mut self.skipper {
                 if !src.is_empty() {
                     open.keep_alive.on_packet(now);
                 }
-                if !trim.skip(src) {
+                if !skipper.skip(src) {
                     return Ok(None);
                 }
-                self.trim = None;
+                self.skipper = None;
             }
-            let limit = usize::try_from(self.terms.max_packet_bytes.get()).unwrap_or(usize::MAX);
-            let mut trim = Trim::new(Version::V311, limit);
-            match trim.head(src) {
-                Head::Usual => {}
-                Head::Incomplete => return Ok(None),
-                Head::Of(mut head, payload_bytes) => {
-                    self.trim = Some(Box::new(trim));
+            let limit = usize::try_from(self.limits.max_packet_bytes.get()).unwrap_or(usize::MAX);
+            let mut skipper = PayloadSkipper::new(Version::V311, limit);
+            match skipper.check_next(src) {
+                SizeCheck::Unchanged => {}
+                SizeCheck::Incomplete => return Ok(None),
+                SizeCheck::Oversized(mut head, payload_bytes) => {
+                    self.skipper = Some(Box::new(skipper));
                     return Ok(match self.decode(&mut head, now)? {
                         Some(Event::Publish(publish)) => Some(Event::TooLarge {
                             publish,
@@ -255,50 +264,52 @@ impl Connection {
         }
     }
 
-    /// Takes bare PUBACKs off the front of `src` for as long as each finishes a message, and hands on its identifier; returns
-    /// how many. It is the packet that comes most often, and it comes in rows. Everything else is left for
-    /// [`receive`](Self::receive), which would have said [`Event::Acknowledged`].
+    /// Fast path for runs of minimal PUBACKs, the most frequent packet.
+    ///
+    /// Consumes PUBACKs from the front of `src` while each completes a message, calls `on_acked`
+    /// with each identifier, and returns their number. Everything else is left for
+    /// [`receive`](Self::receive).
     pub fn take_pubacks(
         &mut self,
         src: &mut BytesMut,
         now: Instant,
-        mut finished: impl FnMut(PacketId),
+        mut on_acked: impl FnMut(PacketId),
     ) -> u32 {
-        let (Phase::Connected(open), None) = (&mut self.phase, &self.trim) else {
+        let (Phase::Connected(open), None) = (&mut self.phase, &self.skipper) else {
             return 0;
         };
-        let mut taken = 0u32;
-        for packet in src.chunks_exact(BARE_PUBACK_BYTES).take(MAX_ROW) {
+        let mut count = 0u32;
+        for packet in src.chunks_exact(MIN_PUBACK_BYTES).take(MAX_PUBACK_BATCH) {
             let &[0x40, 2, high, low] = packet else {
                 break;
             };
             let Some(packet_id) = PacketId::new(u16::from_be_bytes([high, low])) else {
                 break;
             };
-            if open.window.on_puback(packet_id) != Release::Finished {
+            if open.window.on_puback(packet_id) != AckEffect::Finished {
                 break;
             }
-            finished(packet_id);
-            taken = taken.saturating_add(1);
+            on_acked(packet_id);
+            count = count.saturating_add(1);
         }
-        if taken > 0 {
+        if count > 0 {
             open.keep_alive.on_packet(now);
-            src.advance(BARE_PUBACK_BYTES.saturating_mul(taken as usize));
+            src.advance(MIN_PUBACK_BYTES.saturating_mul(count as usize));
         }
-        taken
+        count
     }
 
-    /// What a decoded packet means now.
+    /// Handles a decoded packet.
     ///
     /// # Errors
     ///
-    /// As [`receive`](Self::receive).
+    /// See [`receive`](Self::receive).
     pub fn on_packet(&mut self, packet: Packet, now: Instant) -> Result<Event, Violation> {
         let packet_type = packet.packet_type();
         match (&mut self.phase, packet) {
             (Phase::AwaitConnect { .. }, Packet::Connect(connect)) => {
-                self.phase = Phase::Deciding(Peer::new(&connect, &self.terms));
-                self.terms.judge_connect(&connect)?;
+                self.phase = Phase::Authenticating(ClientParams::new(&connect, &self.limits));
+                self.limits.validate_connect(&connect)?;
                 Ok(Event::Connect(connect))
             }
             (Phase::AwaitConnect { .. }, _) => Err(Violation::BeforeConnect {
@@ -309,21 +320,21 @@ impl Connection {
                 if auth.reason == ReasonCode::ContinueAuthentication =>
             {
                 let peer = *peer;
-                self.phase = Phase::Deciding(peer);
-                peer.own_method(auth)
+                self.phase = Phase::Authenticating(peer);
+                peer.check_auth_method(auth)
             }
             (Phase::Challenged(_), Packet::Disconnect(disconnect)) => {
                 self.phase = Phase::Closing;
                 Ok(Event::Disconnect(disconnect))
             }
-            (Phase::Deciding(_) | Phase::Challenged(_) | Phase::Closing, _) => {
+            (Phase::Authenticating(_) | Phase::Challenged(_) | Phase::Closing, _) => {
                 Err(Violation::BeforeConnect {
                     packet: packet_type,
                 })
             }
             (Phase::Connected(open), packet) => {
                 open.keep_alive.on_packet(now);
-                let event = open.on_packet(packet, &self.terms)?;
+                let event = open.on_packet(packet, &self.limits)?;
                 if matches!(event, Event::Disconnect(_)) {
                     self.phase = Phase::Closing;
                 }
@@ -332,26 +343,26 @@ impl Connection {
         }
     }
 
-    /// Lets the client in: returns the CONNACK to write before anything else. Without a CONNECT to answer the
-    /// connection stays as it is.
-    pub fn accept(&mut self, admission: Admission, now: Instant) -> Packet {
-        let Phase::Deciding(mut peer) = self.phase else {
+    /// Accepts the client and returns the CONNACK, which must be sent first. If no CONNECT is
+    /// pending, the state is unchanged and the CONNACK is a refusal.
+    pub fn accept(&mut self, params: AcceptParams, now: Instant) -> Packet {
+        let Phase::Authenticating(mut peer) = self.phase else {
             return Packet::Connack(Box::new(Connack::refusal(ReasonCode::UnspecifiedError)));
         };
-        if admission.ordered {
+        if params.ordered {
             peer.send_window = 1;
         }
-        let mut properties = self.terms.announce(&peer);
-        if admission.session_expiry_secs != peer.session_expiry_secs {
-            properties.session_expiry_secs = Some(admission.session_expiry_secs);
+        let mut properties = self.limits.connack_properties(&peer);
+        if params.session_expiry_secs != peer.session_expiry_secs {
+            properties.session_expiry_secs = Some(params.session_expiry_secs);
         }
-        properties.assigned_client_id = admission.assigned_client_id;
+        properties.assigned_client_id = params.assigned_client_id;
         properties.authentication_method = peer.auth_method.map(Utf8Bytes::from_static);
-        properties.authentication_data = admission.authentication_data;
-        properties.response_information = admission.response_information;
-        self.phase = Phase::Connected(Box::new(Open::new(peer, &self.terms, now)));
+        properties.authentication_data = params.authentication_data;
+        properties.response_information = params.response_information;
+        self.phase = Phase::Connected(Box::new(Established::new(peer, &self.limits, now)));
         Packet::Connack(Box::new(Connack {
-            session_present: admission.session_present,
+            session_present: params.session_present,
             reason: ReasonCode::Success,
             properties: match peer.version {
                 Version::V5 => properties,
@@ -360,11 +371,11 @@ impl Connection {
         }))
     }
 
-    /// An AUTH toward the client: the next step of its method, or the end of it. Before CONNACK the client's answer is awaited
-    /// then, and nothing else is legal.
+    /// Returns an AUTH for the client. Before CONNACK, the connection then accepts only the
+    /// client's response.
     pub fn auth(&mut self, reason: ReasonCode, data: Bytes) -> Packet {
         let method = self.peer().and_then(|peer| peer.auth_method);
-        if let Phase::Deciding(peer) = self.phase {
+        if let Phase::Authenticating(peer) = self.phase {
             self.phase = Phase::Challenged(peer);
         }
         Packet::Auth(Auth {
@@ -377,19 +388,18 @@ impl Connection {
         })
     }
 
-    /// Ends the connection: returns what tells the client why, or `None` for a close without a word. Before CONNACK
-    /// the reason goes there, later on DISCONNECT; 3.1.1 has return codes only.
+    /// Closes the connection and returns the packet that reports `reason`, if any: CONNACK during
+    /// the handshake, and DISCONNECT afterwards (5.0 only).
     pub fn close(&mut self, reason: ReasonCode) -> Option<Packet> {
         let last = match &self.phase {
-            Phase::AwaitConnect { .. } => self
-                .decoder
-                .answer_version()
-                .and_then(|version| Peer::refusal(version, legal(reason, PacketType::Connack))),
-            Phase::Deciding(peer) | Phase::Challenged(peer) => {
-                Peer::refusal(peer.version, legal(reason, PacketType::Connack))
+            Phase::AwaitConnect { .. } => self.decoder.reply_version().and_then(|version| {
+                ClientParams::refusal(version, valid_reason(reason, PacketType::Connack))
+            }),
+            Phase::Authenticating(peer) | Phase::Challenged(peer) => {
+                ClientParams::refusal(peer.version, valid_reason(reason, PacketType::Connack))
             }
             Phase::Connected(open) => {
-                let reason = legal(reason, PacketType::Disconnect);
+                let reason = valid_reason(reason, PacketType::Disconnect);
                 let last = open.peer.version.is_v5().then(|| Disconnect::new(reason));
                 self.phase = Phase::Closing;
                 return last.map(Packet::Disconnect);
@@ -400,8 +410,8 @@ impl Connection {
         last.map(|connack| Packet::Connack(Box::new(connack)))
     }
 
-    /// Acknowledges a QoS 1 message: returns the PUBACK and takes the message off the client's quota. 3.1.1 hears no
-    /// code; whether it hears anything about a refusal is the caller's policy.
+    /// Returns the PUBACK for a QoS 1 message and releases its receive quota. 3.1.1 omits the
+    /// reason code, so the caller decides whether to acknowledge a rejected message.
     pub fn puback(&mut self, packet_id: PacketId, reason: ReasonCode) -> Packet {
         if let Phase::Connected(open) = &mut self.phase {
             open.quota.release(packet_id);
@@ -409,7 +419,8 @@ impl Connection {
         Packet::PubAck(Ack::new(packet_id, reason))
     }
 
-    /// Answers a QoS 2 message. A refusal ends the exchange and takes it off the client's quota.
+    /// Returns the PUBREC for a QoS 2 message. An error code ends the exchange and releases its
+    /// receive quota.
     pub fn pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> Packet {
         if let Phase::Connected(open) = &mut self.phase
             && reason.is_error()
@@ -419,54 +430,56 @@ impl Connection {
         Packet::PubRec(Ack::new(packet_id, reason))
     }
 
-    /// Answers PUBREL and takes the message off the client's quota; `known` says whether the identifier stood for one.
-    /// Never a close: a client may release what a former life of ours knew. [mqtt 3.2]
+    /// Returns the PUBCOMP for a PUBREL and releases its receive quota. An unknown identifier
+    /// (`known` is `false`) is not a violation, because it may date from before a restart.
     pub fn pubcomp(&mut self, packet_id: PacketId, known: bool) -> Packet {
         let reason = match &mut self.phase {
             Phase::Connected(open) => {
                 open.quota.release(packet_id);
-                open.found(known)
+                open.release_reason(known)
             }
             Phase::AwaitConnect { .. }
-            | Phase::Deciding(_)
+            | Phase::Authenticating(_)
             | Phase::Challenged(_)
             | Phase::Closing => ReasonCode::Success,
         };
         Packet::PubComp(Ack::new(packet_id, reason))
     }
 
-    /// Takes credit for a message that an earlier connection of the session received and did not complete. PUBREL goes
-    /// out again.
+    /// Reserves send quota for a QoS 2 message whose PUBREC arrived on an earlier connection, so
+    /// that its PUBREL can be resent.
     ///
     /// # Errors
     ///
-    /// [`SendError::WindowFull`] when it has to wait.
+    /// Returns [`SendError::WindowFull`] if no quota is left.
     pub fn resume_released(&mut self, packet_id: PacketId) -> Result<(), SendError> {
         match &mut self.phase {
             Phase::Connected(open) => Ok(open.window.resume_released(packet_id)?),
             Phase::AwaitConnect { .. }
-            | Phase::Deciding(_)
+            | Phase::Authenticating(_)
             | Phase::Challenged(_)
             | Phase::Closing => Err(SendError::NotConnected),
         }
     }
 
-    /// Writes a message toward the client: takes credit and identifier at QoS 1 and 2, uses aliases, obeys its Maximum
-    /// Packet Size. A message of a session brings its identifier; others are numbered by the connection.
+    /// Encodes a PUBLISH, using topic aliases and respecting the client's Maximum Packet Size.
+    ///
+    /// At QoS 1 and 2 this reserves send quota and assigns a packet identifier, unless the message
+    /// already has one.
     ///
     /// # Errors
     ///
-    /// [`SendError`]; nothing was written then, nothing is in flight and no alias was taught.
+    /// On [`SendError`], nothing is written, no quota is reserved and no alias is assigned.
     pub fn publish<'a>(
         &mut self,
-        publish: impl Into<Hop<'a>>,
+        publish: impl Into<PublishRef<'a>>,
         dst: &mut BytesMut,
-    ) -> Result<Sent, SendError> {
+    ) -> Result<SentPublish, SendError> {
         let mut publish = publish.into();
         let Phase::Connected(open) = &mut self.phase else {
             return Err(SendError::NotConnected);
         };
-        let numbered = publish.packet_id.is_some();
+        let has_packet_id = publish.packet_id.is_some();
         publish.packet_id = match (publish.qos, publish.packet_id) {
             (QoS::AtMostOnce, _) => None,
             (qos, Some(packet_id)) => {
@@ -478,10 +491,10 @@ impl Connection {
         let packet_id = publish.packet_id;
         match open.write_publish(publish, dst) {
             Ok(packet_bytes) => {
-                if packet_id.is_some() && !numbered {
+                if packet_id.is_some() && !has_packet_id {
                     open.next_seq = open.next_seq.saturating_add(1);
                 }
-                Ok(Sent {
+                Ok(SentPublish {
                     packet_id,
                     packet_bytes,
                 })
@@ -495,16 +508,16 @@ impl Connection {
         }
     }
 
-    /// Writes any other packet in the connection's version and within the client's limits.
+    /// Encodes any packet other than PUBLISH within the client's limits.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`]; nothing was written then.
+    /// On [`EncodeError`], nothing is written.
     pub fn write(&self, packet: &Packet, dst: &mut BytesMut) -> Result<usize, EncodeError> {
         self.encoder().encode(packet, dst)
     }
 
-    /// Something is due: the violation to close with, if the time has really come.
+    /// Returns the violation to close with if a deadline has passed.
     #[must_use]
     pub fn on_timeout(&self, now: Instant) -> Option<Violation> {
         match &self.phase {
@@ -513,81 +526,81 @@ impl Connection {
                 Some(Violation::KeepAliveTimeout)
             }
             Phase::AwaitConnect { .. }
-            | Phase::Deciding(_)
+            | Phase::Authenticating(_)
             | Phase::Challenged(_)
             | Phase::Connected(_)
             | Phase::Closing => None,
         }
     }
 
-    /// When to call [`on_timeout`](Self::on_timeout); moves with every packet.
+    /// Returns when to call [`on_timeout`](Self::on_timeout). Every packet moves the deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         match &self.phase {
             Phase::AwaitConnect { deadline } => Some(*deadline),
             Phase::Connected(open) => open.keep_alive.deadline(),
-            Phase::Deciding(_) | Phase::Challenged(_) | Phase::Closing => None,
+            Phase::Authenticating(_) | Phase::Challenged(_) | Phase::Closing => None,
         }
     }
 
-    /// Version of the connection, once CONNECT told it.
+    /// Returns the protocol version once CONNECT is received.
     #[must_use]
     pub const fn version(&self) -> Option<Version> {
-        self.decoder.answer_version()
+        self.decoder.reply_version()
     }
 
-    /// What the client wants, once CONNECT told it and until the connection closes.
+    /// Returns the client's parameters, from CONNECT until the connection closes.
     #[must_use]
-    pub fn peer(&self) -> Option<&Peer> {
+    pub fn peer(&self) -> Option<&ClientParams> {
         match &self.phase {
-            Phase::Deciding(peer) | Phase::Challenged(peer) => Some(peer),
+            Phase::Authenticating(peer) | Phase::Challenged(peer) => Some(peer),
             Phase::Connected(open) => Some(&open.peer),
             Phase::AwaitConnect { .. } | Phase::Closing => None,
         }
     }
 
-    /// What the listener offers.
+    /// Returns the listener's limits.
     #[must_use]
-    pub const fn terms(&self) -> &Terms {
-        &self.terms
+    pub const fn limits(&self) -> &ServerLimits {
+        &self.limits
     }
 
-    /// Messages of QoS 1 and 2 that the client has not finished.
+    /// Returns the number of outgoing QoS 1 and 2 messages in flight.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         match &self.phase {
             Phase::Connected(open) => open.window.in_flight(),
             Phase::AwaitConnect { .. }
-            | Phase::Deciding(_)
+            | Phase::Authenticating(_)
             | Phase::Challenged(_)
             | Phase::Closing => 0,
         }
     }
 
-    /// Whether [`publish`](Self::publish) would take a message of QoS 1 or 2 now.
+    /// Returns whether [`publish`](Self::publish) would accept a QoS 1 or 2 message now.
     #[must_use]
     pub fn window_is_open(&self) -> bool {
         matches!(&self.phase, Phase::Connected(open) if !open.window.is_full())
     }
 
-    /// Messages of QoS 1 and 2 that the client sent and whose exchange is open.
+    /// Returns the number of incoming QoS 1 and 2 messages in flight.
     #[must_use]
     pub fn unacknowledged(&self) -> usize {
         match &self.phase {
             Phase::Connected(open) => open.quota.open(),
             Phase::AwaitConnect { .. }
-            | Phase::Deciding(_)
+            | Phase::Authenticating(_)
             | Phase::Challenged(_)
             | Phase::Closing => 0,
         }
     }
 
-    /// Name of the state, for logs and the transition table.
+    /// Returns the name of the current state, for logs and tests.
     #[must_use]
     pub const fn state(&self) -> &'static str {
         match self.phase {
             Phase::AwaitConnect { .. } => "await-connect",
-            Phase::Deciding(_) => "deciding",
+            Phase::Authenticating(_) => "deciding",
             Phase::Challenged(_) => "challenged",
             Phase::Connected(_) => "connected",
             Phase::Closing => "closing",
@@ -597,24 +610,24 @@ impl Connection {
     fn encoder(&self) -> Encoder {
         match &self.phase {
             Phase::Connected(open) => open.encoder,
-            Phase::Deciding(peer) | Phase::Challenged(peer) => encoder_for(peer),
+            Phase::Authenticating(peer) | Phase::Challenged(peer) => encoder_for(peer),
             Phase::AwaitConnect { .. } | Phase::Closing => {
-                Encoder::new(self.decoder.answer_version().unwrap_or(Version::V311))
+                Encoder::new(self.decoder.reply_version().unwrap_or(Version::V311))
             }
         }
     }
 }
 
-/// The reason, where the packet may carry it.
-fn legal(reason: ReasonCode, packet: PacketType) -> ReasonCode {
-    if reason.may_stand_in(packet, Role::Server) {
+/// Returns `reason` if `packet` may carry it, and Unspecified error otherwise.
+fn valid_reason(reason: ReasonCode, packet: PacketType) -> ReasonCode {
+    if reason.is_valid_in(packet, Role::Server) {
         reason
     } else {
         ReasonCode::UnspecifiedError
     }
 }
 
-const fn encoder_for(peer: &Peer) -> Encoder {
+const fn encoder_for(peer: &ClientParams) -> Encoder {
     Encoder {
         version: peer.version,
         peer_max_packet_bytes: peer.max_packet_bytes,

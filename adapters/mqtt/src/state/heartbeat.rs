@@ -1,82 +1,86 @@
-//! Keep Alive as a client keeps it: when to ask, and when silence means that nobody is there. [MQTT5 3.1.2.10] [mqtt 13]
+//! Client-side Keep Alive: schedules PINGREQs and detects an unresponsive server. [MQTT5 3.1.2.10]
 
 use std::time::{Duration, Instant};
 
-/// Shortest time that a server has for its answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Minimum time to wait for PINGRESP.
+const MIN_PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The clock of one connection to a server: a PINGREQ once per Keep Alive, answered within half of it.
+/// Sends one PINGREQ per Keep Alive interval and expects a response within half of it.
 ///
-/// Whatever arrives counts as a sign of life, so an answer behind a large message is not missed.
+/// Any incoming packet extends the deadline, so a PINGRESP queued behind a large message does not
+/// cause a timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
     interval: Option<Duration>,
-    /// When the next question is due.
-    ask_at: Instant,
-    /// When the open question was asked.
-    asked_at: Option<Instant>,
+    /// When the next PINGREQ is due.
+    next_ping_at: Instant,
+    /// When the outstanding PINGREQ was sent.
+    ping_sent_at: Option<Instant>,
     last_packet: Instant,
 }
 
-/// What a [`Heartbeat`] wants now.
+/// The action that a [`Heartbeat`] requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beat {
+pub enum HeartbeatAction {
     /// Send PINGREQ.
-    Ask,
-    /// The server is gone.
-    Dead,
-    /// Look again then; `None` for never.
-    Until(Option<Instant>),
+    SendPing,
+    /// The server did not respond in time.
+    TimedOut,
+    /// Poll again at this time, if any.
+    WaitUntil(Option<Instant>),
 }
 
 impl Heartbeat {
-    /// With the Keep Alive in force; 0 asks nothing.
+    /// Creates a heartbeat for the negotiated Keep Alive. 0 disables it.
     #[must_use]
     pub fn new(keep_alive_secs: u16, now: Instant) -> Self {
         let interval = (keep_alive_secs > 0).then(|| Duration::from_secs(keep_alive_secs.into()));
         Self {
             interval,
-            ask_at: later(now, interval.unwrap_or_default()),
-            asked_at: None,
+            next_ping_at: saturating_add(now, interval.unwrap_or_default()),
+            ping_sent_at: None,
             last_packet: now,
         }
     }
 
-    /// What is due. [`Beat::Ask`] is said once per question.
-    pub fn poll(&mut self, now: Instant) -> Beat {
+    /// Returns the due action. [`HeartbeatAction::SendPing`] is returned once per interval.
+    pub fn poll(&mut self, now: Instant) -> HeartbeatAction {
         let Some(interval) = self.interval else {
-            return Beat::Until(None);
+            return HeartbeatAction::WaitUntil(None);
         };
-        if let Some(asked_at) = self.asked_at {
-            let patience = interval.checked_div(2).unwrap_or_default().max(PATIENCE);
-            let dead_at = later(asked_at.max(self.last_packet), patience);
-            if now >= dead_at {
-                return Beat::Dead;
+        if let Some(ping_sent_at) = self.ping_sent_at {
+            let timeout = interval
+                .checked_div(2)
+                .unwrap_or_default()
+                .max(MIN_PING_TIMEOUT);
+            let deadline = saturating_add(ping_sent_at.max(self.last_packet), timeout);
+            if now >= deadline {
+                return HeartbeatAction::TimedOut;
             }
-            if now < self.ask_at {
-                return Beat::Until(Some(dead_at.min(self.ask_at)));
+            if now < self.next_ping_at {
+                return HeartbeatAction::WaitUntil(Some(deadline.min(self.next_ping_at)));
             }
         }
-        if now < self.ask_at {
-            return Beat::Until(Some(self.ask_at));
+        if now < self.next_ping_at {
+            return HeartbeatAction::WaitUntil(Some(self.next_ping_at));
         }
-        self.ask_at = later(now, interval);
-        self.asked_at.get_or_insert(now);
-        Beat::Ask
+        self.next_ping_at = saturating_add(now, interval);
+        self.ping_sent_at.get_or_insert(now);
+        HeartbeatAction::SendPing
     }
 
-    /// A whole packet arrived.
+    /// Records an incoming packet.
     pub const fn on_packet(&mut self, now: Instant) {
         self.last_packet = now;
     }
 
-    /// PINGRESP: how long it took, if there was a question.
-    pub fn on_answer(&mut self, now: Instant) -> Option<Duration> {
-        let asked_at = self.asked_at.take()?;
-        Some(now.saturating_duration_since(asked_at))
+    /// Records a PINGRESP and returns the round-trip time if a PINGREQ was outstanding.
+    pub fn on_pingresp(&mut self, now: Instant) -> Option<Duration> {
+        let ping_sent_at = self.ping_sent_at.take()?;
+        Some(now.saturating_duration_since(ping_sent_at))
     }
 }
 
-fn later(at: Instant, by: Duration) -> Instant {
+fn saturating_add(at: Instant, by: Duration) -> Instant {
     at.checked_add(by).unwrap_or(at)
 }

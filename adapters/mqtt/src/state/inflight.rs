@@ -1,4 +1,4 @@
-//! Messages between PUBLISH and their last acknowledgement, both ways. [MQTT5 4.3] [MQTT5 4.9] [mqtt 4.4] [mqtt 4.5]
+//! Flow control for in-flight QoS 1 and 2 messages, in both directions. [MQTT5 4.3] [MQTT5 4.9]
 
 use std::collections::hash_map::Entry;
 
@@ -6,56 +6,54 @@ use rustc_hash::FxHashMap;
 
 use crate::codec::{PacketId, QoS, ReasonCode};
 
-/// What we sent and the peer has not finished: at most `window` messages of QoS 1 and 2.
+/// The send window: outgoing QoS 1 and 2 messages that the peer has not completed.
 ///
 /// ```text
-/// QoS 1:  begin -> Sent1 -- PUBACK ------------------------------------> free
-/// QoS 2:  begin -> Sent2 -- PUBREC < 0x80 -> Rel -- PUBCOMP -----------> free
-///                    \----- PUBREC >= 0x80 ----------------------------> free
+/// QoS 1:  begin -> AwaitPuback -- PUBACK ---------------------------------> free
+/// QoS 2:  begin -> AwaitPubrec -- PUBREC < 0x80 -> AwaitPubcomp -- PUBCOMP -> free
+///                            \--- PUBREC >= 0x80 -------------------------> free
 /// ```
 ///
-/// The identifier is `1 + seq mod 65535`, so it needs no memory of its own and survives a restart; a sequence number
-/// whose identifier is still held waits.
+/// The packet identifier is `1 + seq mod 65535`, so it need not be stored and is stable across
+/// restarts. A message waits if its identifier is still in use.
 #[derive(Debug, Clone)]
 pub struct OutboundWindow {
-    /// Keys of two bytes, all of which a table holds easily: nobody can choose them so that it becomes slow.
+    /// A non-keyed hasher is safe here because there are only 65 535 possible keys.
     open: FxHashMap<PacketId, Stage>,
     window: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// QoS 1, waiting for PUBACK.
-    Sent1,
-    /// QoS 2, waiting for PUBREC.
-    Sent2,
-    /// QoS 2, waiting for PUBCOMP.
-    Rel,
+    AwaitPuback,
+    AwaitPubrec,
+    AwaitPubcomp,
 }
 
-/// No more may be in flight now: wait for an acknowledgement.
+/// The send window is full. Wait for an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("send window is full: {in_flight} of {window} messages in flight")]
 pub struct WindowFull {
-    /// Unfinished messages.
+    /// Number of messages in flight.
     pub in_flight: usize,
-    /// The window.
+    /// Size of the window.
     pub window: u16,
 }
 
-/// What an acknowledgement did.
+/// The effect of an acknowledgement on an [`OutboundWindow`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Release {
-    /// The message is finished, identifier and credit are free.
+pub enum AckEffect {
+    /// The message is complete. Its identifier and send quota are free.
     Finished,
-    /// PUBREC: answer PUBREL; the same again for a repeated PUBREC.
+    /// A PUBREC, possibly repeated. Reply with PUBREL.
     SendPubrel,
-    /// Nothing with that identifier waits for this packet.
+    /// No message with this identifier expects this packet.
     Unknown,
 }
 
 impl OutboundWindow {
-    /// `window` is min(peer's Receive Maximum, our own cap); 3.1.1 clients get our cap for them.
+    /// Creates a window for `window` messages, the lower of the peer's Receive Maximum and the
+    /// local limit.
     #[must_use]
     pub fn new(window: u16) -> Self {
         Self {
@@ -64,7 +62,7 @@ impl OutboundWindow {
         }
     }
 
-    /// The identifier of sequence number `seq`.
+    /// Returns the packet identifier for sequence number `seq`.
     #[must_use]
     pub fn packet_id(seq: u64) -> PacketId {
         let offset = seq.checked_rem(65_535).unwrap_or_default();
@@ -74,45 +72,45 @@ impl OutboundWindow {
             .expect("1 + (n mod 65535) is between 1 and 65535")
     }
 
-    /// Takes credit and identifier for the message of QoS 1 or 2 with sequence number `seq`.
+    /// Reserves send quota and a packet identifier for the message with sequence number `seq`.
     ///
     /// # Errors
     ///
-    /// [`WindowFull`] when the window is used up or an older message still holds the identifier.
+    /// Returns [`WindowFull`] if no quota is left or an older message still uses the identifier.
     pub fn begin(&mut self, seq: u64, qos: QoS) -> Result<PacketId, WindowFull> {
         let packet_id = Self::packet_id(seq);
         self.begin_as(packet_id, qos)?;
         Ok(packet_id)
     }
 
-    /// As [`begin`](Self::begin), for a message that has its identifier.
+    /// Like [`begin`](Self::begin), for a message that already has an identifier.
     ///
     /// # Errors
     ///
-    /// As [`begin`](Self::begin).
+    /// See [`begin`](Self::begin).
     pub fn begin_as(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), WindowFull> {
         let stage = match qos {
-            QoS::ExactlyOnce => Stage::Sent2,
-            QoS::AtMostOnce | QoS::AtLeastOnce => Stage::Sent1,
+            QoS::ExactlyOnce => Stage::AwaitPubrec,
+            QoS::AtMostOnce | QoS::AtLeastOnce => Stage::AwaitPuback,
         };
-        self.take(packet_id, stage)
+        self.reserve(packet_id, stage)
     }
 
-    /// Takes credit for a message that an earlier connection received and did not complete: PUBREL goes out again.
+    /// Reserves send quota for a message whose PUBREC arrived on an earlier connection.
     ///
     /// # Errors
     ///
-    /// As [`begin`](Self::begin).
+    /// See [`begin`](Self::begin).
     pub fn resume_released(&mut self, packet_id: PacketId) -> Result<(), WindowFull> {
-        self.take(packet_id, Stage::Rel)
+        self.reserve(packet_id, Stage::AwaitPubcomp)
     }
 
-    fn take(&mut self, packet_id: PacketId, stage: Stage) -> Result<(), WindowFull> {
+    fn reserve(&mut self, packet_id: PacketId, stage: Stage) -> Result<(), WindowFull> {
         let in_flight = self.open.len();
         if in_flight < usize::from(self.window)
-            && let Entry::Vacant(free) = self.open.entry(packet_id)
+            && let Entry::Vacant(entry) = self.open.entry(packet_id)
         {
-            free.insert(stage);
+            entry.insert(stage);
             return Ok(());
         }
         Err(WindowFull {
@@ -121,60 +119,60 @@ impl OutboundWindow {
         })
     }
 
-    /// The message was not sent after all (it does not fit the peer): credit and identifier are free again.
+    /// Frees the quota and identifier of a message that could not be encoded.
     pub fn abandon(&mut self, packet_id: PacketId) {
         self.open.remove(&packet_id);
     }
 
-    /// PUBACK: any code finishes a QoS 1 message.
-    pub fn on_puback(&mut self, packet_id: PacketId) -> Release {
-        self.finish(packet_id, Stage::Sent1)
+    /// Handles a PUBACK. Any reason code completes a QoS 1 message.
+    pub fn on_puback(&mut self, packet_id: PacketId) -> AckEffect {
+        self.finish(packet_id, Stage::AwaitPuback)
     }
 
-    /// PUBREC: a refusal finishes the exchange, anything else moves it on. Repeats are answered again.
-    pub fn on_pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> Release {
+    /// Handles a PUBREC, including a repeated one. An error code completes the message.
+    pub fn on_pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> AckEffect {
         match self.open.get_mut(&packet_id) {
-            Some(stage @ (Stage::Sent2 | Stage::Rel)) => {
+            Some(stage @ (Stage::AwaitPubrec | Stage::AwaitPubcomp)) => {
                 if reason.is_error() {
                     self.open.remove(&packet_id);
-                    return Release::Finished;
+                    return AckEffect::Finished;
                 }
-                *stage = Stage::Rel;
-                Release::SendPubrel
+                *stage = Stage::AwaitPubcomp;
+                AckEffect::SendPubrel
             }
-            Some(Stage::Sent1) | None => Release::Unknown,
+            Some(Stage::AwaitPuback) | None => AckEffect::Unknown,
         }
     }
 
-    /// PUBCOMP: any code finishes a released QoS 2 message.
-    pub fn on_pubcomp(&mut self, packet_id: PacketId) -> Release {
-        self.finish(packet_id, Stage::Rel)
+    /// Handles a PUBCOMP. Any reason code completes a released QoS 2 message.
+    pub fn on_pubcomp(&mut self, packet_id: PacketId) -> AckEffect {
+        self.finish(packet_id, Stage::AwaitPubcomp)
     }
 
-    /// Unfinished messages.
+    /// Returns the number of messages in flight.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.open.len()
     }
 
-    /// Whether nothing more may be sent at QoS 1 or 2.
+    /// Returns whether no further QoS 1 or 2 message may be sent.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.open.len() >= usize::from(self.window)
     }
 
-    fn finish(&mut self, packet_id: PacketId, wanted: Stage) -> Release {
+    fn finish(&mut self, packet_id: PacketId, expected: Stage) -> AckEffect {
         match self.open.entry(packet_id) {
-            Entry::Occupied(held) if *held.get() == wanted => {
-                held.remove();
-                Release::Finished
+            Entry::Occupied(entry) if *entry.get() == expected => {
+                entry.remove();
+                AckEffect::Finished
             }
-            _ => Release::Unknown,
+            _ => AckEffect::Unknown,
         }
     }
 }
 
-/// What the peer sent and we have not acknowledged: its side of *our* Receive Maximum. [MQTT5 3.2.2.3.3]
+/// Unacknowledged incoming messages, counted against the local Receive Maximum. [MQTT5 3.2.2.3.3]
 #[derive(Debug, Clone)]
 pub struct InboundQuota {
     open: FxHashMap<PacketId, QoS>,
@@ -182,24 +180,24 @@ pub struct InboundQuota {
     max: Option<u16>,
 }
 
-/// How a PUBLISH of QoS 1 or 2 stands to the quota.
+/// The result of checking an incoming QoS 1 or 2 PUBLISH against the [`InboundQuota`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Admitted {
-    /// Counted until it is acknowledged.
+pub enum QuotaCheck {
+    /// A new message, counted until it is acknowledged.
     New,
-    /// A QoS 2 message whose exchange is open already: its PUBREC went missing, or is still to come.
-    Again,
-    /// Its identifier belongs to another unfinished exchange.
+    /// A duplicate of a QoS 2 message that is still in flight.
+    Duplicate,
+    /// The identifier is in use by another message.
     InUse,
-    /// One more than we announced.
+    /// The Receive Maximum is exceeded.
     Exceeded {
-        /// What we announced.
+        /// The advertised Receive Maximum.
         max: u16,
     },
 }
 
 impl InboundQuota {
-    /// With the Receive Maximum that we announced, if the version lets us.
+    /// Creates a quota for the advertised Receive Maximum, or an unlimited one for `None`.
     #[must_use]
     pub fn new(max: Option<u16>) -> Self {
         Self {
@@ -209,29 +207,29 @@ impl InboundQuota {
     }
 
     /// Counts a PUBLISH.
-    pub fn admit(&mut self, packet_id: PacketId, qos: QoS) -> Admitted {
+    pub fn admit(&mut self, packet_id: PacketId, qos: QoS) -> QuotaCheck {
         let open = self.open.len();
         match self.open.entry(packet_id) {
-            Entry::Occupied(held) => match (held.get(), qos) {
-                (QoS::ExactlyOnce, QoS::ExactlyOnce) => Admitted::Again,
-                _ => Admitted::InUse,
+            Entry::Occupied(entry) => match (entry.get(), qos) {
+                (QoS::ExactlyOnce, QoS::ExactlyOnce) => QuotaCheck::Duplicate,
+                _ => QuotaCheck::InUse,
             },
-            Entry::Vacant(free) => match self.max {
-                Some(max) if open >= usize::from(max) => Admitted::Exceeded { max },
+            Entry::Vacant(entry) => match self.max {
+                Some(max) if open >= usize::from(max) => QuotaCheck::Exceeded { max },
                 _ => {
-                    free.insert(qos);
-                    Admitted::New
+                    entry.insert(qos);
+                    QuotaCheck::New
                 }
             },
         }
     }
 
-    /// PUBACK or PUBCOMP (or a refusing PUBREC) is on its way out. `false` when it was not open.
+    /// Frees the quota of an acknowledged message. Returns `false` if it was not in flight.
     pub fn release(&mut self, packet_id: PacketId) -> bool {
         self.open.remove(&packet_id).is_some()
     }
 
-    /// Unacknowledged messages.
+    /// Returns the number of unacknowledged messages.
     #[must_use]
     pub fn open(&self) -> usize {
         self.open.len()

@@ -1,7 +1,8 @@
-//! The rules of one MQTT connection: order, credit, identifiers in flight, aliases, keep-alive.
+//! Per-connection MQTT state machines: packet order, flow control, in-flight identifiers, topic
+//! aliases and keep-alive.
 //!
-//! Floor 2: pure machines. `now` is an argument; there is no socket, task, lock or store here. What outlives a
-//! connection (subscriptions, queues, wills) belongs to the session, one floor up.
+//! This module performs no I/O and takes the time as a `now` argument. State that outlives a
+//! connection (subscriptions, queues, wills) belongs to the session.
 
 #![warn(
     clippy::indexing_slicing,
@@ -15,14 +16,14 @@ mod connection;
 mod heartbeat;
 mod inflight;
 mod keepalive;
+mod limits;
 mod outbox;
-mod terms;
 
 pub use self::alias::{InboundAliases, OutboundAliases};
-pub use self::client::{ClientConnection, ClientTerms, Granted, ServerEvent};
-pub use self::connection::{Admission, Connection, Event, SendError, Sent};
-pub use self::heartbeat::{Beat, Heartbeat};
-pub use self::inflight::{Admitted, InboundQuota, OutboundWindow, Release, WindowFull};
+pub use self::client::{ClientConnection, ClientLimits, NegotiatedParams, ServerEvent};
+pub use self::connection::{AcceptParams, Connection, Event, SendError, SentPublish};
+pub use self::heartbeat::{Heartbeat, HeartbeatAction};
+pub use self::inflight::{AckEffect, InboundQuota, OutboundWindow, QuotaCheck, WindowFull};
 pub use self::keepalive::{KeepAlive, ZeroKeepAlive};
-pub use self::outbox::{Next, Outbox, Resend, Settled, Unfinished, request_id};
-pub use self::terms::{Peer, Terms};
+pub use self::limits::{ClientParams, ServerLimits};
+pub use self::outbox::{NextPacket, Outbox, OutboxAck, Resend, UnfinishedMessage, request_id};

@@ -1,16 +1,18 @@
-//! What a client sent, or is about to send, and its server has not finished; it outlives the connection.
-//! [MQTT5 4.3] [MQTT5 4.4] [MQTT5 4.6] [mqtt 13]
+//! A client's outgoing QoS 1 and 2 messages, kept across connections until the server completes
+//! them. [MQTT5 4.3] [MQTT5 4.4] [MQTT5 4.6]
 
 use std::collections::VecDeque;
 
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
 
-/// Identifiers of messages: 1 to this one. Those above belong to [`request_id`].
+/// Number of packet identifiers for messages. Higher ones are reserved for [`request_id`].
 const MESSAGE_IDS: u16 = 65_279;
-/// Identifiers of SUBSCRIBE and UNSUBSCRIBE: a client's requests and messages share one space. [MQTT5 2.2.1]
+/// Number of packet identifiers for SUBSCRIBE and UNSUBSCRIBE, which share one space with PUBLISH.
+/// [MQTT5 2.2.1]
 const REQUEST_IDS: u16 = u16::MAX - MESSAGE_IDS;
 
-/// The identifier of the nth SUBSCRIBE or UNSUBSCRIBE of a connection; at most 256 may wait for an answer.
+/// Returns the packet identifier for a connection's `nth` SUBSCRIBE or UNSUBSCRIBE. At most 256 may
+/// be outstanding.
 #[must_use]
 pub fn request_id(nth: u32) -> PacketId {
     let offset = nth.checked_rem(u32::from(REQUEST_IDS)).unwrap_or_default();
@@ -22,31 +24,32 @@ pub fn request_id(nth: u32) -> PacketId {
         .expect("65280 + (n mod 256) is between 65280 and 65535")
 }
 
-/// Messages of QoS 1 and 2 in the order they were first sent, each with something that its sender wants back.
+/// Outgoing QoS 1 and 2 messages in their original order, each with caller data of type `T`.
 ///
 /// ```text
 ///  QoS 1:  push -> Waiting -> Sent -- PUBACK ------------------------------> finished
 ///  QoS 2:  push -> Waiting -> Sent -- PUBREC < 0x80 -> Released -- PUBCOMP -> finished
 ///                                \--- PUBREC >= 0x80 -----------------------> finished
-///  resume, session present:  Sent goes again with DUP, Released as PUBREL, in the old order and under the old identifiers
-///  resume, session gone:     everything goes again as new, under new identifiers
 /// ```
 ///
-/// Nothing is sent twice on one connection. [MQTT5 4.4]
+/// If a session is resumed, `Sent` messages are resent with DUP and `Released` ones as PUBREL, with
+/// their original order and identifiers. If it is not, all messages are sent as new. Nothing is
+/// sent twice on one connection. [MQTT5 4.4]
 ///
 /// Between two connections, [`interrupt`](Self::interrupt) can remove a message or hold it back.
 ///
 /// # Limits
 ///
-/// At most the server's Receive Maximum is on the wire, and at most 65 279 messages are held; a server that never answers
-/// for one message holds up the message that would need its identifier.
+/// At most the server's Receive Maximum is in flight, and at most 65 279 messages are stored. A
+/// message that is never acknowledged blocks the later message that needs its identifier.
 #[derive(Debug)]
 pub struct Outbox<T> {
-    /// Entry `n` has sequence number `first + n`; finished ones leave from the front.
+    /// Entry `n` has sequence number `first + n`. Finished entries are `None` until they reach the
+    /// front.
     entries: VecDeque<Option<Entry<T>>>,
     first: u64,
-    /// Sequence numbers from here on were given by this outbox; those before it were brought along.
-    born: u64,
+    /// First sequence number assigned by this process. Lower ones were restored from the store.
+    first_new_seq: u64,
     /// Position of the next entry that this connection has not sent.
     next: usize,
     /// Entries that this connection sent and that are not finished.
@@ -54,7 +57,7 @@ pub struct Outbox<T> {
     window: usize,
     /// Held entries before `next` that are to be sent now.
     unheld: VecDeque<u64>,
-    /// The newest entry that the server has finished on this connection.
+    /// Sequence number of the newest message completed on this connection.
     last_finished: Option<u64>,
 }
 
@@ -63,7 +66,7 @@ struct Entry<T> {
     publish: Publish,
     stage: Stage,
     item: T,
-    /// Whether `next` passes over it.
+    /// Whether `next` skips this entry.
     is_held: bool,
 }
 
@@ -73,22 +76,22 @@ enum Stage {
     Waiting,
     /// PUBLISH was sent.
     Sent,
-    /// QoS 2: PUBREC came, PUBREL was sent.
+    /// QoS 2: PUBREC was received and PUBREL was sent.
     Released,
 }
 
-/// What goes out next.
+/// The next packet that an [`Outbox`] has to send.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next {
-    /// A message with its identifier, and DUP when an earlier connection sent it.
+pub enum NextPacket {
+    /// A PUBLISH, with DUP set if an earlier connection sent it.
     Publish(Publish),
-    /// The release of a message that the server has already.
+    /// The PUBREL for a message that the server has received.
     Release(PacketId),
 }
 
 /// A message that was unfinished when its connection ended.
 #[derive(Debug)]
-pub struct Unfinished<'a, T> {
+pub struct UnfinishedMessage<'a, T> {
     /// Its sequence number.
     pub seq: u64,
     /// Whether that connection sent it.
@@ -99,25 +102,25 @@ pub struct Unfinished<'a, T> {
     pub item: &'a mut T,
 }
 
-/// What the next connection does with an [`Unfinished`] message.
+/// How the next connection treats an [`UnfinishedMessage`] message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resend {
-    /// It sends it, unless it is already held.
+    /// Send it, unless it is already held.
     Unchanged,
-    /// It sends it only after [`Outbox::unhold`].
+    /// Send it only after [`Outbox::unhold`].
     Hold,
-    /// The message is removed.
+    /// Remove it.
     Never,
 }
 
-/// What an acknowledgement did.
+/// The effect of an acknowledgement on an [`Outbox`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Settled<T> {
-    /// The message is finished, for better or worse.
+pub enum OutboxAck<T> {
+    /// The message is complete, with this reason code.
     Finished(T, ReasonCode),
-    /// Answer PUBREL.
+    /// Reply with PUBREL.
     Release,
-    /// Nothing with that identifier waits for this packet.
+    /// No message with this identifier expects this packet.
     Unknown,
 }
 
@@ -126,7 +129,7 @@ impl<T> Default for Outbox<T> {
         Self {
             entries: VecDeque::new(),
             first: 0,
-            born: 0,
+            first_new_seq: 0,
             next: 0,
             on_wire: 0,
             window: 0,
@@ -137,7 +140,8 @@ impl<T> Default for Outbox<T> {
 }
 
 impl<T> Outbox<T> {
-    /// A connection opened: what is unfinished goes again. `window` is the server's Receive Maximum or our own cap for it.
+    /// Starts a new connection, which resends all unfinished messages. `window` is the maximum
+    /// number in flight.
     pub fn resume(&mut self, session_present: bool, window: u16) {
         self.window = usize::from(window.clamp(1, MESSAGE_IDS));
         self.next = 0;
@@ -147,32 +151,37 @@ impl<T> Outbox<T> {
         if session_present {
             return;
         }
-        // The server knows nothing any more, so nothing can be a duplicate; fresh identifiers keep late answers apart.
-        let taken = u64::try_from(self.entries.len()).unwrap_or_default();
-        self.first = self.first.saturating_add(taken);
+        // Without a session nothing is a duplicate. New identifiers cannot be confused with late
+        // acknowledgements.
+        let len = u64::try_from(self.entries.len()).unwrap_or_default();
+        self.first = self.first.saturating_add(len);
         self.entries.retain(Option::is_some);
         for entry in self.entries.iter_mut().flatten() {
             entry.stage = Stage::Waiting;
         }
     }
 
-    /// Puts back what an earlier process had not finished, under its old sequence number: before the first connection, in
-    /// order. `released`: the server has the message, and only its identifier is to be freed. False when there is no place
-    /// for it.
+    /// Restores an unfinished message from the store. Call it in sequence order, before the first
+    /// connection.
+    ///
+    /// `released` means that only PUBREL is outstanding. Returns `false` if `seq` is out of order
+    /// or out of range.
     pub fn restore(&mut self, seq: u64, publish: Publish, released: bool, item: T) -> bool {
         if self.entries.is_empty() {
             self.first = seq;
         }
-        let at = seq
+        let index = seq
             .checked_sub(self.first)
-            .and_then(|at| usize::try_from(at).ok());
-        let Some(at) = at.filter(|at| (self.entries.len()..MESSAGE_IDS.into()).contains(at)) else {
+            .and_then(|index| usize::try_from(index).ok());
+        let Some(index) =
+            index.filter(|index| (self.entries.len()..MESSAGE_IDS.into()).contains(index))
+        else {
             return false;
         };
-        self.entries.resize_with(at, || None);
+        self.entries.resize_with(index, || None);
         self.entries.push_back(Some(Entry {
             publish,
-            // Whether it was sent is not known. DUP says just that.
+            // The message may have been sent before, so it is resent with DUP.
             stage: match released {
                 true => Stage::Released,
                 false => Stage::Sent,
@@ -180,7 +189,7 @@ impl<T> Outbox<T> {
             item,
             is_held: false,
         }));
-        self.born = seq.saturating_add(1);
+        self.first_new_seq = seq.saturating_add(1);
         true
     }
 
@@ -204,13 +213,16 @@ impl<T> Outbox<T> {
 
     /// Decides, after a connection has ended, what happens to each unfinished message. Returns
     /// those that are removed.
-    pub fn interrupt(&mut self, mut decide: impl FnMut(Unfinished<'_, T>) -> Resend) -> Vec<T> {
+    pub fn interrupt(
+        &mut self,
+        mut decide: impl FnMut(UnfinishedMessage<'_, T>) -> Resend,
+    ) -> Vec<T> {
         let mut removed = Vec::new();
-        for ((at, seq), slot) in (self.first..).enumerate().zip(&mut self.entries) {
+        for ((index, seq), slot) in (self.first..).enumerate().zip(&mut self.entries) {
             let Some(entry) = slot else { continue };
-            let is_on_wire = at < self.next && !entry.is_held;
+            let is_on_wire = index < self.next && !entry.is_held;
             entry.is_held &= !self.unheld.contains(&seq);
-            let message = Unfinished {
+            let message = UnfinishedMessage {
                 seq,
                 is_on_wire,
                 is_open_qos2: entry.publish.qos == QoS::ExactlyOnce
@@ -225,7 +237,7 @@ impl<T> Outbox<T> {
         }
         self.unheld.clear();
         (self.next, self.on_wire) = (0, 0);
-        self.shorten();
+        self.pop_finished();
         removed
     }
 
@@ -242,9 +254,9 @@ impl<T> Outbox<T> {
     }
 
     fn unhold_entry(&mut self, seq: u64) -> Option<&mut Entry<T>> {
-        let at = self.index_of(seq)?;
-        let entry = self.entries.get_mut(at)?.as_mut()?;
-        match at < self.next {
+        let index = self.index_of(seq)?;
+        let entry = self.entries.get_mut(index)?.as_mut()?;
+        match index < self.next {
             true => self.unheld.push_back(seq),
             false => entry.is_held = false,
         }
@@ -257,8 +269,8 @@ impl<T> Outbox<T> {
 
     /// Returns the position of the entry to send next.
     fn cursor(&mut self) -> usize {
-        let is_passed = |slot: &Option<Entry<T>>| slot.as_ref().is_none_or(|entry| entry.is_held);
-        while self.entries.get(self.next).is_some_and(is_passed) {
+        let is_skipped = |slot: &Option<Entry<T>>| slot.as_ref().is_none_or(|entry| entry.is_held);
+        while self.entries.get(self.next).is_some_and(is_skipped) {
             self.next = self.next.saturating_add(1);
         }
         let unheld = self.unheld.front().and_then(|seq| self.index_of(*seq));
@@ -267,14 +279,14 @@ impl<T> Outbox<T> {
 
     /// Moves past the entry at the cursor, and returns its position.
     fn advance(&mut self) -> usize {
-        let at = self.cursor();
-        if self.unheld.pop_front().is_none() && at < self.entries.len() {
-            self.next = at.saturating_add(1);
+        let index = self.cursor();
+        if self.unheld.pop_front().is_none() && index < self.entries.len() {
+            self.next = index.saturating_add(1);
         }
-        at
+        index
     }
 
-    /// Returns whether the server has finished a message and not an earlier one.
+    /// Returns whether the server has completed a message while an earlier one is outstanding.
     #[must_use]
     pub fn has_skipped(&self) -> bool {
         let before = self.last_finished.and_then(|seq| self.index_of(seq));
@@ -289,35 +301,35 @@ impl<T> Outbox<T> {
         let unsent = self.entries.iter_mut().skip(self.next);
         let removed = unsent.filter_map(|slot| slot.take_if(unwanted));
         let removed = removed.map(|entry| entry.item).collect();
-        self.shorten();
+        self.pop_finished();
         removed
     }
 
-    /// The sequence number that the next message gets.
+    /// Returns the sequence number of the next message.
     #[must_use]
     pub fn next_seq(&self) -> u64 {
-        let taken = u64::try_from(self.entries.len()).unwrap_or_default();
-        self.first.saturating_add(taken)
+        let len = u64::try_from(self.entries.len()).unwrap_or_default();
+        self.first.saturating_add(len)
     }
 
-    /// Every unfinished message with its sequence number.
-    pub fn numbered(&mut self) -> impl Iterator<Item = (u64, &mut T)> + '_ {
+    /// Iterates over the unfinished messages and their sequence numbers.
+    pub fn iter_with_seq(&mut self) -> impl Iterator<Item = (u64, &mut T)> + '_ {
         let entries = (self.first..).zip(&mut self.entries);
         entries.filter_map(|(seq, entry)| entry.as_mut().map(|entry| (seq, &mut entry.item)))
     }
 
-    /// Takes out held messages and what must not go again; before [`resume`](Self::resume).
+    /// Removes held messages and those that match `unwanted`. Call it before
+    /// [`resume`](Self::resume).
     pub fn discard(&mut self, unwanted: impl Fn(&T) -> bool) -> Vec<T> {
         let unwanted = |entry: &mut Entry<T>| entry.is_held || unwanted(&entry.item);
-        let taken = self.entries.iter_mut();
-        taken
+        let slots = self.entries.iter_mut();
+        slots
             .filter_map(|entry| entry.take_if(unwanted))
             .map(|entry| entry.item)
             .collect()
     }
 
-    /// Takes a message of QoS 1 or 2 in; [`due`](Self::due) hands it out when its turn comes. Ask
-    /// [`has_room`](Self::has_room) first.
+    /// Appends a QoS 1 or 2 message. Check [`has_room`](Self::has_room) first.
     pub fn push(&mut self, publish: Publish, item: T) {
         self.entries.push_back(Some(Entry {
             publish,
@@ -327,44 +339,46 @@ impl<T> Outbox<T> {
         }));
     }
 
-    /// What this connection should write now, if the window allows. Say [`sent`](Self::sent) when it was written.
+    /// Returns the next packet to write, if the window allows one. Call
+    /// [`mark_sent`](Self::mark_sent) after writing it.
     #[must_use]
-    pub fn due(&mut self) -> Option<Next> {
+    pub fn next_packet(&mut self) -> Option<NextPacket> {
         if self.on_wire >= self.window {
             return None;
         }
-        let at = self.cursor();
-        let packet_id = self.id_at(at);
-        let entry = self.entries.get(at)?.as_ref()?;
+        let index = self.cursor();
+        let packet_id = self.id_at(index);
+        let entry = self.entries.get(index)?.as_ref()?;
         if entry.stage == Stage::Released {
-            return Some(Next::Release(packet_id));
+            return Some(NextPacket::Release(packet_id));
         }
         let mut publish = entry.publish.clone();
         publish.packet_id = Some(packet_id);
         publish.dup = entry.stage == Stage::Sent;
-        Some(Next::Publish(publish))
+        Some(NextPacket::Publish(publish))
     }
 
-    /// Whether the identifier of what [`due`](Self::due) gave was never used by this outbox: an earlier process may have
-    /// left it open at the server.
+    /// Returns whether this process has not used the next packet's identifier yet. If so, an
+    /// earlier process may have left it open at the server.
     #[must_use]
     pub fn is_first_use(&self) -> bool {
         let seq = u64::try_from(self.next).map_or(u64::MAX, |next| self.first.saturating_add(next));
-        seq.saturating_sub(self.born) < u64::from(MESSAGE_IDS)
+        seq.saturating_sub(self.first_new_seq) < u64::from(MESSAGE_IDS)
     }
 
-    /// Who waits for what [`due`](Self::due) gives next.
+    /// Returns the caller data of the packet that [`next_packet`](Self::next_packet) returns next.
     #[must_use]
     pub fn next_item(&mut self) -> Option<&T> {
-        let at = self.cursor();
-        let entry = self.entries.get(at)?.as_ref()?;
+        let index = self.cursor();
+        let entry = self.entries.get(index)?.as_ref()?;
         Some(&entry.item)
     }
 
-    /// What [`due`](Self::due) gave is on its way: gives who waits for it.
-    pub fn sent(&mut self) -> Option<&mut T> {
-        let at = self.advance();
-        let entry = self.entries.get_mut(at)?.as_mut()?;
+    /// Marks the packet from [`next_packet`](Self::next_packet) as sent and returns its caller
+    /// data.
+    pub fn mark_sent(&mut self) -> Option<&mut T> {
+        let index = self.advance();
+        let entry = self.entries.get_mut(index)?.as_mut()?;
         entry.is_held = false;
         if entry.stage == Stage::Waiting {
             entry.stage = Stage::Sent;
@@ -373,23 +387,24 @@ impl<T> Outbox<T> {
         Some(&mut entry.item)
     }
 
-    /// What [`due`](Self::due) gave cannot be sent on this connection: it comes back.
+    /// Removes the packet from [`next_packet`](Self::next_packet), which cannot be sent, and
+    /// returns its caller data.
     pub fn take_next(&mut self) -> Option<T> {
-        let at = self.advance();
-        let entry = self.entries.get_mut(at)?.take()?;
-        self.shorten();
+        let index = self.advance();
+        let entry = self.entries.get_mut(index)?.take()?;
+        self.pop_finished();
         Some(entry.item)
     }
 
-    /// PUBACK: any code finishes a QoS 1 message.
-    pub fn on_puback(&mut self, packet_id: PacketId, reason: ReasonCode) -> Settled<T> {
+    /// Handles a PUBACK. Any reason code completes a QoS 1 message.
+    pub fn on_puback(&mut self, packet_id: PacketId, reason: ReasonCode) -> OutboxAck<T> {
         self.finish(packet_id, reason, |entry| {
             entry.stage == Stage::Sent && entry.publish.qos == QoS::AtLeastOnce
         })
     }
 
-    /// PUBREC: a refusal finishes the exchange, anything else moves it on. Repeats are answered again.
-    pub fn on_pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> Settled<T> {
+    /// Handles a PUBREC, including a repeated one. An error code completes the message.
+    pub fn on_pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> OutboxAck<T> {
         let is_open = |entry: &Entry<T>| {
             entry.stage != Stage::Waiting && entry.publish.qos == QoS::ExactlyOnce
         };
@@ -398,38 +413,38 @@ impl<T> Outbox<T> {
         }
         match self
             .position(packet_id)
-            .and_then(|at| self.entries.get_mut(at))
+            .and_then(|index| self.entries.get_mut(index))
         {
             Some(Some(entry)) if is_open(entry) => {
                 entry.stage = Stage::Released;
-                Settled::Release
+                OutboxAck::Release
             }
-            _ => Settled::Unknown,
+            _ => OutboxAck::Unknown,
         }
     }
 
-    /// PUBCOMP: any code finishes a released QoS 2 message.
-    pub fn on_pubcomp(&mut self, packet_id: PacketId) -> Settled<T> {
-        // 0x92 says that the server forgot it, which is what a release asks for.
+    /// Handles a PUBCOMP. Any reason code completes a released QoS 2 message.
+    pub fn on_pubcomp(&mut self, packet_id: PacketId) -> OutboxAck<T> {
+        // 0x92 (Packet Identifier not found) also means that the identifier is free.
         self.finish(packet_id, ReasonCode::Success, |entry| {
             entry.stage == Stage::Released
         })
     }
 
-    /// Who waits for the message that this connection sent under an identifier.
+    /// Returns the caller data of the message that this connection sent with `packet_id`.
     pub fn item(&mut self, packet_id: PacketId) -> Option<&mut T> {
-        let at = self.position(packet_id)?;
-        let entry = self.entries.get_mut(at)?.as_mut()?;
+        let index = self.position(packet_id)?;
+        let entry = self.entries.get_mut(index)?.as_mut()?;
         Some(&mut entry.item)
     }
 
-    /// Messages of this connection that the server has not finished.
+    /// Returns the number of messages in flight on this connection.
     #[must_use]
     pub const fn on_wire(&self) -> usize {
         self.on_wire
     }
 
-    /// Unfinished messages, sent or not, except those that are held.
+    /// Returns the number of unfinished messages, sent or not, excluding held ones.
     #[must_use]
     pub fn unfinished(&self) -> usize {
         let entries = self.entries.iter().flatten();
@@ -437,7 +452,7 @@ impl<T> Outbox<T> {
         active.saturating_add(self.unheld.len())
     }
 
-    /// Takes everything out, in order.
+    /// Removes all messages, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = T> + '_ {
         self.next = 0;
         self.on_wire = 0;
@@ -449,29 +464,29 @@ impl<T> Outbox<T> {
         &mut self,
         packet_id: PacketId,
         reason: ReasonCode,
-        waits: impl FnOnce(&Entry<T>) -> bool,
-    ) -> Settled<T> {
-        let Some(at) = self.position(packet_id) else {
-            return Settled::Unknown;
+        expects_ack: impl FnOnce(&Entry<T>) -> bool,
+    ) -> OutboxAck<T> {
+        let Some(index) = self.position(packet_id) else {
+            return OutboxAck::Unknown;
         };
-        let Some(slot) = self.entries.get_mut(at) else {
-            return Settled::Unknown;
+        let Some(slot) = self.entries.get_mut(index) else {
+            return OutboxAck::Unknown;
         };
-        match slot.take_if(|entry| !entry.is_held && waits(entry)) {
+        match slot.take_if(|entry| !entry.is_held && expects_ack(entry)) {
             Some(entry) => {
                 let seq = self
                     .first
-                    .saturating_add(u64::try_from(at).unwrap_or_default());
+                    .saturating_add(u64::try_from(index).unwrap_or_default());
                 self.last_finished = self.last_finished.max(Some(seq));
                 self.on_wire = self.on_wire.saturating_sub(1);
-                self.shorten();
-                Settled::Finished(entry.item, reason)
+                self.pop_finished();
+                OutboxAck::Finished(entry.item, reason)
             }
-            None => Settled::Unknown,
+            None => OutboxAck::Unknown,
         }
     }
 
-    /// Where the identifier stands among what this connection has sent.
+    /// Returns the index of the entry that this connection sent with `packet_id`.
     fn position(&self, packet_id: PacketId) -> Option<usize> {
         let first = self.id_at(0).get();
         let (id, ids) = (packet_id.get(), MESSAGE_IDS);
@@ -483,13 +498,13 @@ impl<T> Outbox<T> {
         } else {
             id.saturating_add(ids).saturating_sub(first)
         };
-        Some(usize::from(distance)).filter(|at| *at < self.next)
+        Some(usize::from(distance)).filter(|index| *index < self.next)
     }
 
-    fn id_at(&self, at: usize) -> PacketId {
+    fn id_at(&self, index: usize) -> PacketId {
         let seq = self
             .first
-            .saturating_add(u64::try_from(at).unwrap_or_default());
+            .saturating_add(u64::try_from(index).unwrap_or_default());
         let offset = seq.checked_rem(u64::from(MESSAGE_IDS)).unwrap_or_default();
         u16::try_from(offset.saturating_add(1))
             .ok()
@@ -497,8 +512,8 @@ impl<T> Outbox<T> {
             .expect("1 + (n mod 65279) is between 1 and 65279")
     }
 
-    /// Gives up the places of finished messages at the front.
-    fn shorten(&mut self) {
+    /// Removes finished entries from the front.
+    fn pop_finished(&mut self) {
         while let Some(None) = self.entries.front() {
             self.entries.pop_front();
             self.first = self.first.saturating_add(1);

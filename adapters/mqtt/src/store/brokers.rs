@@ -1,8 +1,11 @@
-//! Sessions that we have at existing brokers: the rows of our clients' sessions, with the roles changed. [mqtt 13]
+//! Persistence of the gateway's own client sessions with remote brokers. They reuse the tables of
+//! server-side sessions:
 //!
 //! ```text
-//! S K          the session: which broker, under which ClientID      F K H(filter)   what was subscribed there
-//! I K id u16   QoS 2 message of the broker that it has not released Q K seq u64     message of ours that it has not finished
+//! S K             session: broker name and client ID
+//! F K H(filter)   subscription at the broker
+//! I K id u16      incoming QoS 2 message, not yet released
+//! Q K seq u64     outgoing message, not yet completed
 //! ```
 
 use std::borrow::Cow;
@@ -10,26 +13,26 @@ use std::sync::Arc;
 
 use weida_bridge::store::key_hash;
 
-use super::keys::{self, Lane, StoredKey};
+use super::keys::{self, QueueId, StoredKey};
 use super::load::StoredSession;
 use super::rows::{FilterRow, SessionRow, seal};
-use super::writer::{For, Writer};
+use super::writer::{AwaitedBy, StoreWriter};
 use crate::codec::TopicFilter;
-use crate::session::{Journal, Keeper, Token};
+use crate::session::{Journal, JournalToken, Persister};
 
-/// Stands where a client's principal does. No login is spelled like it.
-const ROLE: &str = "broker:";
+/// Principal prefix that marks a broker session. No client principal starts with it.
+const BROKER_PRINCIPAL_PREFIX: &str = "broker:";
 
 /// The stored sessions with one broker, and the writer for their rows.
 #[derive(Debug)]
 pub(crate) struct StoredBroker {
-    pub(crate) writer: Arc<Writer>,
+    pub(crate) writer: Arc<StoreWriter>,
     pub(crate) sessions: Vec<StoredSession>,
 }
 
-/// Returns the broker's name if the row is one of our own sessions at a broker.
+/// Returns the broker's name if the row belongs to a client session with a remote broker.
 pub(super) fn broker_of<'a>(row: &'a SessionRow<'_>) -> Option<&'a str> {
-    row.principal.strip_prefix(ROLE)
+    row.principal.strip_prefix(BROKER_PRINCIPAL_PREFIX)
 }
 
 impl StoredBroker {
@@ -48,7 +51,7 @@ impl StoredBroker {
             .any(|row| row.filter == filter.as_str())
     }
 
-    /// Where the session with this ClientID is kept, and what it had.
+    /// Returns the handle to a session's rows, and its stored state if there is any.
     pub(crate) fn session(
         &mut self,
         broker: &str,
@@ -59,57 +62,57 @@ impl StoredBroker {
             broker.as_bytes(),
             client_id.as_bytes(),
         ]));
-        let at = self.sessions.iter().position(|session| session.key == key);
+        let index = self.sessions.iter().position(|session| session.key == key);
         let rows = BrokerRows {
             writer: Arc::clone(&self.writer),
             key,
         };
-        (rows, at.map(|at| self.sessions.swap_remove(at)))
+        (rows, index.map(|index| self.sessions.swap_remove(index)))
     }
 }
 
-/// The rows of one session of ours.
+/// A handle that writes the rows of one broker session.
 #[derive(Debug, Clone)]
 pub(crate) struct BrokerRows {
-    writer: Arc<Writer>,
+    writer: Arc<StoreWriter>,
     key: StoredKey,
 }
 
 impl BrokerRows {
-    /// What the exchanges of the session are told to.
-    pub(crate) fn keeper(&self) -> Keeper {
+    /// Returns the persister for the session's messages.
+    pub(crate) fn persister(&self) -> Persister {
         let journal = Arc::clone(&self.writer) as Arc<dyn Journal>;
-        Keeper::new(journal, Some(Lane::Session(self.key)))
+        Persister::new(journal, Some(QueueId::Session(self.key)))
     }
 
-    /// The session exists; without this its other rows are nobody's.
-    pub(crate) fn lives(&self, broker: &str, client_id: &str) {
+    /// Saves the session row. Without it, the session's other rows are orphans.
+    pub(crate) fn save_session(&self, broker: &str, client_id: &str) {
         let key = keys::session(self.key);
         let row = SessionRow {
             group: Cow::Borrowed(""),
-            principal: format!("{ROLE}{broker}").into(),
+            principal: format!("{BROKER_PRINCIPAL_PREFIX}{broker}").into(),
             also: Vec::new(),
             user: None,
             client_id: client_id.into(),
-            // How long it lives is the broker's matter; what we owe does not expire with it.
+            // The broker controls the session's expiry. Unsent messages must outlive it.
             expiry_secs: u32::MAX,
             left_at: None,
             sent: None,
         };
         let value = seal(&key, &row);
-        self.writer.put(key, Some(value), For::Sessions, false);
+        self.writer.put(key, Some(value), AwaitedBy::Session, false);
     }
 
     /// Writes the row of a subscription. SUBSCRIBE and UNSUBSCRIBE wait for it.
-    pub(crate) fn put_filter(&self, row: &FilterRow) -> Token {
+    pub(crate) fn put_filter(&self, row: &FilterRow) -> JournalToken {
         let key = keys::filter(self.key, row.filter.as_bytes());
         let value = seal(&key, row);
-        self.writer.put(key, Some(value), For::Sessions, false)
+        self.writer.put(key, Some(value), AwaitedBy::Session, false)
     }
 
-    /// The broker's session does not have the filter any more.
-    pub(crate) fn withdrawn(&self, filter: &TopicFilter) {
+    /// Deletes the row of a subscription.
+    pub(crate) fn delete_filter(&self, filter: &TopicFilter) {
         let key = keys::filter(self.key, filter.as_bytes());
-        self.writer.put(key, None, For::Nobody, false);
+        self.writer.put(key, None, AwaitedBy::None, false);
     }
 }

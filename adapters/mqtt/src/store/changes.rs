@@ -1,13 +1,13 @@
-//! What has changed and is not written yet, one entry for each row. [mqtt 12.2]
+//! Uncommitted changes, coalesced to one entry per row.
 //!
 //! ```text
-//!  told ──> gathering ──close──> writing ──written──> on the disk
-//!               ^                   │
-//!               └───────failed──────┘
+//!  change ──> collecting ──take_batch──> writing ──on_written──> committed
+//!                 ^                         │
+//!                 └─────────put_back────────┘
 //! ```
 //!
-//! Whoever waits for a row stands at its entry. A copy that gets another row takes them along; a copy that is finished lets
-//! them go.
+//! Each entry holds the commit tokens that wait for its row. If a copy moves to another row, its
+//! tokens move with it. If it completes, they commit immediately.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,86 +15,86 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::commit_tracker::{CommitTracker, PendingWakers};
 use super::keys::{self, StoredKey, Table};
-use super::line::{Line, Woken};
 use crate::codec::{QoS, SubscriptionIds};
 use crate::router::Message;
-use crate::session::{Content, CopyKey, Token};
+use crate::session::{ContentRef, CopyKey, JournalToken};
 
-/// Changes by the row they go to.
-pub(super) type Changes = HashMap<Place, Gathered>;
+/// Changes by row.
+pub(super) type Changes = HashMap<RowId, PendingChange>;
 
-/// Where a change goes.
+/// The row that a change applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum Place {
-    /// A copy in its lane.
+pub(super) enum RowId {
+    /// The row of a queued copy.
     Copy(CopyKey),
     /// Any other row.
     Row(Bytes),
 }
 
-impl Place {
+impl RowId {
     pub(super) fn key(&self) -> Bytes {
         match self {
-            Self::Copy((lane, seq)) => keys::queued(*lane, *seq),
+            Self::Copy((queue_id, seq)) => keys::queued(*queue_id, *seq),
             Self::Row(key) => key.clone(),
         }
     }
 }
 
-/// The newest change of a row.
+/// The latest uncommitted change of a row.
 #[derive(Debug)]
-pub(super) struct Gathered {
+pub(super) struct PendingChange {
     pub(super) change: Change,
-    waits: Waits,
+    tokens: Tokens,
     pub(super) disk: OnDisk,
 }
 
-/// What becomes of a row.
+/// A change to a row.
 #[derive(Debug)]
 pub(super) enum Change {
     Put(Bytes),
     Delete,
-    /// A copy waits for its client.
-    Waits(Waiting),
-    /// The client has the message; its number waits for PUBCOMP.
-    Received(Content),
-    /// The copy has no row here any more: it is finished, or has its row there.
-    Finished(Content, Option<CopyKey>),
+    /// Stores a queued copy.
+    Queued(QueuedCopy),
+    /// Replaces a copy with a marker that waits for PUBCOMP.
+    Received(ContentRef),
+    /// Deletes a copy that completed or moved to the given key.
+    Finished(ContentRef, Option<CopyKey>),
 }
 
-/// A copy as it is kept.
+/// The fields of a copy that are persisted.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct QueuedCopy {
     pub(super) message: Arc<Message>,
     pub(super) qos: QoS,
     pub(super) retain: bool,
     pub(super) subscription_ids: SubscriptionIds,
     /// The shared subscription that it came from.
     pub(super) share: Option<StoredKey>,
-    /// Where its last row was, when that is removed together with this one's writing.
+    /// The copy's previous row, which is deleted in the same batch.
     pub(super) from: Option<CopyKey>,
 }
 
-/// Whether the store has a row where a change goes.
+/// Whether a row exists in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum OnDisk {
-    /// Certainly not: when it is over, there is nothing to remove.
+    /// It does not, so deleting it needs no write.
     No,
-    /// A write failed that may have happened all the same.
+    /// A failed write may have created it.
     Maybe,
     Yes,
 }
 
-/// Who waits for a row: nearly always one, or nobody.
+/// The commit tokens that wait for a row, usually at most one.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
-    first: Token,
-    more: Vec<Token>,
+pub(super) struct Tokens {
+    first: JournalToken,
+    more: Vec<JournalToken>,
 }
 
-impl Waits {
-    pub(super) const fn of(first: Token) -> Self {
+impl Tokens {
+    pub(super) const fn new(first: JournalToken) -> Self {
         Self {
             first,
             more: Vec::new(),
@@ -102,10 +102,10 @@ impl Waits {
     }
 
     fn is_empty(&self) -> bool {
-        self.first == Token::KEPT
+        self.first == JournalToken::COMMITTED
     }
 
-    /// Takes those along who waited for another row.
+    /// Adds the tokens from another entry.
     fn join(&mut self, others: Self) {
         if self.is_empty() {
             *self = others;
@@ -116,200 +116,207 @@ impl Waits {
     }
 }
 
-/// Both lines of promises.
+/// The commit trackers for the two parts of a token.
 #[derive(Debug, Default)]
-pub(super) struct Lines {
-    pub(super) messages: Line,
-    pub(super) sessions: Line,
+pub(super) struct CommitTrackers {
+    pub(super) messages: CommitTracker,
+    pub(super) sessions: CommitTracker,
 }
 
-impl Lines {
-    /// These have what they waited for.
-    pub(super) fn keep(&mut self, waits: &Waits, woken: &mut Woken) {
-        for token in std::iter::once(&waits.first).chain(&waits.more) {
+impl CommitTrackers {
+    /// Marks the tokens as committed.
+    pub(super) fn commit(&mut self, tokens: &Tokens, wakers: &mut PendingWakers) {
+        for token in std::iter::once(&tokens.first).chain(&tokens.more) {
             if token.messages > 0 {
-                self.messages.keep(token.messages, woken);
+                self.messages.mark_done(token.messages, wakers);
             }
             if token.sessions > 0 {
-                self.sessions.keep(token.sessions, woken);
+                self.sessions.mark_done(token.sessions, wakers);
             }
         }
     }
 }
 
-/// Which changes a group takes.
+/// Selects the changes for a batch. The narrower filters are used while the store is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Which {
+pub(super) enum BatchFilter {
     All,
-    /// What is over, and everything about sessions but their messages.
-    Small,
-    /// What is over, and sessions that a client waits for.
-    Lives,
-    /// What is over.
-    Removals,
-    /// None: the group only shows whether the store works.
+    /// Deletions, and session, subscription and will rows.
+    Metadata,
+    /// Deletions, and session rows that a client waits for.
+    Sessions,
+    /// Deletions only.
+    Deletions,
+    /// No changes. The batch only probes the store.
     Nothing,
 }
 
-/// Changes on their way to the disk.
+/// All uncommitted changes.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    gathering: Changes,
-    /// The group that is being written.
+pub(super) struct PendingChanges {
+    collecting: Changes,
+    /// The batch that is being written.
     writing: Option<Arc<Changes>>,
-    pub(super) lines: Lines,
+    pub(super) commits: CommitTrackers,
 }
 
-impl Pending {
-    /// Entries of all kinds.
+impl PendingChanges {
     #[cfg(test)]
     pub(super) fn size(&self) -> usize {
-        self.gathering.len() + self.lines.messages.size() + self.lines.sessions.size()
+        self.collecting.len() + self.commits.messages.size() + self.commits.sessions.size()
     }
 
-    /// Sets or removes a row. `fresh`: the store has none, as far as the teller knows.
+    /// Sets or deletes a row. `is_new` means that the caller knows of no existing row.
     pub(super) fn put(
         &mut self,
         key: Bytes,
         value: Option<Bytes>,
-        waits: Waits,
-        fresh: bool,
-        woken: &mut Woken,
+        tokens: Tokens,
+        is_new: bool,
+        wakers: &mut PendingWakers,
     ) {
-        let place = Place::Row(key);
-        let (before, disk) = self.before(&place, fresh);
-        let mut waits = waits;
+        let row = RowId::Row(key);
+        let (before, disk) = self.take_previous(&row, is_new);
+        let mut tokens = tokens;
         if let Some(before) = before {
-            waits.join(before.waits);
+            tokens.join(before.tokens);
         }
         let change = match value {
-            None if disk == OnDisk::No => return self.lines.keep(&waits, woken),
+            None if disk == OnDisk::No => return self.commits.commit(&tokens, wakers),
             None => Change::Delete,
             Some(value) => Change::Put(value),
         };
-        self.gather(place, change, waits, disk);
+        self.insert(row, change, tokens, disk);
     }
 
-    /// A copy has a row at `to`, and none at `from` any more: both or neither, whenever the process ends.
-    pub(super) fn wait(
+    /// Stores a copy at `to` and atomically deletes its row at `from`.
+    pub(super) fn queue_copy(
         &mut self,
         to: CopyKey,
-        mut copy: Waiting,
+        mut copy: QueuedCopy,
         from: Option<CopyKey>,
-        token: Token,
+        token: JournalToken,
     ) {
-        let mut waits = Waits::of(token);
+        let mut tokens = Tokens::new(token);
         if let Some(from) = from {
-            waits.join(self.move_out(from, to, &mut copy));
+            tokens.join(self.move_out(from, to, &mut copy));
         }
-        self.gather(Place::Copy(to), Change::Waits(copy), waits, OnDisk::No);
+        self.insert(RowId::Copy(to), Change::Queued(copy), tokens, OnDisk::No);
     }
 
-    /// Takes a copy out of its old row; whoever waits there goes with it.
-    fn move_out(&mut self, from: CopyKey, to: CopyKey, copy: &mut Waiting) -> Waits {
-        let place = Place::Copy(from);
-        let (before, disk) = self.before(&place, false);
-        let mut waits = Waits::default();
+    /// Removes a copy from its old row and returns the tokens that waited for that row.
+    fn move_out(&mut self, from: CopyKey, to: CopyKey, copy: &mut QueuedCopy) -> Tokens {
+        let row = RowId::Copy(from);
+        let (before, disk) = self.take_previous(&row, false);
+        let mut tokens = Tokens::default();
         if let Some(before) = before {
-            waits = before.waits;
-            if let Change::Waits(old) = before.change {
+            tokens = before.tokens;
+            if let Change::Queued(old) = before.change {
                 copy.from = old.from;
             }
         }
         if disk == OnDisk::No {
-            // As if it had never been there: what it was to replace is replaced by its new row.
+            // The row was never written, so link its predecessor directly to the new row.
             if let Some(older) = copy.from {
                 self.link(older, to);
             }
         } else {
             copy.from = Some(from);
-            let content = Content::Of(Arc::clone(&copy.message));
+            let content = ContentRef::Message(Arc::clone(&copy.message));
             let change = Change::Finished(content, Some(to));
-            self.gather(place, change, Waits::default(), disk);
+            self.insert(row, change, Tokens::default(), disk);
         }
-        waits
+        tokens
     }
 
-    /// The client has a QoS 2 message. Its publisher does not wait any more; PUBREL waits for `token`.
-    pub(super) fn receive(
+    /// Records PUBREC for a QoS 2 copy. This commits the publisher's token; PUBREL waits for
+    /// `token`.
+    pub(super) fn record_pubrec(
         &mut self,
         key: CopyKey,
         message: &Arc<Message>,
-        token: Token,
-        woken: &mut Woken,
+        token: JournalToken,
+        wakers: &mut PendingWakers,
     ) {
-        let place = Place::Copy(key);
-        let disk = self.settle(&place, woken).1;
-        let change = Change::Received(Content::Of(Arc::clone(message)));
-        self.gather(place, change, Waits::of(token), disk);
+        let row = RowId::Copy(key);
+        let disk = self.cancel(&row, wakers).1;
+        let change = Change::Received(ContentRef::Message(Arc::clone(message)));
+        self.insert(row, change, Tokens::new(token), disk);
     }
 
-    /// A copy is finished, and whoever published it need not wait for the disk. True when a row has to be removed.
-    pub(super) fn finish(&mut self, key: CopyKey, content: Content, woken: &mut Woken) -> bool {
-        let place = Place::Copy(key);
-        let (before, disk) = self.settle(&place, woken);
+    /// Records that a copy completed, which commits the publisher's token. Returns whether a row
+    /// has to be deleted.
+    pub(super) fn finish(
+        &mut self,
+        key: CopyKey,
+        content: ContentRef,
+        wakers: &mut PendingWakers,
+    ) -> bool {
+        let row = RowId::Copy(key);
+        let (before, disk) = self.cancel(&row, wakers);
         if disk == OnDisk::No {
             return false;
         }
         let content = match (content, before) {
-            // What was to let go of the message does so now.
-            (Content::Nothing, Some(Change::Received(last))) => last,
+            // The replaced change would have released the content, so this one must.
+            (ContentRef::Released, Some(Change::Received(last))) => last,
             (content, _) => content,
         };
         let change = Change::Finished(content, None);
-        self.gather(place, change, Waits::default(), disk);
+        self.insert(row, change, Tokens::default(), disk);
         true
     }
 
-    /// Lets everybody go who waits for a row, in both groups, and takes its change out.
-    fn settle(&mut self, place: &Place, woken: &mut Woken) -> (Option<Change>, OnDisk) {
-        if let Some(writing) = self.writing.as_ref().and_then(|it| it.get(place)) {
-            self.lines.keep(&writing.waits, woken);
+    /// Commits the row's tokens, including those in the batch being written, and removes its
+    /// pending change.
+    fn cancel(&mut self, row: &RowId, wakers: &mut PendingWakers) -> (Option<Change>, OnDisk) {
+        if let Some(writing) = self.writing.as_ref().and_then(|batch| batch.get(row)) {
+            self.commits.commit(&writing.tokens, wakers);
         }
-        let (before, disk) = self.before(place, false);
+        let (before, disk) = self.take_previous(row, false);
         let change = before.map(|before| {
-            self.lines.keep(&before.waits, woken);
+            self.commits.commit(&before.tokens, wakers);
             before.change
         });
         (change, disk)
     }
 
-    fn before(&mut self, place: &Place, fresh: bool) -> (Option<Gathered>, OnDisk) {
-        let before = self.gathering.remove(place);
+    fn take_previous(&mut self, row: &RowId, is_new: bool) -> (Option<PendingChange>, OnDisk) {
+        let before = self.collecting.remove(row);
         let is_written = || {
             let mut writing = self.writing.iter();
-            writing.any(|writing| writing.contains_key(place))
+            writing.any(|writing| writing.contains_key(row))
         };
         let disk = match &before {
             Some(before) => before.disk,
-            None if fresh && !is_written() => OnDisk::No,
+            None if is_new && !is_written() => OnDisk::No,
             None => OnDisk::Yes,
         };
         (before, disk)
     }
 
-    fn gather(&mut self, place: Place, change: Change, waits: Waits, disk: OnDisk) {
-        let gathered = Gathered {
+    fn insert(&mut self, row: RowId, change: Change, tokens: Tokens, disk: OnDisk) {
+        let pending = PendingChange {
             change,
-            waits,
+            tokens,
             disk,
         };
-        self.gathering.insert(place, gathered);
+        self.collecting.insert(row, pending);
     }
 
-    /// Takes the changes of the next group out.
-    pub(super) fn close(&mut self, which: Which) -> Arc<Changes> {
-        let changes = match which {
-            Which::All => std::mem::take(&mut self.gathering),
-            Which::Nothing => Changes::new(),
-            Which::Small | Which::Lives | Which::Removals => {
-                let wanted = |(place, entry): (&Place, &Gathered)| {
-                    self.is_wanted(which, place, entry).then(|| place.clone())
+    /// Removes the changes for the next batch.
+    pub(super) fn take_batch(&mut self, filter: BatchFilter) -> Arc<Changes> {
+        let changes = match filter {
+            BatchFilter::All => std::mem::take(&mut self.collecting),
+            BatchFilter::Nothing => Changes::new(),
+            BatchFilter::Metadata | BatchFilter::Sessions | BatchFilter::Deletions => {
+                let select = |(row, entry): (&RowId, &PendingChange)| {
+                    self.is_selected(filter, row, entry).then(|| row.clone())
                 };
-                let places: Vec<Place> = self.gathering.iter().filter_map(wanted).collect();
-                let taken = places.into_iter();
+                let rows: Vec<RowId> = self.collecting.iter().filter_map(select).collect();
+                let taken = rows.into_iter();
                 taken
-                    .filter_map(|place| self.gathering.remove_entry(&place))
+                    .filter_map(|row| self.collecting.remove_entry(&row))
                     .collect()
             }
         };
@@ -318,67 +325,74 @@ impl Pending {
         changes
     }
 
-    /// Whether a group takes the change that leaves most for later.
-    fn is_wanted(&self, which: Which, place: &Place, entry: &Gathered) -> bool {
-        let table = match place {
-            Place::Copy(_) => None,
-            Place::Row(key) => key.first().copied(),
+    /// Returns whether a partial batch includes the change.
+    fn is_selected(&self, filter: BatchFilter, row: &RowId, entry: &PendingChange) -> bool {
+        let table = match row {
+            RowId::Copy(_) => None,
+            RowId::Row(key) => key.first().copied(),
         };
-        let is = |wanted: Table| table == Some(wanted as u8);
+        let is_table = |expected: Table| table == Some(expected as u8);
         match &entry.change {
-            // The old row of a copy goes with the writing of its new one.
-            Change::Finished(_, Some(to)) => !self.waits_at(*to),
+            // A copy's old row must be deleted in the batch that writes its new row.
+            Change::Finished(_, Some(to)) => !self.has_unwritten_row(*to),
             Change::Finished(_, None) => true,
             Change::Received(_) => entry.disk == OnDisk::Yes,
-            // A will goes with the copies that were made of it.
-            Change::Delete => !is(Table::Will),
-            Change::Waits(_) => false,
-            Change::Put(_) => match which {
-                Which::Small => is(Table::Session) || is(Table::Filter) || is(Table::Will),
-                Which::Lives => is(Table::Session) && !entry.waits.is_empty(),
-                Which::All | Which::Removals | Which::Nothing => false,
+            // A will must be deleted in the batch that writes its published copies.
+            Change::Delete => !is_table(Table::Will),
+            Change::Queued(_) => false,
+            Change::Put(_) => match filter {
+                BatchFilter::Metadata => {
+                    is_table(Table::Session) || is_table(Table::Filter) || is_table(Table::Will)
+                }
+                BatchFilter::Sessions => is_table(Table::Session) && !entry.tokens.is_empty(),
+                BatchFilter::All | BatchFilter::Deletions | BatchFilter::Nothing => false,
             },
         }
     }
 
-    /// Whether a copy that has its row there now still needs it, and the row is not written.
-    fn waits_at(&self, mut at: CopyKey) -> bool {
+    /// Returns whether the copy that moved to `key` has a row that is still unwritten.
+    fn has_unwritten_row(&self, mut key: CopyKey) -> bool {
         loop {
-            let entry = self.gathering.get(&Place::Copy(at));
+            let entry = self.collecting.get(&RowId::Copy(key));
             match entry.map(|entry| &entry.change) {
-                Some(Change::Waits(_)) => return true,
-                Some(Change::Finished(_, Some(to))) => at = *to,
+                Some(Change::Queued(_)) => return true,
+                Some(Change::Finished(_, Some(to))) => key = *to,
                 _ => return false,
             }
         }
     }
 
-    /// The group is on the disk.
-    pub(super) fn written(&mut self, changes: &Changes, woken: &mut Woken) {
+    /// Commits the tokens of a written batch.
+    pub(super) fn on_written(&mut self, changes: &Changes, wakers: &mut PendingWakers) {
         self.writing = None;
         for entry in changes.values() {
-            self.lines.keep(&entry.waits, woken);
+            self.commits.commit(&entry.tokens, wakers);
         }
     }
 
-    /// The group was not written; [`put_back`](Self::put_back) comes next.
-    pub(super) fn release(&mut self) {
+    /// Drops the reference to a failed batch. Call [`put_back`](Self::put_back) next.
+    pub(super) fn on_failed(&mut self) {
         self.writing = None;
     }
 
-    /// Changes that were not written gather again, below what came later. `refused`: certainly nothing of them is on the
-    /// disk.
-    pub(super) fn put_back(&mut self, changes: Changes, refused: bool, woken: &mut Woken) {
+    /// Merges a failed batch back, with newer changes taking precedence. `rejected` means that the
+    /// store certainly wrote nothing.
+    pub(super) fn put_back(
+        &mut self,
+        changes: Changes,
+        rejected: bool,
+        wakers: &mut PendingWakers,
+    ) {
         let (mut moved, mut linked) = (Vec::new(), Vec::new());
-        for (place, old) in changes {
-            let disk = if refused {
+        for (row, old) in changes {
+            let disk = if rejected {
                 old.disk
             } else {
                 old.disk.max(OnDisk::Maybe)
             };
-            let mut newer = match self.gathering.entry(place) {
+            let mut newer = match self.collecting.entry(row) {
                 Entry::Vacant(free) => {
-                    free.insert(Gathered { disk, ..old });
+                    free.insert(PendingChange { disk, ..old });
                     continue;
                 }
                 Entry::Occupied(newer) => newer,
@@ -387,61 +401,66 @@ impl Pending {
             entry.disk = disk;
             match &mut entry.change {
                 Change::Finished(_, Some(to)) => {
-                    if let Change::Waits(copy) = &old.change
+                    if let Change::Queued(copy) = &old.change
                         && let Some(older) = copy.from
                         && disk == OnDisk::No
                     {
                         linked.push((older, *to));
                     }
-                    moved.push((*to, old.waits));
+                    moved.push((*to, old.tokens));
                 }
                 Change::Finished(content, None) => {
-                    if let (Content::Nothing, Change::Received(last)) = (&*content, old.change) {
+                    if let (ContentRef::Released, Change::Received(last)) = (&*content, old.change)
+                    {
                         *content = last;
                     }
                 }
-                // They were let go when the client had it.
+                // PUBREC has already committed these tokens.
                 Change::Received(_) => {}
-                Change::Put(_) | Change::Delete | Change::Waits(_) => entry.waits.join(old.waits),
+                Change::Put(_) | Change::Delete | Change::Queued(_) => {
+                    entry.tokens.join(old.tokens)
+                }
             }
-            let over = matches!(entry.change, Change::Finished(..) | Change::Delete);
-            if over && disk == OnDisk::No {
-                let gone = newer.remove();
-                self.lines.keep(&gone.waits, woken);
+            let is_deletion = matches!(entry.change, Change::Finished(..) | Change::Delete);
+            if is_deletion && disk == OnDisk::No {
+                let removed = newer.remove();
+                self.commits.commit(&removed.tokens, wakers);
             }
         }
         for (from, to) in linked {
             self.link(from, to);
         }
-        for (to, waits) in moved {
-            self.follow(to, waits, woken);
+        for (to, tokens) in moved {
+            self.forward_tokens(to, tokens, wakers);
         }
     }
 
-    /// A copy went from a row that the store has to this one, and what was between the two was never written.
+    /// Links a stored row to the copy's current row, skipping intermediate rows that were never
+    /// written.
     fn link(&mut self, from: CopyKey, to: CopyKey) {
-        if let Some(entry) = self.gathering.get_mut(&Place::Copy(from))
+        if let Some(entry) = self.collecting.get_mut(&RowId::Copy(from))
             && let Change::Finished(_, moved) = &mut entry.change
         {
             *moved = Some(to);
         }
-        if let Some(entry) = self.gathering.get_mut(&Place::Copy(to))
-            && let Change::Waits(copy) = &mut entry.change
+        if let Some(entry) = self.collecting.get_mut(&RowId::Copy(to))
+            && let Change::Queued(copy) = &mut entry.change
         {
             copy.from = Some(from);
         }
     }
 
-    /// Whoever waited for a row waits where its copy is now; if it is finished, or written, for nothing.
-    fn follow(&mut self, mut at: CopyKey, waits: Waits, woken: &mut Woken) {
+    /// Attaches tokens to the copy's current row, or commits them if that row is written or the
+    /// copy is complete.
+    fn forward_tokens(&mut self, mut key: CopyKey, tokens: Tokens, wakers: &mut PendingWakers) {
         loop {
-            let Some(entry) = self.gathering.get_mut(&Place::Copy(at)) else {
-                return self.lines.keep(&waits, woken);
+            let Some(entry) = self.collecting.get_mut(&RowId::Copy(key)) else {
+                return self.commits.commit(&tokens, wakers);
             };
             match &entry.change {
-                Change::Finished(_, Some(to)) => at = *to,
-                Change::Waits(_) => return entry.waits.join(waits),
-                _ => return self.lines.keep(&waits, woken),
+                Change::Finished(_, Some(to)) => key = *to,
+                Change::Queued(_) => return entry.tokens.join(tokens),
+                _ => return self.commits.commit(&tokens, wakers),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Which change of a session is which row.
+//! The [`Journal`] implementation that maps session changes to rows.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -8,158 +8,187 @@ use std::time::Duration;
 
 use weida_bridge::BoxFuture;
 
-use super::group::row;
-use super::keys::{self, Lane, StoredKey};
-use super::recall::recall;
+use super::batch::message_row;
+use super::keys::{self, QueueId, StoredKey};
+use super::read_queue::read_copies;
 use super::rows::{FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, seal};
-use super::writer::{For, Writer};
+use super::writer::{AwaitedBy, StoreWriter};
 use crate::codec::{PacketId, QoS, TopicFilter, Will};
 use crate::router::{Message, Subscription};
 use crate::session::{
-    Condition, Content, CopyKey, Journal, Life, MessageCopy, Print, RetainedChange, Token, Whole,
-    publication,
+    AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, PayloadDigest,
+    RetainedChange, SessionRecord, StoreHealth, will_to_publish,
 };
 
-impl Journal for Writer {
-    fn whole(&self) -> Whole<'_> {
-        Whole::new(Some(
-            self.whole.read().unwrap_or_else(PoisonError::into_inner),
+impl Journal for StoreWriter {
+    fn atomic_batch(&self) -> AtomicBatch<'_> {
+        AtomicBatch::new(Some(
+            self.batch_lock
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
         ))
     }
 
-    fn lives(&self, session: StoredKey, life: &Life<'_>) -> Token {
+    fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         let key = keys::session(session);
-        let login = life.login;
+        let login = record.login;
         let row = SessionRow {
-            group: life.group.into(),
+            group: record.group.into(),
             principal: login.principal.as_str().into(),
-            also: login.also.iter().map(|it| Cow::from(&**it)).collect(),
+            also: login
+                .aliases
+                .iter()
+                .map(|alias| Cow::from(&**alias))
+                .collect(),
             user: login.user.as_deref().map(Cow::from),
-            client_id: life.client_id.into(),
-            expiry_secs: life.expiry_secs,
-            left_at: life.left.map(|(at, _)| self.clock().millis(at)),
-            sent: life.left.map(|(_, sent)| sent),
+            client_id: record.client_id.into(),
+            expiry_secs: record.expiry_secs,
+            left_at: record
+                .disconnected
+                .map(|(registered, _)| self.clock().millis(registered)),
+            sent: record.disconnected.map(|(_, sent)| sent),
         };
         let value = seal(&key, &row);
-        if life.left.is_some() {
-            return self.put(key, Some(value), For::Nobody, false);
+        if record.disconnected.is_some() {
+            return self.put(key, Some(value), AwaitedBy::None, false);
         }
-        self.serves(Duration::from_secs(life.expiry_secs.into()));
-        self.put(key, Some(value), For::Sessions, false)
+        self.adjust_heartbeat(Duration::from_secs(record.expiry_secs.into()));
+        self.put(key, Some(value), AwaitedBy::Session, false)
     }
 
-    fn ended(&self, session: StoredKey) -> Token {
-        self.put(keys::session(session), None, For::Sessions, false)
+    fn delete_session(&self, session: StoredKey) -> JournalToken {
+        self.put(keys::session(session), None, AwaitedBy::Session, false)
     }
 
-    fn will(&self, session: StoredKey, will: Option<&Will>) -> Token {
+    fn save_will(&self, session: StoredKey, will: Option<&Will>) -> JournalToken {
         let key = keys::will(session);
         let Some(will) = will else {
-            return self.put(key, None, For::Nobody, false);
+            return self.put(key, None, AwaitedBy::None, false);
         };
-        let message = publication(will.clone());
+        let message = will_to_publish(will.clone());
         let row = WillRow {
             delay_secs: will.properties.delay_secs.unwrap_or_default(),
             lifetime_secs: message.properties.message.message_expiry_secs,
             message: MessageRow::new(&message, None),
         };
         let value = seal(&key, &row);
-        self.put(key, Some(value), For::Sessions, false)
+        self.put(key, Some(value), AwaitedBy::Session, false)
     }
 
-    fn subscribed(&self, session: StoredKey, filter: &TopicFilter, kept: &Subscription) -> Token {
+    fn save_subscription(
+        &self,
+        session: StoredKey,
+        filter: &TopicFilter,
+        subscription: &Subscription,
+    ) -> JournalToken {
         let key = keys::filter(session, filter.as_bytes());
-        let row = FilterRow::new(filter.as_str(), kept.options, kept.id);
+        let row = FilterRow::new(filter.as_str(), subscription.options, subscription.id);
         let value = seal(&key, &row);
-        self.put(key, Some(value), For::Sessions, false)
+        self.put(key, Some(value), AwaitedBy::Session, false)
     }
 
-    fn unsubscribed(&self, session: StoredKey, filter: &[u8]) -> Token {
+    fn delete_subscription(&self, session: StoredKey, filter: &[u8]) -> JournalToken {
         let key = keys::filter(session, filter);
-        self.put(key, None, For::Sessions, false)
+        self.put(key, None, AwaitedBy::Session, false)
     }
 
-    fn received(&self, session: StoredKey, packet_id: PacketId, print: Option<Print>) -> Token {
+    fn save_packet_id(
+        &self,
+        session: StoredKey,
+        packet_id: PacketId,
+        digest: Option<PayloadDigest>,
+    ) -> JournalToken {
         let key = keys::received(session, packet_id);
-        let value = seal(&key, &print);
-        // It stands for one message at a time, and what an earlier one left is known here.
-        self.put(key, Some(value), For::Messages, true)
+        let value = seal(&key, &digest);
+        // The session tracks its stored identifiers, so this row does not exist yet.
+        self.put(key, Some(value), AwaitedBy::Publisher, true)
     }
 
-    fn released(&self, session: StoredKey, packet_id: PacketId) -> Token {
+    fn delete_packet_id(&self, session: StoredKey, packet_id: PacketId) -> JournalToken {
         let key = keys::received(session, packet_id);
-        self.put(key, None, For::Messages, false)
+        self.put(key, None, AwaitedBy::Publisher, false)
     }
 
-    fn queued(&self, to: Lane, copy: &MessageCopy, from: Option<CopyKey>, soon: bool) -> Token {
-        self.waits((to, copy.seq), copy, from, soon)
+    fn save_copy(
+        &self,
+        to: QueueId,
+        copy: &MessageCopy,
+        from: Option<CopyKey>,
+        online: bool,
+    ) -> JournalToken {
+        self.queue_copy((to, copy.seq), copy, from, online)
     }
 
-    fn received_by_client(&self, key: CopyKey, message: &Arc<Message>) -> Token {
-        self.client_has(key, message)
+    fn save_pubrec(&self, key: CopyKey, message: &Arc<Message>) -> JournalToken {
+        self.record_pubrec(key, message)
     }
 
-    fn finished(&self, key: CopyKey, content: Content) {
-        self.over(key, content);
+    fn delete_copy(&self, key: CopyKey, content: ContentRef) {
+        self.finish_copy(key, content);
     }
 
-    fn retained(&self, change: &RetainedChange<'_>) -> Token {
+    fn save_retained(&self, change: &RetainedChange<'_>) -> JournalToken {
         let key = keys::retained(change.group, change.topic.as_bytes());
         let value = change.message.map(|message| {
-            let mut row = row(message, self.clock());
-            row.publisher = change.publisher.map(|it| {
+            let mut row = message_row(message, self.clock());
+            row.publisher = change.publisher.map(|publisher| {
                 Box::new(PublisherRow {
-                    listener: it.listener.into(),
-                    principal: it.login.principal.as_str().into(),
-                    also: it.login.also.iter().map(|it| Cow::from(&**it)).collect(),
-                    user: it.login.user.as_deref().map(Cow::from),
-                    client_id: it.client_id.into(),
+                    listener: publisher.listener.into(),
+                    principal: publisher.login.principal.as_str().into(),
+                    also: publisher
+                        .login
+                        .aliases
+                        .iter()
+                        .map(|alias| Cow::from(&**alias))
+                        .collect(),
+                    user: publisher.login.user.as_deref().map(Cow::from),
+                    client_id: publisher.client_id.into(),
                 })
             });
             seal(&key, &row)
         });
         let qos = change.message.map(|message| message.publish().qos);
-        // Of a QoS 0 publish nobody is told anything, so nobody waits. [mqtt 15 N13]
-        let who = if qos == Some(QoS::AtMostOnce) {
-            For::Nobody
+        // QoS 0 is not acknowledged, so nothing waits for the write.
+        let awaited_by = if qos == Some(QoS::AtMostOnce) {
+            AwaitedBy::None
         } else {
-            For::Messages
+            AwaitedBy::Publisher
         };
-        self.put(key, value, who, !change.replaces)
+        self.put(key, value, awaited_by, !change.replaces)
     }
 
-    fn condition(&self) -> Condition {
-        self.condition()
+    fn health(&self) -> StoreHealth {
+        self.health()
     }
 
-    fn poll_kept(
+    fn poll_committed(
         &self,
-        token: Token,
+        token: JournalToken,
         waiter: u64,
-        at: &mut Token,
+        registered: &mut JournalToken,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        self.poll(token, waiter, at, cx)
+        self.poll(token, waiter, registered, cx)
     }
 
-    fn is_kept(&self, token: Token) -> bool {
-        self.is_kept(token)
+    fn is_committed(&self, token: JournalToken) -> bool {
+        self.is_committed(token)
     }
 
-    fn recall(
+    fn load_copies(
         &self,
-        lane: Lane,
+        queue_id: QueueId,
         copies: RangeInclusive<u64>,
     ) -> BoxFuture<'static, Vec<MessageCopy>> {
-        Box::pin(recall(
+        Box::pin(read_copies(
             Arc::clone(self.store()),
             *self.clock(),
-            lane,
+            queue_id,
             copies,
         ))
     }
 
-    fn forget(&self, waiter: u64, at: Token) {
-        self.forget(waiter, at);
+    fn remove_waiter(&self, waiter: u64, registered: JournalToken) {
+        self.remove_waiter(waiter, registered);
     }
 }

@@ -1,15 +1,15 @@
-//! Keys of the MQTT tables: one byte for the table, then fixed fields, big endian, so that ranges are what is asked for
-//! [reconciled 5].
+//! Keys of the MQTT tables: a table byte followed by fixed-size big-endian fields, so that lookups
+//! are range scans.
 //!
 //! ```text
-//! S K                      session          Q K seq u64        copy for one session
-//! F K H(filter)            subscription     G K seq u64        copy for any member of a shared subscription
-//! I K packet id u16        received QoS 2   B id u64           message that several copies share
-//! W K                      will             R H(group) topic   retained message
-//! M name                   of the store     X key              row that cannot be read
+//! S K                session            Q K seq u64        copy queued for a session
+//! F K H(filter)      subscription       G K seq u64        copy queued for a shared subscription
+//! I K packet id u16  incoming QoS 2     B id u64           message shared by several copies
+//! W K                will               R H(group) topic   retained message
+//! M name             store metadata     X key              quarantined row
 //! ```
 //!
-//! `K` is a [`StoredKey`]: which session or shared subscription, without its names.
+//! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use weida_bridge::SessionKey;
@@ -20,35 +20,35 @@ use crate::codec::PacketId;
 /// The protocol's name inside hashes.
 const PROTOCOL: &[u8] = b"mqtt";
 
-/// What the rows of one session, or of one shared subscription, have in common.
+/// The hash that identifies a session or shared subscription in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StoredKey(pub [u8; 16]);
 
 impl StoredKey {
-    /// A hash over protocol, listener group, principal and ClientID.
+    /// Hashes a session's protocol, listener group, principal and client ID.
     #[must_use]
     pub fn of(key: &SessionKey) -> Self {
         Self(key_hash(&[
             PROTOCOL,
             key.listener.as_bytes(),
             key.principal.as_str().as_bytes(),
-            key.foreign_id.as_bytes(),
+            key.client_id.as_bytes(),
         ]))
     }
 
-    /// A hash over protocol, listener group and filter, whose share name is part of it.
+    /// Hashes a shared subscription's protocol, listener group and full filter.
     #[must_use]
     pub fn shared(group: &str, filter: &[u8]) -> Self {
         Self(key_hash(&[PROTOCOL, group.as_bytes(), filter]))
     }
 }
 
-/// A line of copies.
+/// Identifies a stored queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Lane {
-    /// To the client of one session.
+pub enum QueueId {
+    /// The queue of a session.
     Session(StoredKey),
-    /// To any member of a shared subscription.
+    /// The queue of a shared subscription.
     Shared(StoredKey),
 }
 
@@ -60,13 +60,13 @@ pub enum Table {
     Body = b'B',
     /// Subscriptions.
     Filter = b'F',
-    /// Copies that wait for any member of a shared subscription.
+    /// Copies queued for shared subscriptions.
     Group = b'G',
     /// QoS 2 messages that a client has not released.
     Received = b'I',
-    /// What belongs to the whole store.
+    /// Metadata of the whole store.
     Meta = b'M',
-    /// Copies on their way to one session.
+    /// Copies queued for sessions.
     Queue = b'Q',
     /// Retained messages.
     Retained = b'R',
@@ -74,18 +74,18 @@ pub enum Table {
     Session = b'S',
     /// Wills.
     Will = b'W',
-    /// Rows that could not be read, below their old keys.
-    Aside = b'X',
+    /// Unreadable rows, under their original keys.
+    Quarantine = b'X',
 }
 
 impl Table {
-    /// All rows of the table.
+    /// Returns the key range of the whole table.
     #[must_use]
     pub fn all(self) -> KeyRange {
         KeyRange::prefix(vec![self as u8])
     }
 
-    /// The rows of the table that belong to one session, for tables that begin with it.
+    /// Returns the key range of one session, for tables that are keyed by session.
     #[must_use]
     pub fn of(self, session: StoredKey) -> KeyRange {
         KeyRange::prefix(self.key(&[&session.0]))
@@ -102,101 +102,102 @@ impl Table {
     }
 }
 
-/// The session itself.
+/// Returns the key of a session.
 #[must_use]
 pub fn session(session: StoredKey) -> Bytes {
     Table::Session.key(&[&session.0])
 }
 
-/// A subscription.
+/// Returns the key of a subscription.
 #[must_use]
 pub fn filter(session: StoredKey, filter: &[u8]) -> Bytes {
     Table::Filter.key(&[&session.0, &key_hash(&[filter])])
 }
 
-/// A copy in its lane.
+/// Returns the key of a queued copy.
 #[must_use]
-pub fn queued(lane: Lane, seq: u64) -> Bytes {
-    let (table, key) = match lane {
-        Lane::Session(key) => (Table::Queue, key),
-        Lane::Shared(key) => (Table::Group, key),
+pub fn queued(queue_id: QueueId, seq: u64) -> Bytes {
+    let (table, key) = match queue_id {
+        QueueId::Session(key) => (Table::Queue, key),
+        QueueId::Shared(key) => (Table::Group, key),
     };
     table.key(&[&key.0, &seq.to_be_bytes()])
 }
 
-/// A message that several copies share.
+/// Returns the key of a message that several copies share.
 #[must_use]
 pub fn body(id: u64) -> Bytes {
     Table::Body.key(&[&id.to_be_bytes()])
 }
 
-/// A QoS 2 message that the client has not released.
+/// Returns the key of an unreleased incoming QoS 2 identifier.
 #[must_use]
 pub fn received(session: StoredKey, packet_id: PacketId) -> Bytes {
     Table::Received.key(&[&session.0, &packet_id.get().to_be_bytes()])
 }
 
-/// The will of the session's newest connection.
+/// Returns the key of a session's will.
 #[must_use]
 pub fn will(session: StoredKey) -> Bytes {
     Table::Will.key(&[&session.0])
 }
 
-/// A retained message of a listener group.
+/// Returns the key of a retained message.
 ///
-/// Keys are shorter than topics may be: of a very long topic stand the beginning and a hash. The row has all of it.
+/// Keys have a length limit, so a long topic is truncated and followed by its hash. The row
+/// contains the full topic.
 #[must_use]
 pub fn retained(group: &str, topic: &[u8]) -> Bytes {
     let group = key_hash(&[group.as_bytes()]);
     match topic.get(..TOPIC_BYTES) {
-        Some(beginning) if topic.len() > TOPIC_BYTES => {
-            Table::Retained.key(&[&group, beginning, &key_hash(&[topic])])
+        Some(prefix) if topic.len() > TOPIC_BYTES => {
+            Table::Retained.key(&[&group, prefix, &key_hash(&[topic])])
         }
         _ => Table::Retained.key(&[&group, topic]),
     }
 }
 
-/// Bytes of a topic that stand in its key.
+/// Maximum number of topic bytes in a key.
 const TOPIC_BYTES: usize = 960;
 
-/// All retained messages of a listener group.
+/// Returns the key range of a listener group's retained messages.
 #[must_use]
 pub fn retained_of(group: &str) -> KeyRange {
     KeyRange::prefix(retained(group, b""))
 }
 
-/// When something of the store was last written.
+/// Returns the key of the listeners' heartbeat row.
 #[must_use]
-pub fn last_seen() -> Bytes {
+pub fn listeners_heartbeat() -> Bytes {
     Table::Meta.key(&[b"mqtt-last-seen"])
 }
 
-/// The same, of what belongs to existing brokers.
+/// Returns the key of the broker connections' heartbeat row.
 #[must_use]
-pub fn brokers_seen() -> Bytes {
+pub fn brokers_heartbeat() -> Bytes {
     Table::Meta.key(&[b"mqtt-brokers-seen"])
 }
 
-/// Where a row goes that cannot be read.
+/// Returns the key under which an unreadable row is quarantined.
 #[must_use]
-pub fn aside(key: &[u8]) -> Bytes {
-    Table::Aside.key(&[key])
+pub fn quarantined(key: &[u8]) -> Bytes {
+    Table::Quarantine.key(&[key])
 }
 
-/// The session or shared subscription that a row belongs to, in tables that begin with it.
+/// Extracts the session or shared subscription from a key that starts with one.
 #[must_use]
 pub fn owner_of(key: &[u8]) -> Option<StoredKey> {
     let session = key.get(1..17)?;
     Some(StoredKey(session.try_into().ok()?))
 }
 
-/// The last number of a row of `Q`, `G` or `B`.
+/// Extracts the trailing number from a key of table `Q`, `G` or `B`.
 #[must_use]
 pub fn number_of(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*key.last_chunk()?))
 }
 
-/// The packet identifier of a row of `I`.
+/// Extracts the packet identifier from a key of table `I`.
 #[must_use]
 pub fn packet_id_of(key: &[u8]) -> Option<PacketId> {
     PacketId::new(u16::from_be_bytes(*key.last_chunk()?))

@@ -15,19 +15,19 @@ use tracing::warn;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::{ComponentContext, StoreError};
 
+use super::batch::BodyRefCounts;
 use super::brokers::{StoredBroker, broker_of};
-use super::group::Bodies;
-use super::load::{Loaded, Stored};
-use super::writer::Writer;
+use super::load::{LoadedState, LoadedStore};
+use super::writer::StoreWriter;
 
 /// How long a component waits for its predecessor to shut down.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that all MQTT components of a process share.
 #[derive(Debug, Default)]
-struct Registry {
-    /// What the first read found and no component has taken yet.
-    initial: OnceCell<Mutex<Stored>>,
+struct LeaseRegistry {
+    /// The state from the first read that no component has claimed yet.
+    initial: OnceCell<Mutex<LoadedStore>>,
     /// One permit for the rows of each broker, and one under `None` for those of the listeners.
     owners: Mutex<HashMap<Option<Arc<str>>, Arc<Semaphore>>>,
     has_started: AtomicBool,
@@ -35,23 +35,23 @@ struct Registry {
 
 /// The exclusive right to write the rows of the listeners, or of one broker.
 #[derive(Debug)]
-pub(crate) struct Lease {
-    registry: Arc<Registry>,
+pub(crate) struct StoreLease {
+    registry: Arc<LeaseRegistry>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Lease {
+impl StoreLease {
     /// Runs `writer` until `stop`, and then releases the rows.
     pub(crate) async fn write(
         self,
-        writer: &Arc<Writer>,
-        bodies: Bodies,
+        writer: &Arc<StoreWriter>,
+        bodies: BodyRefCounts,
         stop: CancellationToken,
     ) -> Result<(), StoreError> {
         // All components are built before the first one runs, so the rest has no owner.
         if !self.registry.has_started.swap(true, Ordering::Relaxed) {
             let initial = self.registry.initial.get();
-            let sessions = initial.map_or(0, |initial| lock(initial).left.brokers.len());
+            let sessions = initial.map_or(0, |initial| lock(initial).loaded.brokers.len());
             if sessions > 0 {
                 warn!(
                     code = "MQT006",
@@ -67,17 +67,17 @@ impl Lease {
 /// Returns the sessions and retained messages of the listeners, or `None` without a store.
 pub(crate) async fn lease_listeners(
     cx: &ComponentContext,
-) -> Result<Option<(Stored, Lease)>, ComponentError> {
+) -> Result<Option<(LoadedStore, StoreLease)>, ComponentError> {
     lease(cx, None, |stored| {
-        let brokers = std::mem::take(&mut stored.left.brokers);
-        let rest = Loaded {
+        let brokers = std::mem::take(&mut stored.loaded.brokers);
+        let rest = LoadedState {
             brokers,
-            ..Loaded::default()
+            ..LoadedState::default()
         };
-        Stored {
+        LoadedStore {
             writer: Arc::new(stored.writer.for_listeners(&cx.metrics)),
             bodies: std::mem::take(&mut stored.bodies),
-            left: std::mem::replace(&mut stored.left, rest),
+            loaded: std::mem::replace(&mut stored.loaded, rest),
         }
     })
     .await
@@ -87,9 +87,9 @@ pub(crate) async fn lease_listeners(
 pub(crate) async fn lease_broker(
     cx: &ComponentContext,
     broker: &Arc<str>,
-) -> Result<Option<(StoredBroker, Lease)>, ComponentError> {
+) -> Result<Option<(StoredBroker, StoreLease)>, ComponentError> {
     lease(cx, Some(Arc::clone(broker)), |stored| {
-        let all = &mut stored.left.brokers;
+        let all = &mut stored.loaded.brokers;
         let own = all.extract_if(.., |session| broker_of(&session.row) == Some(broker));
         StoredBroker {
             sessions: own.collect(),
@@ -102,8 +102,8 @@ pub(crate) async fn lease_broker(
 async fn lease<T>(
     cx: &ComponentContext,
     owner: Option<Arc<str>>,
-    take: impl FnOnce(&mut Stored) -> T,
-) -> Result<Option<(T, Lease)>, ComponentError> {
+    take: impl FnOnce(&mut LoadedStore) -> T,
+) -> Result<Option<(T, StoreLease)>, ComponentError> {
     let Some(store) = &cx.process.store else {
         return Ok(None);
     };
@@ -113,9 +113,9 @@ async fn lease<T>(
             "cannot read the MQTT sessions from the store: {cause}"
         ))
     };
-    let registry = cx.shared::<Registry>();
+    let registry = cx.shared::<LeaseRegistry>();
     let load = async || {
-        Box::pin(Stored::load(Arc::clone(store)))
+        Box::pin(LoadedStore::load(Arc::clone(store)))
             .await
             .map(Mutex::new)
     };
@@ -139,14 +139,14 @@ async fn lease<T>(
     let taken = match is_first {
         true => take(&mut lock(initial)),
         false => take(
-            &mut Box::pin(Stored::reread(Arc::clone(store)))
+            &mut Box::pin(LoadedStore::reread(Arc::clone(store)))
                 .await
                 .map_err(unreadable)?,
         ),
     };
     Ok(Some((
         taken,
-        Lease {
+        StoreLease {
             registry,
             _permit: permit,
         },

@@ -1,4 +1,5 @@
-//! Reads what an earlier run of the process left. A row that cannot be read is put aside and costs only itself.
+//! Loads the MQTT state from the store. Unreadable rows are quarantined and do not affect other
+//! rows.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -11,109 +12,113 @@ use tracing::{info, warn};
 use weida_bridge::store::{Batch, KeyRange, Write, key_hash};
 use weida_bridge::{Store, StoreError};
 
+use super::batch::BodyRefCounts;
 use super::brokers::broker_of;
-use super::clock::Clock;
-use super::group::Bodies;
-use super::keys::{self, Lane, StoredKey, Table};
-use super::recall::{content, message};
+use super::clock::StoreClock;
+use super::keys::{self, QueueId, StoredKey, Table};
+use super::read_queue::{decode_message, load_message};
 use super::rows::{
-    Body, FilterRow, MessageRow, PublisherRow, QueueRow, SeenRow, SessionRow, WillRow, open,
+    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
+    open,
 };
-use super::writer::Writer;
+use super::writer::StoreWriter;
 use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
-use crate::router::{Message, Stored as Place};
-use crate::session::{Content, Entry, Journal, MessageCopy, Print, StoredCopy, Stray};
+use crate::router::{ContentLocation as Place, Message};
+use crate::session::{
+    BacklogEntry, ContentRef, Journal, MessageCopy, OrphanedPacketId, PayloadDigest, StoredCopy,
+};
 
-/// Rows of one look at the store. A row may be as large as a message.
-const PAGE: usize = 128;
+/// Rows per scan. A row can be as large as a message.
+const PAGE_ROWS: usize = 128;
 
 /// The MQTT state that was read from a store.
 #[derive(Debug)]
-pub(crate) struct Stored {
-    pub(crate) writer: Arc<Writer>,
-    pub(crate) bodies: Bodies,
-    pub(crate) left: Loaded,
+pub(crate) struct LoadedStore {
+    pub(crate) writer: Arc<StoreWriter>,
+    pub(crate) bodies: BodyRefCounts,
+    pub(crate) loaded: LoadedState,
 }
 
-/// What sessions, shared subscriptions and topics had.
+/// The loaded sessions, shared subscription queues and retained messages.
 #[derive(Debug, Default)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedState {
     pub(crate) sessions: Vec<StoredSession>,
-    /// Sessions of ours at existing brokers.
+    /// Client sessions with remote brokers.
     pub(crate) brokers: Vec<StoredSession>,
-    /// Messages that waited for a member, by shared subscription.
-    pub(crate) lines: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
-    /// Retained messages by the hash of their listener group, with whoever published them.
-    pub(crate) retained: HashMap<[u8; 16], Vec<Retained>>,
-    /// QoS 2 identifiers of sessions that were not kept.
-    pub(crate) strays: HashMap<StoredKey, Vec<Stray>>,
+    /// Queued messages by shared subscription.
+    pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+    /// Retained messages by the hash of their listener group.
+    pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
+    /// QoS 2 identifiers of non-persistent sessions.
+    pub(crate) orphaned_ids: HashMap<StoredKey, Vec<OrphanedPacketId>>,
 }
 
 /// A retained message, and the client that published it.
-pub(crate) type Retained = (Arc<Message>, Option<Box<PublisherRow<'static>>>);
+pub(crate) type StoredRetained = (Arc<Message>, Option<Box<PublisherRow<'static>>>);
 
-/// One session as it was.
+/// A session as loaded from the store.
 #[derive(Debug)]
 pub(crate) struct StoredSession {
     pub(crate) key: StoredKey,
     pub(crate) row: SessionRow<'static>,
-    /// Since when its client is away, in milliseconds since 1970.
+    /// Disconnect time in milliseconds since the Unix epoch.
     pub(crate) left_at: u64,
     pub(crate) filters: Vec<FilterRow>,
     pub(crate) received: Vec<PacketId>,
-    /// In their order, with what the client had said it has.
-    pub(crate) copies: Vec<(Entry, bool)>,
-    /// The shared subscriptions that copies came from, by their number.
+    /// Queued copies in order, each with whether PUBREC was received.
+    pub(crate) copies: Vec<(BacklogEntry, bool)>,
+    /// The originating shared subscription of copies, by sequence number.
     pub(crate) shares: HashMap<u64, StoredKey>,
     pub(crate) will: Option<WillRow<'static>>,
 }
 
 impl StoredSession {
-    /// Takes everything of it out of the store.
-    pub(crate) fn forget(self, journal: &dyn Journal) {
-        let _whole = journal.whole();
+    /// Deletes all rows of the session.
+    pub(crate) fn delete(self, journal: &dyn Journal) {
+        let _batch = journal.atomic_batch();
         for filter in &self.filters {
-            journal.unsubscribed(self.key, filter.filter.as_bytes());
+            journal.delete_subscription(self.key, filter.filter.as_bytes());
         }
         for packet_id in self.received {
-            journal.released(self.key, packet_id);
+            journal.delete_packet_id(self.key, packet_id);
         }
-        for (entry, received) in &self.copies {
+        for (entry, pubrec_received) in &self.copies {
             match entry {
-                Entry::Here(copy) => forget_copy(journal, copy, *received),
-                Entry::Stored(copy) => {
-                    let key = (Lane::Session(self.key), copy.seq);
-                    journal.finished(key, Content::At(copy.content));
+                BacklogEntry::InMemory(copy) => delete_copy(journal, copy, *pubrec_received),
+                BacklogEntry::Stored(copy) => {
+                    let key = (QueueId::Session(self.key), copy.seq);
+                    journal.delete_copy(key, ContentRef::Stored(copy.content));
                 }
             }
         }
-        journal.will(self.key, None);
-        journal.ended(self.key);
+        journal.save_will(self.key, None);
+        journal.delete_session(self.key);
     }
 }
 
-/// Takes a copy out of the store; `received`: its client had said that it has it.
-pub(crate) fn forget_copy(journal: &dyn Journal, copy: &MessageCopy, received: bool) {
+/// Deletes a copy from the store.
+pub(crate) fn delete_copy(journal: &dyn Journal, copy: &MessageCopy, pubrec_received: bool) {
     if let Some(key) = copy.key() {
-        let content = if received {
-            Content::Nothing
+        let content = if pubrec_received {
+            ContentRef::Released
         } else {
-            Content::Of(Arc::clone(&copy.message))
+            ContentRef::Message(Arc::clone(&copy.message))
         };
-        journal.finished(key, content);
+        journal.delete_copy(key, content);
     }
 }
 
-/// The hash of a listener group below which its retained messages stand.
+/// Returns the hash that prefixes a listener group's retained messages.
 pub(crate) fn group_hash(group: &str) -> [u8; 16] {
     key_hash(&[group.as_bytes()])
 }
 
-impl Stored {
-    /// Reads everything that MQTT has in the store.
+impl LoadedStore {
+    /// Loads all MQTT state and deletes orphaned rows.
     ///
     /// # Errors
-    /// [`StoreError`] when the store cannot be read, or another release wrote a row that this one does not know.
+    ///
+    /// Returns [`StoreError`] if the store cannot be read or has a row of an unknown version.
     pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
         Self::read(store, true).await
     }
@@ -125,49 +130,52 @@ impl Stored {
     }
 
     async fn read(store: Arc<dyn Store>, deletes_orphans: bool) -> Result<Self, StoreError> {
-        let mut reader = Reader {
+        let mut scanner = StoreScanner {
             store: &*store,
             batch: Batch::new(),
-            aside: 0,
-            strays: HashMap::new(),
+            quarantined: 0,
+            orphaned_ids: HashMap::new(),
         };
-        let seen = reader.seen().await?;
-        let clock = Clock::new(Instant::now(), SystemTime::now(), seen.as_ref());
-        // Of a client that was connected nobody wrote down when it left: it was between two signs of life.
-        let begun = clock.millis(Instant::now());
-        let cut_at = seen.map_or(begun, |seen| begun.min(seen.at.saturating_add(seen.beat)));
-        let mut sessions = reader.sessions(cut_at).await?;
-        let mut copies = Copies {
+        let heartbeat = scanner.heartbeat().await?;
+        let clock = StoreClock::new(Instant::now(), SystemTime::now(), heartbeat.as_ref());
+        // Clients that were connected during a crash have no disconnect time. Use the time at which
+        // the next heartbeat was due.
+        let now = clock.millis(Instant::now());
+        let stopped_at = heartbeat.map_or(now, |heartbeat| {
+            now.min(heartbeat.at.saturating_add(heartbeat.beat))
+        });
+        let mut sessions = scanner.sessions(stopped_at).await?;
+        let mut copies = CopyLoader {
             clock: &clock,
-            contents: reader.contents(&clock).await?,
-            bodies: Bodies::default(),
-            lines: HashMap::new(),
-            over: Arc::new(Message::new(Publish::default(), Instant::now())),
+            contents: scanner.contents(&clock).await?,
+            bodies: BodyRefCounts::default(),
+            shared_queues: HashMap::new(),
+            placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
         };
         for table in [Table::Queue, Table::Group] {
             let mut range = table.all();
-            while let Some(rows) = reader.page::<QueueRow<'static>>(&mut range).await? {
+            while let Some(rows) = scanner.page::<QueueRow<'static>>(&mut range).await? {
                 for (key, row) in rows {
-                    let known = copies.take(reader.store, &mut sessions, table, &key, row);
+                    let known = copies.add(scanner.store, &mut sessions, table, &key, row);
                     if !known.await? {
-                        reader.batch.push(Write::Delete(key));
+                        scanner.batch.push(Write::Delete(key));
                     }
                 }
             }
         }
-        let Copies {
+        let CopyLoader {
             contents,
             bodies,
-            lines,
+            shared_queues,
             ..
         } = copies;
-        for id in contents.keys().filter(|id| !bodies.has(**id)) {
-            reader.batch.push(Write::Delete(keys::body(*id)));
+        for id in contents.keys().filter(|id| !bodies.is_referenced(**id)) {
+            scanner.batch.push(Write::Delete(keys::body(*id)));
         }
-        let retained = reader.retained(&clock).await?;
-        let strays = std::mem::take(&mut reader.strays);
+        let retained = scanner.retained(&clock).await?;
+        let orphaned_ids = std::mem::take(&mut scanner.orphaned_ids);
         if deletes_orphans {
-            reader.tidy().await?;
+            scanner.write_cleanup().await?;
         }
         let (brokers, sessions): (Vec<_>, Vec<_>) = sessions
             .into_values()
@@ -179,34 +187,34 @@ impl Stored {
             "restored sessions from the store"
         );
         Ok(Self {
-            writer: Arc::new(Writer::new(store, clock)),
+            writer: Arc::new(StoreWriter::new(store, clock)),
             bodies,
-            left: Loaded {
+            loaded: LoadedState {
                 sessions,
                 brokers,
-                lines,
+                shared_queues,
                 retained,
-                strays,
+                orphaned_ids,
             },
         })
     }
 }
 
-/// The store, and what has to be tidied up in it.
-struct Reader<'a> {
+/// Scans the store and collects the cleanup writes.
+struct StoreScanner<'a> {
     store: &'a dyn Store,
     batch: Batch,
-    aside: usize,
-    strays: HashMap<StoredKey, Vec<Stray>>,
+    quarantined: usize,
+    orphaned_ids: HashMap<StoredKey, Vec<OrphanedPacketId>>,
 }
 
-impl Reader<'_> {
-    /// The next rows of a range that can be read, with their keys; `None` at its end.
+impl StoreScanner<'_> {
+    /// Returns the next page of readable rows, or `None` at the end of the range.
     async fn page<T: DeserializeOwned>(
         &mut self,
         range: &mut KeyRange,
     ) -> Result<Option<Vec<(Bytes, T)>>, StoreError> {
-        let rows = self.store.scan(range.clone(), PAGE).await?;
+        let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
         let Some((last, _)) = rows.last() else {
             return Ok(None);
         };
@@ -216,8 +224,8 @@ impl Reader<'_> {
             match open(&key, &record) {
                 Ok(row) => found.push((key, row)),
                 Err(StoreError::Corrupt { .. }) => {
-                    self.aside += 1;
-                    self.batch.push(Write::Put(keys::aside(&key), record));
+                    self.quarantined += 1;
+                    self.batch.push(Write::Put(keys::quarantined(&key), record));
                     self.batch.push(Write::Delete(key));
                 }
                 Err(error) => return Err(error),
@@ -226,7 +234,7 @@ impl Reader<'_> {
         Ok(Some(found))
     }
 
-    /// Every row of a table that can be read, with its key.
+    /// Returns all readable rows of a table.
     async fn table<T: DeserializeOwned>(
         &mut self,
         table: Table,
@@ -238,17 +246,17 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    async fn seen(&self) -> Result<Option<SeenRow>, StoreError> {
-        let key = keys::last_seen();
+    async fn heartbeat(&self) -> Result<Option<HeartbeatRow>, StoreError> {
+        let key = keys::listeners_heartbeat();
         let record = self.store.get(key.clone()).await?;
-        // Without it the clock of the machine is all there is.
+        // Without a readable heartbeat, the system clock is used.
         Ok(record.and_then(|record| open(&key, &record).ok()))
     }
 
-    /// Sessions with everything but their copies; rows of sessions that are no more are removed.
+    /// Loads the sessions without their queues, and schedules orphaned rows for deletion.
     async fn sessions(
         &mut self,
-        cut_at: u64,
+        stopped_at: u64,
     ) -> Result<HashMap<StoredKey, StoredSession>, StoreError> {
         let mut sessions = HashMap::new();
         for (key, row) in self.table::<SessionRow<'static>>(Table::Session).await? {
@@ -257,7 +265,7 @@ impl Reader<'_> {
             };
             let session = StoredSession {
                 key,
-                left_at: row.left_at.unwrap_or(cut_at),
+                left_at: row.left_at.unwrap_or(stopped_at),
                 row,
                 filters: Vec::new(),
                 received: Vec::new(),
@@ -273,7 +281,7 @@ impl Reader<'_> {
                 None => self.batch.push(Write::Delete(key)),
             }
         }
-        for (key, print) in self.table::<Option<Print>>(Table::Received).await? {
+        for (key, digest) in self.table::<Option<PayloadDigest>>(Table::Received).await? {
             let (Some(owner), Some(packet_id)) = (keys::owner_of(&key), keys::packet_id_of(&key))
             else {
                 self.batch.push(Write::Delete(key));
@@ -282,8 +290,8 @@ impl Reader<'_> {
             match sessions.get_mut(&owner) {
                 Some(session) => session.received.push(packet_id),
                 None => {
-                    let strays = self.strays.entry(owner).or_default();
-                    strays.push((packet_id, print));
+                    let orphaned_ids = self.orphaned_ids.entry(owner).or_default();
+                    orphaned_ids.push((packet_id, digest));
                 }
             }
         }
@@ -296,16 +304,19 @@ impl Reader<'_> {
         Ok(sessions)
     }
 
-    /// What is known of messages that several copies share, without themselves.
-    async fn contents(&mut self, clock: &Clock) -> Result<HashMap<u64, Shared>, StoreError> {
+    /// Loads the metadata of the messages that several copies share.
+    async fn contents(
+        &mut self,
+        clock: &StoreClock,
+    ) -> Result<HashMap<u64, SharedBody>, StoreError> {
         let mut contents = HashMap::new();
         let mut range = Table::Body.all();
         while let Some(rows) = self.page::<MessageRow<'static>>(&mut range).await? {
             for (key, row) in rows {
                 if let Some(id) = keys::number_of(&key)
-                    && let Some(message) = message(row, clock, Place::Shared(id))
+                    && let Some(message) = decode_message(row, clock, Place::Shared(id))
                 {
-                    let shared = Shared {
+                    let shared = SharedBody {
                         cost: message.cost(),
                         expires_at: message.expires_at(),
                         message: Weak::new(),
@@ -319,13 +330,13 @@ impl Reader<'_> {
 
     async fn retained(
         &mut self,
-        clock: &Clock,
-    ) -> Result<HashMap<[u8; 16], Vec<Retained>>, StoreError> {
+        clock: &StoreClock,
+    ) -> Result<HashMap<[u8; 16], Vec<StoredRetained>>, StoreError> {
         let mut retained: HashMap<_, Vec<_>> = HashMap::new();
         for (key, mut row) in self.table::<MessageRow<'static>>(Table::Retained).await? {
             let publisher = row.publisher.take();
             if let Some(group) = keys::owner_of(&key)
-                && let Some(message) = message(row, clock, Place::Own)
+                && let Some(message) = decode_message(row, clock, Place::Inline)
             {
                 let retained: &mut Vec<_> = retained.entry(group.0).or_default();
                 retained.push((message, publisher));
@@ -334,9 +345,12 @@ impl Reader<'_> {
         Ok(retained)
     }
 
-    async fn tidy(self) -> Result<(), StoreError> {
-        if self.aside > 0 {
-            warn!(rows = self.aside, "quarantined unreadable session records");
+    async fn write_cleanup(self) -> Result<(), StoreError> {
+        if self.quarantined > 0 {
+            warn!(
+                rows = self.quarantined,
+                "quarantined unreadable session records"
+            );
         }
         if self.batch.is_empty() {
             return Ok(());
@@ -345,28 +359,28 @@ impl Reader<'_> {
     }
 }
 
-/// A message that several copies share.
-struct Shared {
+/// Metadata of a message that several copies share.
+struct SharedBody {
     cost: usize,
     expires_at: Option<Instant>,
     /// The message itself, while a copy of it is in memory.
     message: Weak<Message>,
 }
 
-/// Copies on their way back to sessions and shared subscriptions. Only those that were sent, or may be anybody's, come whole; of
-/// the others a few numbers do. [mqtt 12.1]
-struct Copies<'a> {
-    clock: &'a Clock,
-    contents: HashMap<u64, Shared>,
-    bodies: Bodies,
-    lines: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
-    /// What copies have that their clients have already.
-    over: Arc<Message>,
+/// Assigns loaded copies to their queues. Only copies that may be in flight or belong to a shared
+/// subscription are loaded in full; the rest stay in the store.
+struct CopyLoader<'a> {
+    clock: &'a StoreClock,
+    contents: HashMap<u64, SharedBody>,
+    bodies: BodyRefCounts,
+    shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+    /// Placeholder message for copies that only wait for PUBCOMP.
+    placeholder: Arc<Message>,
 }
 
-impl Copies<'_> {
-    /// False when nobody has the copy any more.
-    async fn take(
+impl CopyLoader<'_> {
+    /// Adds a copy to its queue. Returns `false` if the row is orphaned or invalid.
+    async fn add(
         &mut self,
         store: &dyn Store,
         sessions: &mut HashMap<StoredKey, StoredSession>,
@@ -381,39 +395,39 @@ impl Copies<'_> {
         if table == Table::Queue && session.is_none() {
             return Ok(false);
         }
-        let share = row.share.as_deref().and_then(|it| it.try_into().ok());
-        let received = matches!(row.body, Body::Released);
-        let sent = session.as_ref().is_some_and(|it| {
-            let sent = it.row.sent;
+        let share = row.share.as_deref().and_then(|bytes| bytes.try_into().ok());
+        let pubrec_received = matches!(row.body, QueueBody::Released);
+        let sent = session.as_ref().is_some_and(|session| {
+            let sent = session.row.sent;
             sent.is_none_or(|sent| seq < sent)
         });
-        let here = table == Table::Group || received || sent || share.is_some();
+        let in_memory = table == Table::Group || pubrec_received || sent || share.is_some();
         let message = match row.body {
-            Body::Released => Arc::clone(&self.over),
-            Body::Own(row) => match message(*row, self.clock, Place::Own) {
+            QueueBody::Released => Arc::clone(&self.placeholder),
+            QueueBody::Own(row) => match decode_message(*row, self.clock, Place::Inline) {
                 Some(message) => message,
                 None => return Ok(false),
             },
-            Body::Shared(id) => {
+            QueueBody::Shared(id) => {
                 let Some(shared) = self.contents.get_mut(&id) else {
                     return Ok(false);
                 };
-                self.bodies.found(id);
-                if !here && let Some(session) = session {
+                self.bodies.add_loaded(id);
+                if !in_memory && let Some(session) = session {
                     let copy = StoredCopy {
                         seq,
                         cost: shared.cost,
                         content: Place::Shared(id),
                         expires_at: shared.expires_at,
                     };
-                    session.copies.push((Entry::Stored(copy), false));
+                    session.copies.push((BacklogEntry::Stored(copy), false));
                     return Ok(true);
                 }
                 match shared.message.upgrade() {
                     Some(message) => message,
                     None => {
-                        let body = Body::Shared(id);
-                        let Some(message) = content(store, self.clock, body).await? else {
+                        let body = QueueBody::Shared(id);
+                        let Some(message) = load_message(store, self.clock, body).await? else {
                             return Ok(false);
                         };
                         shared.message = Arc::downgrade(&message);
@@ -423,17 +437,20 @@ impl Copies<'_> {
             }
         };
         let Some(session) = session.filter(|_| table == Table::Queue) else {
-            self.lines.entry(owner).or_default().push((seq, message));
+            self.shared_queues
+                .entry(owner)
+                .or_default()
+                .push((seq, message));
             return Ok(true);
         };
-        if !here {
+        if !in_memory {
             let copy = StoredCopy {
                 seq,
                 cost: message.cost(),
-                content: Place::Own,
+                content: Place::Inline,
                 expires_at: message.expires_at(),
             };
-            session.copies.push((Entry::Stored(copy), false));
+            session.copies.push((BacklogEntry::Stored(copy), false));
             return Ok(true);
         }
         if let Some(share) = share {
@@ -444,10 +461,12 @@ impl Copies<'_> {
             retain: row.retain,
             subscription_ids: ids.filter_map(SubscriptionId::new).collect(),
             seq,
-            lane: Some(Lane::Session(owner)),
+            queue_id: Some(QueueId::Session(owner)),
             ..MessageCopy::new(message, QoS::from_bits(row.qos).unwrap_or_default())
         };
-        session.copies.push((Entry::Here(copy), received));
+        session
+            .copies
+            .push((BacklogEntry::InMemory(copy), pubrec_received));
         Ok(true)
     }
 }

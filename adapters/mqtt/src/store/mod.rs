@@ -1,33 +1,33 @@
-//! What MQTT sessions leave on the disk: keys, values, and the writer that puts them there. [mqtt 12]
+//! Persistence of MQTT sessions, queued messages and retained messages.
 //!
-//! | Question | File |
+//! | Module | Contents |
 //! | --- | --- |
-//! | Where is a row? | [`keys`] |
-//! | What is in it? | [`rows`] |
-//! | When is it written, and when not at all? | `writer`, `changes`, `group` |
-//! | Who may be told that it is safe? | `line` |
-//! | Which change is which row? | `journal` |
-//! | What did the last run leave? | `load` |
-//! | Which component gets it? | `lease` |
-//! | What is in the middle of a long queue? | `recall` |
-//! | What do we have at existing brokers? | `brokers` |
-//! | What time was it? | `clock` |
+//! | [`keys`] | Row keys |
+//! | [`rows`] | Row values |
+//! | `journal` | Maps session changes to rows |
+//! | `writer`, `changes`, `batch` | Group commit, which skips changes that became obsolete |
+//! | `commit_tracker` | Wakes tasks when their changes are committed |
+//! | `load` | Reads the store at startup |
+//! | `lease` | Assigns the loaded state to components |
+//! | `read_queue` | Reloads spilled messages |
+//! | `brokers` | Client sessions with remote brokers |
+//! | `clock` | Timestamps that are robust against clock changes |
 
+mod batch;
 mod brokers;
 mod changes;
 mod clock;
-mod group;
+mod commit_tracker;
 mod journal;
 pub mod keys;
 mod lease;
-mod line;
 mod load;
-mod recall;
+mod read_queue;
 pub mod rows;
 mod writer;
 
+pub(crate) use batch::BodyRefCounts;
 pub(crate) use brokers::{BrokerRows, StoredBroker};
-pub(crate) use group::Bodies;
-pub(crate) use lease::{Lease, lease_broker, lease_listeners};
-pub(crate) use load::{Loaded, Retained, StoredSession, forget_copy, group_hash};
-pub(crate) use writer::Writer;
+pub(crate) use lease::{StoreLease, lease_broker, lease_listeners};
+pub(crate) use load::{LoadedState, StoredRetained, StoredSession, delete_copy, group_hash};
+pub(crate) use writer::StoreWriter;

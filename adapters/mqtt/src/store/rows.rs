@@ -1,5 +1,7 @@
-//! Values of the MQTT tables. Each is a CBOR map with short names, so that a later release may add a field; what cannot be
-//! read any more gets a new [`VERSION`].
+//! Values of the MQTT tables.
+//!
+//! Each is a CBOR map with short field names, so fields can be added later. An incompatible change
+//! needs a new [`VERSION`].
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,7 +17,7 @@ use crate::codec::{
     SubscriptionId, TopicName, UserProperties, Utf8Bytes,
 };
 
-/// Version of every value below.
+/// Format version of all rows.
 pub const VERSION: u8 = 1;
 
 /// Encodes a value for its key.
@@ -32,7 +34,7 @@ pub fn open<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, StoreEr
     record::open(key, VERSION, record)
 }
 
-/// Milliseconds since 1970; times before are 0.
+/// Returns milliseconds since the Unix epoch, or 0 for earlier times.
 #[must_use]
 pub fn millis(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -45,25 +47,25 @@ pub struct SessionRow<'a> {
     /// Listener group.
     #[serde(rename = "g")]
     pub group: Cow<'a, str>,
-    /// Principal, as grants spell it.
+    /// Principal, as written in ACL rules.
     #[serde(rename = "p")]
     pub principal: Cow<'a, str>,
-    /// Its other spellings.
+    /// Aliases of the principal.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<Cow<'a, str>>,
-    /// The login that `{user}` stands for.
+    /// The value of `{user}` in ACL rules.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Cow<'a, str>>,
-    /// ClientID.
+    /// Client ID.
     #[serde(rename = "c")]
     pub client_id: Cow<'a, str>,
-    /// Seconds that it outlives a connection, as 5.0 writes them: all ones are for ever.
+    /// Session Expiry Interval in seconds; `u32::MAX` means no expiry.
     #[serde(rename = "x")]
     pub expiry_secs: u32,
-    /// Since when its client is away, in milliseconds since 1970; `None` while it is connected.
+    /// Disconnect time in milliseconds since the Unix epoch; `None` while connected.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub left_at: Option<u64>,
-    /// Copies below this number were sent; known when the client is away.
+    /// First sequence number that was not sent; `None` while connected.
     #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
     pub sent: Option<u64>,
 }
@@ -74,7 +76,7 @@ pub struct FilterRow {
     /// The filter, with its share name.
     #[serde(rename = "f")]
     pub filter: String,
-    /// Option byte as 5.0 writes it [MQTT5 3.8.3.1].
+    /// Subscription Options in 5.0 wire format [MQTT5 3.8.3.1].
     #[serde(rename = "o")]
     pub options: u8,
     /// Subscription Identifier.
@@ -93,7 +95,7 @@ pub struct FilterRow {
 }
 
 impl FilterRow {
-    /// The row of a subscription.
+    /// Creates the row of a subscription.
     #[must_use]
     pub fn new(filter: &str, options: SubscribeOptions, id: Option<SubscriptionId>) -> Self {
         Self {
@@ -109,7 +111,7 @@ impl FilterRow {
         }
     }
 
-    /// The options; `None` when no client could have sent them.
+    /// Returns the options, or `None` if they are invalid.
     #[must_use]
     pub fn options(&self) -> Option<SubscribeOptions> {
         Some(SubscribeOptions {
@@ -126,7 +128,7 @@ impl FilterRow {
     }
 }
 
-/// A copy on its way: to one session, or to any member of a shared subscription.
+/// A copy in the queue of a session or shared subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRow<'a> {
     /// QoS of this copy.
@@ -138,24 +140,25 @@ pub struct QueueRow<'a> {
     /// Subscription Identifiers of this copy.
     #[serde(rename = "i", default, skip_serializing_if = "Vec::is_empty")]
     pub subscription_ids: Vec<u32>,
-    /// The shared subscription that gets it back when the session ends, as its [`StoredKey`](super::keys::StoredKey).
+    /// The [`StoredKey`](super::keys::StoredKey) of the shared subscription that the copy came
+    /// from.
     #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Bytes>,
-    /// What it carries.
+    /// The message.
     #[serde(rename = "b")]
-    pub body: Body<'a>,
+    pub body: QueueBody<'a>,
 }
 
-/// What a copy carries.
+/// The message of a [`QueueRow`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Body<'a> {
-    /// The message itself: nobody else has a copy.
+pub enum QueueBody<'a> {
+    /// The message, stored inline because it has only one copy.
     #[serde(rename = "m")]
     Own(Box<MessageRow<'a>>),
-    /// A row of the table `B`. It is there as long as a copy names it.
+    /// The ID of a row in table `B`, which exists while any copy references it.
     #[serde(rename = "s")]
     Shared(u64),
-    /// Nothing any more: the client has the message and was, or will be, sent PUBREL.
+    /// No message: PUBREC was received and only PUBCOMP is outstanding.
     #[serde(rename = "r")]
     Released,
 }
@@ -190,7 +193,7 @@ pub struct MessageRow<'a> {
     /// User Properties in their order.
     #[serde(rename = "h", default, skip_serializing_if = "Vec::is_empty")]
     pub user_properties: Vec<(Cow<'a, str>, Cow<'a, str>)>,
-    /// Who published it: known of retained messages, which are judged again when they come back.
+    /// The publisher of a retained message, which is authorized again on restore.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub publisher: Option<Box<PublisherRow<'a>>>,
 }
@@ -198,25 +201,25 @@ pub struct MessageRow<'a> {
 /// The client that published a retained message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublisherRow<'a> {
-    /// Listener that took the message.
+    /// Listener that received the message.
     #[serde(rename = "l")]
     pub listener: Cow<'a, str>,
-    /// Principal, as grants spell it.
+    /// Principal, as written in ACL rules.
     #[serde(rename = "p")]
     pub principal: Cow<'a, str>,
-    /// Its other spellings.
+    /// Aliases of the principal.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<Cow<'a, str>>,
-    /// The login that `{user}` stands for.
+    /// The value of `{user}` in ACL rules.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Cow<'a, str>>,
-    /// ClientID.
+    /// Client ID.
     #[serde(rename = "c")]
     pub client_id: Cow<'a, str>,
 }
 
 impl<'a> MessageRow<'a> {
-    /// The row of a message that expires at that moment.
+    /// Creates the row of a message with the given expiry time.
     #[must_use]
     pub fn new(publish: &'a Publish, expires_at: Option<SystemTime>) -> Self {
         let message = &publish.properties.message;
@@ -227,8 +230,14 @@ impl<'a> MessageRow<'a> {
             flags: publish.qos.bits() << 1 | u8::from(publish.retain),
             expires_at: expires_at.map(millis),
             payload_is_utf8: message.payload_is_utf8,
-            content_type: message.content_type.as_ref().map(|it| it.as_str().into()),
-            response_topic: message.response_topic.as_ref().map(|it| it.as_str().into()),
+            content_type: message
+                .content_type
+                .as_ref()
+                .map(|text| text.as_str().into()),
+            response_topic: message
+                .response_topic
+                .as_ref()
+                .map(|text| text.as_str().into()),
             correlation_data: message.correlation_data.clone(),
             user_properties: pairs
                 .map(|(name, value)| (name.into(), value.into()))
@@ -237,7 +246,7 @@ impl<'a> MessageRow<'a> {
         }
     }
 
-    /// The message, and when it expires; `None` when no client could have published it.
+    /// Returns the message and its expiry time, or `None` if it is not a valid MQTT message.
     #[must_use]
     pub fn into_publish(self) -> Option<(Publish, Option<SystemTime>)> {
         let text = |text: Cow<'_, str>| Utf8Bytes::parse(&text).ok();
@@ -277,13 +286,13 @@ impl<'a> MessageRow<'a> {
     }
 }
 
-/// The will of a connection. Its message expires so many seconds after it was published.
+/// The will of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WillRow<'a> {
-    /// Seconds after the end of the connection.
+    /// Will Delay Interval in seconds.
     #[serde(rename = "w", default)]
     pub delay_secs: u32,
-    /// Seconds that the message lives once published.
+    /// Message Expiry Interval in seconds, counted from publication.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub lifetime_secs: Option<u32>,
     /// The message.
@@ -291,16 +300,16 @@ pub struct WillRow<'a> {
     pub message: MessageRow<'a>,
 }
 
-/// When the store was last written to.
+/// A heartbeat that records when the process was last running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeenRow {
-    /// The time of all rows: milliseconds since 1970, as far as the machine's clock was never set while we ran.
+pub struct HeartbeatRow {
+    /// The time on the clock used for all rows, in milliseconds since the Unix epoch.
     #[serde(rename = "t")]
     pub at: u64,
-    /// What the machine's clock said then, in milliseconds since 1970. The time until the next start is counted from it.
+    /// The system clock at that time, from which the next start computes the downtime.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub wall: Option<u64>,
-    /// Milliseconds until it would have been written to again: the process lived no longer.
+    /// Heartbeat interval in milliseconds. The process stopped within this time.
     #[serde(rename = "b")]
     pub beat: u64,
 }

@@ -1,10 +1,11 @@
-//! Writes what sessions promise, in groups, and leaves out what is over before it is written. [mqtt 12.2]
+//! Writes session changes to the store with group commit.
 //!
-//! While one group is on its way to the disk the next one gathers. A copy that its client acknowledges in that time leaves
-//! the gathering group as if it had never been there, and whoever published it need not wait for the disk.
+//! While one batch is being written, the next one collects changes. A copy that is acknowledged
+//! before its batch starts is never written, and its publisher need not wait for the disk.
 //!
-//! A store that fails is asked with next to nothing until it works again, so that what comes meanwhile can still be left out.
-//! A store that is full is first given what makes room, then what clients need to come and fetch their messages.
+//! A failing store is probed with empty batches until it recovers, so that changes can still cancel
+//! out in the meantime. A full store first gets the deletions and the rows that clients need in
+//! order to connect and drain their queues.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -20,83 +21,83 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::Batch;
 use weida_bridge::{Store, StoreError};
 
-use super::changes::{Changes, Pending, Waiting, Waits, Which};
-use super::clock::Clock;
-use super::group::{Bodies, Group};
+use super::batch::{BodyRefCounts, RowBatch};
+use super::changes::{BatchFilter, Changes, PendingChanges, QueuedCopy, Tokens};
+use super::clock::StoreClock;
+use super::commit_tracker::PendingWakers;
 use super::keys;
-use super::line::Woken;
-use super::rows::{SeenRow, millis, seal};
+use super::rows::{HeartbeatRow, millis, seal};
 use crate::codec::QoS;
 use crate::metrics::StoreMetrics;
 use crate::router::Message;
-use crate::session::{Condition, Content, CopyKey, MessageCopy, Token};
+use crate::session::{ContentRef, CopyKey, JournalToken, MessageCopy, StoreHealth};
 
-/// How long a change waits that may be over soon, or that nobody waits for.
-const PATIENCE: Duration = Duration::from_millis(4);
+/// Delay for changes that may soon be obsolete or that nothing waits for.
+const LAZY_WRITE_DELAY: Duration = Duration::from_millis(4);
 
-/// How long one call of the store may take before it is made again.
-const CALL: Duration = Duration::from_secs(30);
+/// Timeout of one write, after which it is retried.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the writer leaves a store alone that refused.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay between retries after a failed write.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A full store is offered everything again after so many pauses, though nothing made room.
-const PAUSES: u32 = 10;
+/// Number of retries after which a full store gets a complete batch even if nothing was deleted.
+const FULL_RETRY_INTERVAL: u32 = 10;
 
-/// Longest and shortest time between two signs of life in the store.
-const BEATS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Minimum and maximum heartbeat interval.
+const HEARTBEAT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// The writer of all sessions of the adapter.
+/// Batches session changes and writes them to the store.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct StoreWriter {
     store: Arc<dyn Store>,
     state: Mutex<State>,
-    /// Held to read by whoever makes several changes that are one: no group closes between them.
-    pub(super) whole: RwLock<()>,
+    /// Read-locked by atomic batches, so that their changes are written together.
+    pub(super) batch_lock: RwLock<()>,
     work: Notify,
-    clock: Clock,
-    /// Where it says that the process lives.
-    seen: Bytes,
-    condition: AtomicU8,
+    clock: StoreClock,
+    /// Key of the heartbeat row.
+    heartbeat_key: Bytes,
+    health: AtomicU8,
     metrics: Option<StoreMetrics>,
 }
 
 #[derive(Debug)]
 struct State {
-    pending: Pending,
-    /// When the gathering group closes; `None` when nothing was told since the last one.
+    pending: PendingChanges,
+    /// When the next batch starts, or `None` if there are no new changes.
     due: Option<Instant>,
-    /// How often the store hears that we live.
-    beat: Duration,
+    /// Current heartbeat interval.
+    heartbeat_interval: Duration,
     written_at: Instant,
 }
 
-/// Who waits for a change.
+/// The party that waits for a change, which selects the commit sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum For {
-    /// Nobody.
-    Nobody,
+pub(super) enum AwaitedBy {
+    /// Nothing waits.
+    None,
     /// A publisher.
-    Messages,
-    /// Whoever has the session.
-    Sessions,
+    Publisher,
+    /// The session's own client.
+    Session,
 }
 
-impl Writer {
-    pub(super) fn new(store: Arc<dyn Store>, clock: Clock) -> Self {
+impl StoreWriter {
+    pub(super) fn new(store: Arc<dyn Store>, clock: StoreClock) -> Self {
         Self {
             store,
             state: Mutex::new(State {
-                pending: Pending::default(),
+                pending: PendingChanges::default(),
                 due: None,
-                beat: BEATS.1,
+                heartbeat_interval: HEARTBEAT_RANGE.1,
                 written_at: Instant::now(),
             }),
-            whole: RwLock::default(),
+            batch_lock: RwLock::default(),
             work: Notify::new(),
             clock,
-            seen: keys::last_seen(),
-            condition: AtomicU8::new(0),
+            heartbeat_key: keys::listeners_heartbeat(),
+            health: AtomicU8::new(0),
             metrics: None,
         }
     }
@@ -112,12 +113,12 @@ impl Writer {
     /// Returns an independent writer on the same store, for one broker.
     pub(super) fn for_broker(&self) -> Self {
         Self {
-            seen: keys::brokers_seen(),
+            heartbeat_key: keys::brokers_heartbeat(),
             ..Self::new(Arc::clone(&self.store), self.clock)
         }
     }
 
-    pub(super) const fn clock(&self) -> &Clock {
+    pub(super) const fn clock(&self) -> &StoreClock {
         &self.clock
     }
 
@@ -125,159 +126,170 @@ impl Writer {
         &self.store
     }
 
-    /// The moment of a time that stands in a row; one before this process began is its beginning.
-    pub(crate) fn moment(&self, millis: u64) -> Instant {
+    /// Converts a stored timestamp to an `Instant`, clamped to the start of the process.
+    pub(crate) fn to_instant(&self, millis: u64) -> Instant {
         self.clock.instant(millis)
     }
 
-    /// Sets or removes a row. `fresh`: there is none yet, as far as the teller knows.
-    pub(super) fn put(&self, key: Bytes, value: Option<Bytes>, who: For, fresh: bool) -> Token {
-        let mut woken = Woken::default();
+    /// Sets or deletes a row. `is_new` means that the caller knows of no existing row.
+    pub(super) fn put(
+        &self,
+        key: Bytes,
+        value: Option<Bytes>,
+        awaited_by: AwaitedBy,
+        is_new: bool,
+    ) -> JournalToken {
+        let mut wakers = PendingWakers::default();
         let mut state = self.state();
-        let lines = &mut state.pending.lines;
-        let token = match who {
-            For::Nobody => Token::KEPT,
-            For::Messages => Token::message(lines.messages.next()),
-            For::Sessions => Token::session(lines.sessions.next()),
+        let commits = &mut state.pending.commits;
+        let token = match awaited_by {
+            AwaitedBy::None => JournalToken::COMMITTED,
+            AwaitedBy::Publisher => JournalToken::message(commits.messages.next()),
+            AwaitedBy::Session => JournalToken::session(commits.sessions.next()),
         };
-        let waits = Waits::of(token);
-        state.pending.put(key, value, waits, fresh, &mut woken);
-        self.told(state, who == For::Nobody, woken);
+        let tokens = Tokens::new(token);
+        state.pending.put(key, value, tokens, is_new, &mut wakers);
+        self.schedule(state, awaited_by == AwaitedBy::None, wakers);
         token
     }
 
-    /// A copy waits for its client, which may be quick when it is `soon`.
-    pub(super) fn waits(
+    /// Stores a queued copy. If the client is `online`, the write may be delayed briefly.
+    pub(super) fn queue_copy(
         &self,
         to: CopyKey,
         copy: &MessageCopy,
         from: Option<CopyKey>,
-        soon: bool,
-    ) -> Token {
-        let waiting = Waiting {
+        online: bool,
+    ) -> JournalToken {
+        let queued = QueuedCopy {
             message: Arc::clone(&copy.message),
             qos: copy.qos,
             retain: copy.retain,
             subscription_ids: copy.subscription_ids.clone(),
-            share: copy.share.as_ref().map(|share| share.stored()),
+            share: copy.share.as_ref().map(|share| share.store_key()),
             from: None,
         };
         let mut state = self.state();
-        let token = Token::message(state.pending.lines.messages.next());
-        state.pending.wait(to, waiting, from, token);
-        // QoS 2 is not sent before it is kept, so nothing is gained by waiting.
-        let patient = soon && copy.qos == QoS::AtLeastOnce;
-        self.told(state, patient, Woken::default());
+        let token = JournalToken::message(state.pending.commits.messages.next());
+        state.pending.queue_copy(to, queued, from, token);
+        // QoS 2 copies are sent only after the commit, so a delay gains nothing.
+        let lazy = online && copy.qos == QoS::AtLeastOnce;
+        self.schedule(state, lazy, PendingWakers::default());
         token
     }
 
-    /// The client has a QoS 2 message. PUBREL waits for it; the publisher does not wait any more.
-    pub(super) fn client_has(&self, key: CopyKey, message: &Arc<Message>) -> Token {
-        let mut woken = Woken::default();
+    /// Records PUBREC for a QoS 2 copy. PUBREL waits for the token; the publisher stops waiting.
+    pub(super) fn record_pubrec(&self, key: CopyKey, message: &Arc<Message>) -> JournalToken {
+        let mut wakers = PendingWakers::default();
         let mut state = self.state();
-        let token = Token::session(state.pending.lines.sessions.next());
-        state.pending.receive(key, message, token, &mut woken);
-        self.told(state, false, woken);
+        let token = JournalToken::session(state.pending.commits.sessions.next());
+        state
+            .pending
+            .record_pubrec(key, message, token, &mut wakers);
+        self.schedule(state, false, wakers);
         token
     }
 
-    /// A copy is finished: acknowledged, expired, dropped.
-    pub(super) fn over(&self, key: CopyKey, content: Content) {
-        let mut woken = Woken::default();
+    /// Deletes a copy that was acknowledged, expired or dropped.
+    pub(super) fn finish_copy(&self, key: CopyKey, content: ContentRef) {
+        let mut wakers = PendingWakers::default();
         let mut state = self.state();
-        if state.pending.finish(key, content, &mut woken) {
-            return self.told(state, true, woken);
+        if state.pending.finish(key, content, &mut wakers) {
+            return self.schedule(state, true, wakers);
         }
         drop(state);
-        woken.wake();
+        wakers.wake();
     }
 
-    /// A session that lives so long without its client has one now.
-    pub(super) fn serves(&self, expiry: Duration) {
-        let beat = (expiry / 4).clamp(BEATS.0, BEATS.1);
+    /// Shortens the heartbeat interval as needed for a session with this expiry.
+    pub(super) fn adjust_heartbeat(&self, expiry: Duration) {
+        let heartbeat_interval = (expiry / 4).clamp(HEARTBEAT_RANGE.0, HEARTBEAT_RANGE.1);
         let mut state = self.state();
-        if beat < state.beat {
-            state.beat = beat;
+        if heartbeat_interval < state.heartbeat_interval {
+            state.heartbeat_interval = heartbeat_interval;
             drop(state);
             self.work.notify_one();
         }
     }
 
-    /// Something changed: the group closes soon, or when it suits.
-    fn told(&self, mut state: MutexGuard<'_, State>, patient: bool, woken: Woken) {
+    /// Schedules the next batch, either immediately or after a short delay if `lazy`.
+    fn schedule(&self, mut state: MutexGuard<'_, State>, lazy: bool, wakers: PendingWakers) {
         let now = Instant::now();
-        let due = if patient { now + PATIENCE } else { now };
+        let due = if lazy { now + LAZY_WRITE_DELAY } else { now };
         let sooner = state.due.is_none_or(|at| due < at);
         if sooner {
             state.due = Some(due);
         }
         drop(state);
-        woken.wake();
+        wakers.wake();
         if sooner {
             self.work.notify_one();
         }
     }
 
-    pub(super) fn condition(&self) -> Condition {
-        match self.condition.load(Ordering::Relaxed) {
-            0 => Condition::Well,
-            1 => Condition::Full,
-            _ => Condition::Failing,
+    pub(super) fn health(&self) -> StoreHealth {
+        match self.health.load(Ordering::Relaxed) {
+            0 => StoreHealth::Healthy,
+            1 => StoreHealth::Full,
+            _ => StoreHealth::Failing,
         }
     }
 
-    pub(super) fn is_kept(&self, token: Token) -> bool {
+    pub(super) fn is_committed(&self, token: JournalToken) -> bool {
         let state = self.state();
-        let lines = &state.pending.lines;
-        lines.messages.is_kept(token.messages) && lines.sessions.is_kept(token.sessions)
+        let commits = &state.pending.commits;
+        commits.messages.is_committed(token.messages)
+            && commits.sessions.is_committed(token.sessions)
     }
 
-    /// Ready when everything is kept that `token` stands for.
+    /// Polls whether `token` is committed.
     pub(super) fn poll(
         &self,
-        token: Token,
+        token: JournalToken,
         waiter: u64,
-        at: &mut Token,
+        registered: &mut JournalToken,
         cx: &Context<'_>,
     ) -> Poll<()> {
         let mut state = self.state();
-        let lines = &mut state.pending.lines;
-        let messages = &mut lines.messages;
+        let commits = &mut state.pending.commits;
+        let messages = &mut commits.messages;
         if messages
-            .poll(token.messages, waiter, &mut at.messages, cx)
+            .poll(token.messages, waiter, &mut registered.messages, cx)
             .is_pending()
         {
             return Poll::Pending;
         }
-        let sessions = &mut lines.sessions;
-        sessions.poll(token.sessions, waiter, &mut at.sessions, cx)
+        let sessions = &mut commits.sessions;
+        sessions.poll(token.sessions, waiter, &mut registered.sessions, cx)
     }
 
-    /// Somebody waits no longer.
-    pub(super) fn forget(&self, waiter: u64, at: Token) {
+    /// Removes a waiter's wakers.
+    pub(super) fn remove_waiter(&self, waiter: u64, registered: JournalToken) {
         let mut state = self.state();
-        let lines = &mut state.pending.lines;
-        lines.messages.forget(at.messages, waiter);
-        lines.sessions.forget(at.sessions, waiter);
+        let commits = &mut state.pending.commits;
+        commits.messages.remove_waiter(registered.messages, waiter);
+        commits.sessions.remove_waiter(registered.sessions, waiter);
     }
 
-    /// Writes groups until `stop`, then what is left.
+    /// Writes batches until `stop` is cancelled, then flushes the remaining changes.
     ///
     /// # Errors
-    /// [`StoreError::Closed`] when the store is over for good: nothing that is promised could be kept any more.
+    ///
+    /// Returns [`StoreError::Closed`] if the store is closed permanently.
     ///
     /// # Cancel safety
-    /// Dropped, it leaves changes unwritten; nobody was told that they are kept.
+    ///
+    /// Cancelling leaves changes unwritten, but their tokens never commit.
     pub(crate) async fn run(
         &self,
-        mut bodies: Bodies,
+        mut bodies: BodyRefCounts,
         stop: CancellationToken,
     ) -> Result<(), StoreError> {
         loop {
-            let (due, beat) = self.next();
+            let (due, heartbeat_interval) = self.next_deadlines();
             tokio::select! {
                 biased;
-                () = sleep_until(due.unwrap_or(beat)) => {}
+                () = sleep_until(due.unwrap_or(heartbeat_interval)) => {}
                 () = self.work.notified() => continue,
                 () = stop.cancelled() => {
                     if due.is_none() {
@@ -285,114 +297,130 @@ impl Writer {
                     }
                 }
             }
-            if let Err(error) = self.write(Which::All, &mut bodies).await {
+            if let Err(error) = self.write(BatchFilter::All, &mut bodies).await {
                 self.recover(error, &mut bodies).await?;
             }
         }
     }
 
-    /// When the gathering group closes, and when the store hears of us at the latest.
-    fn next(&self) -> (Option<Instant>, Instant) {
+    /// Returns when the next batch and the next heartbeat are due.
+    fn next_deadlines(&self) -> (Option<Instant>, Instant) {
         let state = self.state();
-        (state.due, state.written_at + state.beat)
+        (state.due, state.written_at + state.heartbeat_interval)
     }
 
-    /// Goes on until everything that gathered is written.
-    async fn recover(&self, mut error: StoreError, bodies: &mut Bodies) -> Result<(), StoreError> {
+    /// Retries until all pending changes are written.
+    async fn recover(
+        &self,
+        mut error: StoreError,
+        bodies: &mut BodyRefCounts,
+    ) -> Result<(), StoreError> {
         warn!(err = %error, "failed to write sessions to the store, delaying acknowledgements");
-        let mut pauses = 0;
+        let mut retries = 0;
         loop {
             if matches!(error, StoreError::Closed) {
                 return Err(error);
             }
-            let full = is_refusal(&error);
-            self.condition
+            let full = is_out_of_space(&error);
+            self.health
                 .store(if full { 1 } else { 2 }, Ordering::Relaxed);
-            sleep(PAUSE).await;
-            pauses += 1;
-            let eased = if full {
+            sleep(RETRY_DELAY).await;
+            retries += 1;
+            let probed = if full {
                 self.make_room(bodies).await
             } else {
-                self.write(Which::Nothing, bodies).await
+                self.write(BatchFilter::Nothing, bodies).await
             };
-            let written = match eased {
-                Ok(any) if any || !full || pauses % PAUSES == 0 => {
-                    self.write(Which::All, bodies).await
+            let written = match probed {
+                Ok(any) if any || !full || retries % FULL_RETRY_INTERVAL == 0 => {
+                    self.write(BatchFilter::All, bodies).await
                 }
                 Ok(_) => continue,
                 Err(error) => Err(error),
             };
             match written {
                 Ok(_) => break,
-                Err(again) => error = again,
+                Err(next_error) => error = next_error,
             }
         }
-        self.condition.store(0, Ordering::Relaxed);
+        self.health.store(0, Ordering::Relaxed);
         info!("session store recovered");
         Ok(())
     }
 
-    /// Gives a full store what it takes: true when that was anything.
-    async fn make_room(&self, bodies: &mut Bodies) -> Result<bool, StoreError> {
-        for which in [Which::Small, Which::Lives, Which::Removals] {
-            match self.write(which, bodies).await {
-                Err(error) if is_refusal(&error) => {}
+    /// Writes the largest partial batch that a full store accepts. Returns whether it contained
+    /// changes.
+    async fn make_room(&self, bodies: &mut BodyRefCounts) -> Result<bool, StoreError> {
+        for filter in [
+            BatchFilter::Metadata,
+            BatchFilter::Sessions,
+            BatchFilter::Deletions,
+        ] {
+            match self.write(filter, bodies).await {
+                Err(error) if is_out_of_space(&error) => {}
                 written => return written,
             }
         }
         Ok(false)
     }
 
-    /// Writes one group; true when there was anything in it but the sign of life.
-    async fn write(&self, which: Which, bodies: &mut Bodies) -> Result<bool, StoreError> {
-        let (changes, is_time) = self.close(which);
+    /// Writes one batch. Returns whether it contained more than the heartbeat.
+    async fn write(
+        &self,
+        filter: BatchFilter,
+        bodies: &mut BodyRefCounts,
+    ) -> Result<bool, StoreError> {
+        let (changes, heartbeat_due) = self.take_batch(filter);
         let any = !changes.is_empty();
-        if !any && !is_time && which != Which::Nothing {
+        if !any && !heartbeat_due && filter != BatchFilter::Nothing {
             return Ok(false);
         }
-        let (mut group, counted) = Group::new(&changes, bodies, &self.clock);
-        let key = self.seen.clone();
-        let seen = SeenRow {
+        let (mut batch, deltas) = RowBatch::new(&changes, bodies, &self.clock);
+        let key = self.heartbeat_key.clone();
+        let heartbeat = HeartbeatRow {
             at: self.clock.millis(Instant::now()),
             wall: Some(millis(SystemTime::now())),
-            beat: u64::try_from(self.state().beat.as_millis()).unwrap_or(u64::MAX),
+            beat: u64::try_from(self.state().heartbeat_interval.as_millis()).unwrap_or(u64::MAX),
         };
-        let value = seal(&key, &seen);
-        group.put(key, value);
-        let (closed, rows) = (Instant::now(), group.len());
-        let written = write(&*self.store, group.batch()).await;
-        let mut woken = Woken::default();
+        let value = seal(&key, &heartbeat);
+        batch.put(key, value);
+        let (started, rows) = (Instant::now(), batch.len());
+        let written = write(&*self.store, batch.into_batch()).await;
+        let mut wakers = PendingWakers::default();
         let mut state = self.state();
         match &written {
             Ok(()) => {
                 if let Some(metrics) = &self.metrics {
-                    metrics.commits.observe(closed.elapsed().as_secs_f64());
+                    metrics.commits.observe(started.elapsed().as_secs_f64());
                     metrics.rows.observe(rows as f64);
                 }
-                state.pending.written(&changes, &mut woken);
+                state.pending.on_written(&changes, &mut wakers);
                 state.written_at = Instant::now();
                 drop(state);
-                bodies.apply(counted);
+                bodies.apply(deltas);
             }
             Err(error) => {
-                state.pending.release();
+                state.pending.on_failed();
                 let changes = Arc::into_inner(changes).unwrap_or_default();
-                let refused = is_refusal(error);
-                state.pending.put_back(changes, refused, &mut woken);
+                let rejected = is_out_of_space(error);
+                state.pending.put_back(changes, rejected, &mut wakers);
                 drop(state);
             }
         }
-        woken.wake();
+        wakers.wake();
         written.map(|()| any)
     }
 
-    /// Takes the changes of a group out; whether it is time for a sign of life.
-    fn close(&self, which: Which) -> (Arc<Changes>, bool) {
-        let _closing = self.whole.write().unwrap_or_else(PoisonError::into_inner);
+    /// Takes the changes for a batch, and returns whether a heartbeat is due.
+    fn take_batch(&self, filter: BatchFilter) -> (Arc<Changes>, bool) {
+        let _exclusive = self
+            .batch_lock
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();
         state.due = None;
-        let is_time = state.written_at.elapsed() >= state.beat;
-        (state.pending.close(which), is_time)
+        let heartbeat_due = state.written_at.elapsed() >= state.heartbeat_interval;
+        (state.pending.take_batch(filter), heartbeat_due)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -400,8 +428,8 @@ impl Writer {
     }
 }
 
-/// Whether the store certainly wrote nothing: it has no room.
-const fn is_refusal(error: &StoreError) -> bool {
+/// Returns whether the store rejected the batch for lack of space, and thus wrote nothing.
+const fn is_out_of_space(error: &StoreError) -> bool {
     matches!(
         error,
         StoreError::Full { .. } | StoreError::DiskFull { .. } | StoreError::TooLarge { .. }
@@ -409,7 +437,7 @@ const fn is_refusal(error: &StoreError) -> bool {
 }
 
 async fn write(store: &dyn Store, batch: Batch) -> Result<(), StoreError> {
-    let written = timeout(CALL, async { store.batch(batch).await?.await }).await;
+    let written = timeout(WRITE_TIMEOUT, async { store.batch(batch).await?.await }).await;
     written.unwrap_or_else(|_| Err(StoreError::Io(std::io::ErrorKind::TimedOut.into())))
 }
 

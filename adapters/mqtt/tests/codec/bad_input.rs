@@ -1,19 +1,20 @@
-//! One test per row of the bad-input table; each input stands beside a neighbour that passes. [mqtt 3.5]
+//! Malformed input. Each invalid packet is paired with a similar valid one.
 //!
-//! Rows that only the connection machine can judge are in `tests/state`.
+//! Violations that depend on connection state are tested in `tests/state`.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{
-    Decoded, Decoder, FilterError, Limits, Packet, PacketType, Reach, ReasonCode, Role,
-    SubscribeFilters, TopicFilter, Version, Version::V5, Version::V311, Violation,
+    Decoded, Decoder, FilterError, Limits, Packet, PacketType, ReasonCode, Role, SubscribeFilters,
+    TopicFilter, Version, Version::V5, Version::V311, Violation, ViolationScope,
 };
 
-use crate::kit::{decode, decode_first, decode_with, hex, open_decoder, packet};
+use crate::helpers::{decode, decode_first, decode_with, hex, open_decoder, packet};
 
-const MAL: ReasonCode = ReasonCode::MalformedPacket;
-const PE: ReasonCode = ReasonCode::ProtocolError;
+const MALFORMED: ReasonCode = ReasonCode::MalformedPacket;
+const PROTOCOL_ERROR: ReasonCode = ReasonCode::ProtocolError;
 
-/// `good` decodes, `bad` is refused by `rule` with `code` and ends the connection.
+/// Asserts that `good` decodes and that `bad` is a connection-level violation of `rule` with
+/// `code`.
 #[track_caller]
 fn check(result: [Result<Packet, Violation>; 2], rule: &str, code: ReasonCode) -> Violation {
     let [good, bad] = result;
@@ -21,88 +22,102 @@ fn check(result: [Result<Packet, Violation>; 2], rule: &str, code: ReasonCode) -
     let violation = bad.expect_err("the invalid packet was accepted");
     assert_eq!(violation.rule(), rule, "{violation:?}");
     assert_eq!(violation.reason_code(), code, "{violation:?}");
-    assert_eq!(violation.reach(), Reach::Connection, "{violation:?}");
+    assert_eq!(
+        violation.scope(),
+        ViolationScope::Connection,
+        "{violation:?}"
+    );
     violation
 }
 
 #[track_caller]
-fn refused(
+fn assert_rejected(
     version: Version,
     good: (u8, &str),
     bad: (u8, &str),
     rule: &str,
     code: ReasonCode,
 ) -> Violation {
-    let one = |(first, body)| decode(Role::Server, version, &packet(first, body));
-    check([one(good), one(bad)], rule, code)
+    let decode_one = |(first, body)| decode(Role::Server, version, &packet(first, body));
+    check([decode_one(good), decode_one(bad)], rule, code)
 }
 
-/// The same toward a client.
+/// Checks a pair of packets in the client role.
 #[track_caller]
-fn refused_by_client(
+fn assert_client_rejects(
     version: Version,
     good: (u8, &str),
     bad: (u8, &str),
     rule: &str,
     code: ReasonCode,
 ) {
-    let one = |(first, body)| decode(Role::Client, version, &packet(first, body));
-    check([one(good), one(bad)], rule, code);
+    let decode_one = |(first, body)| decode(Role::Client, version, &packet(first, body));
+    check([decode_one(good), decode_one(bad)], rule, code);
 }
 
-/// The same for first packets.
+/// Checks a pair of packets as the first packet of a connection.
 #[track_caller]
-fn connect_refused(good: (u8, &str), bad: (u8, &str), rule: &str, code: ReasonCode) -> Violation {
-    let one = |(first, body)| decode_first(&packet(first, body));
-    check([one(good), one(bad)], rule, code)
+fn assert_connect_rejected(
+    good: (u8, &str),
+    bad: (u8, &str),
+    rule: &str,
+    code: ReasonCode,
+) -> Violation {
+    let decode_one = |(first, body)| decode_first(&packet(first, body));
+    check([decode_one(good), decode_one(bad)], rule, code)
 }
 
-const PLAIN5: (u8, &str) = (0x10, "0004'MQTT' 05 02 003c 00 0001'a'");
-const PLAIN4: (u8, &str) = (0x10, "0004'MQTT' 04 02 003c 0001'a'");
+const CONNECT5: (u8, &str) = (0x10, "0004'MQTT' 05 02 003c 00 0001'a'");
+const CONNECT4: (u8, &str) = (0x10, "0004'MQTT' 04 02 003c 0001'a'");
 const SUBSCRIBE5: (u8, &str) = (0x82, "0001 00 0001'a' 01");
 const PUBLISH0: (u8, &str) = (0x30, "0001'a' 00 'x'");
 const PUBLISH1: (u8, &str) = (0x32, "0001'a' 0001 00 'x'");
 
 #[test]
-fn mqtt_3_5_01_lengths_are_minimal_and_at_most_four_bytes() {
+fn lengths_are_minimal_and_at_most_four_bytes() {
     let good = hex("c0 00");
     for bad in ["c0 80 00", "c0 80 80 80 80 01", "c0 ff ff ff ff"] {
-        let one = |bytes: &[u8]| decode(Role::Server, V5, bytes);
-        check([one(&good), one(&hex(bad))], "mqtt_3_5_01", MAL);
+        let decode_one = |bytes: &[u8]| decode(Role::Server, V5, bytes);
+        check(
+            [decode_one(&good), decode_one(&hex(bad))],
+            "mqtt_3_5_01",
+            MALFORMED,
+        );
     }
-    // Property Length, property identifier and Subscription Identifier are such integers too.
-    refused(
+    // Property Length, property identifiers and Subscription Identifiers are Variable Byte Integers
+    // too.
+    assert_rejected(
         V5,
         PUBLISH0,
         (0x30, "0001'a' 80 00 'x'"),
         "mqtt_3_5_01",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x30, "0001'a' 02 01 00"),
         (0x30, "0001'a' 03 81 00 00"),
         "mqtt_3_5_01",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x82, "0001 02 0b 01 0001'a' 01"),
         (0x82, "0001 03 0b 81 00 0001'a' 01"),
         "mqtt_3_5_01",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x82, "0001 05 0b ff ff ff 7f 0001'a' 01"),
         (0x82, "0001 06 0b ff ff ff ff 01 0001'a' 01"),
         "mqtt_3_5_01",
-        MAL,
+        MALFORMED,
     );
 }
 
 #[test]
-fn mqtt_3_5_02_a_length_above_the_maximum_is_refused_before_the_body() {
+fn oversized_length_is_rejected_before_the_body() {
     let limits = Limits {
         max_packet_bytes: 64,
         ..Limits::default()
@@ -128,7 +143,7 @@ fn mqtt_3_5_02_a_length_above_the_maximum_is_refused_before_the_body() {
 }
 
 #[test]
-fn mqtt_3_5_02_before_connect_64_kib_are_the_cap_whatever_the_maximum() {
+fn packets_before_connect_are_limited_to_64_kib() {
     let mut decoder = Decoder::server(Limits::default());
     // 65 532 + 4 = 65 536 bytes.
     let mut fits = BytesMut::from(&hex("10 fc ff 03")[..]);
@@ -147,10 +162,20 @@ fn mqtt_3_5_02_before_connect_64_kib_are_the_cap_whatever_the_maximum() {
 }
 
 #[test]
-fn mqtt_3_5_03_fixed_header_flags_are_the_prescribed_ones() {
+fn invalid_fixed_header_flags_are_malformed() {
     for bits in 1..16 {
-        connect_refused(PLAIN5, (0x10 | bits, PLAIN5.1), "mqtt_3_5_03", MAL);
-        connect_refused(PLAIN4, (0x10 | bits, PLAIN4.1), "mqtt_3_5_03", MAL);
+        assert_connect_rejected(
+            CONNECT5,
+            (0x10 | bits, CONNECT5.1),
+            "mqtt_3_5_03",
+            MALFORMED,
+        );
+        assert_connect_rejected(
+            CONNECT4,
+            (0x10 | bits, CONNECT4.1),
+            "mqtt_3_5_03",
+            MALFORMED,
+        );
         for version in [V311, V5] {
             for (first, body) in [
                 (0x40, "0001"),
@@ -159,21 +184,21 @@ fn mqtt_3_5_03_fixed_header_flags_are_the_prescribed_ones() {
                 (0xc0, ""),
                 (0xe0, ""),
             ] {
-                refused(
+                assert_rejected(
                     version,
                     (first, body),
                     (first | bits, body),
                     "mqtt_3_5_03",
-                    MAL,
+                    MALFORMED,
                 );
             }
         }
-        refused(
+        assert_rejected(
             V5,
             (0xf0, "18 04 15 0001'm'"),
             (0xf0 | bits, "18 04 15 0001'm'"),
             "mqtt_3_5_03",
-            MAL,
+            MALFORMED,
         );
         if bits != 2 {
             for (first, body) in [
@@ -181,166 +206,196 @@ fn mqtt_3_5_03_fixed_header_flags_are_the_prescribed_ones() {
                 (0x80, SUBSCRIBE5.1),
                 (0xa0, "0001 00 0001'a'"),
             ] {
-                refused(
+                assert_rejected(
                     V5,
                     (first | 2, body),
                     (first | bits, body),
                     "mqtt_3_5_03",
-                    MAL,
+                    MALFORMED,
                 );
             }
         }
     }
-    refused(V5, (0x62, "0001"), (0x60, "0001"), "mqtt_3_5_03", MAL);
-    refused(V5, SUBSCRIBE5, (0x80, SUBSCRIBE5.1), "mqtt_3_5_03", MAL);
-    refused(
+    assert_rejected(V5, (0x62, "0001"), (0x60, "0001"), "mqtt_3_5_03", MALFORMED);
+    assert_rejected(
+        V5,
+        SUBSCRIBE5,
+        (0x80, SUBSCRIBE5.1),
+        "mqtt_3_5_03",
+        MALFORMED,
+    );
+    assert_rejected(
         V311,
         (0x82, "0001 0001'a' 01"),
         (0x80, "0001 0001'a' 01"),
         "mqtt_3_5_03",
-        MAL,
+        MALFORMED,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0x20, "00 00 00"),
         (0x21, "00 00 00"),
         "mqtt_3_5_03",
-        MAL,
+        MALFORMED,
     );
 }
 
 #[test]
-fn mqtt_3_5_04_packet_type_0_and_auth_in_3_1_1_are_malformed() {
-    refused(V5, (0xc0, ""), (0x00, ""), "mqtt_3_5_04", MAL);
-    refused(V311, (0xc0, ""), (0x00, ""), "mqtt_3_5_04", MAL);
+fn packet_type_0_and_auth_in_3_1_1_are_malformed() {
+    assert_rejected(V5, (0xc0, ""), (0x00, ""), "mqtt_3_5_04", MALFORMED);
+    assert_rejected(V311, (0xc0, ""), (0x00, ""), "mqtt_3_5_04", MALFORMED);
     let good = decode(Role::Server, V5, &packet(0xf0, "18 04 15 0001'm'"));
     let bad = decode(Role::Server, V311, &packet(0xf0, "18 04 15 0001'm'"));
-    check([good, bad], "mqtt_3_5_04", MAL);
+    check([good, bad], "mqtt_3_5_04", MALFORMED);
 }
 
 #[test]
-fn mqtt_3_5_05_a_packet_is_exactly_as_long_as_its_fields() {
+fn a_packet_is_exactly_as_long_as_its_fields() {
     // Longer.
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 00 0001'a' 00"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN4,
+    assert_connect_rejected(
+        CONNECT4,
         (0x10, "0004'MQTT' 04 02 003c 0001'a' 00"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
     for version in [V311, V5] {
-        refused(version, (0xc0, ""), (0xc0, "00"), "mqtt_3_5_05", MAL);
+        assert_rejected(version, (0xc0, ""), (0xc0, "00"), "mqtt_3_5_05", MALFORMED);
     }
-    refused(V311, (0xe0, ""), (0xe0, "00"), "mqtt_3_5_05", MAL);
-    refused(V311, (0x40, "0001"), (0x40, "0001 00"), "mqtt_3_5_05", MAL);
-    refused(
+    assert_rejected(V311, (0xe0, ""), (0xe0, "00"), "mqtt_3_5_05", MALFORMED);
+    assert_rejected(
+        V311,
+        (0x40, "0001"),
+        (0x40, "0001 00"),
+        "mqtt_3_5_05",
+        MALFORMED,
+    );
+    assert_rejected(
         V5,
         (0x40, "0001 00 00"),
         (0x40, "0001 00 00 00"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
-    refused(V5, (0xe0, "00 00"), (0xe0, "00 00 00"), "mqtt_3_5_05", MAL);
-    refused_by_client(
+    assert_rejected(
+        V5,
+        (0xe0, "00 00"),
+        (0xe0, "00 00 00"),
+        "mqtt_3_5_05",
+        MALFORMED,
+    );
+    assert_client_rejects(
         V311,
         (0x20, "00 00"),
         (0x20, "00 00 00"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
-    refused_by_client(V311, (0xb0, "0001"), (0xb0, "0001 00"), "mqtt_3_5_05", MAL);
+    assert_client_rejects(
+        V311,
+        (0xb0, "0001"),
+        (0xb0, "0001 00"),
+        "mqtt_3_5_05",
+        MALFORMED,
+    );
     // Shorter.
-    refused(V5, (0x40, "0001"), (0x40, "00"), "mqtt_3_5_05", MAL);
-    refused(
+    assert_rejected(V5, (0x40, "0001"), (0x40, "00"), "mqtt_3_5_05", MALFORMED);
+    assert_rejected(
         V311,
         (0x30, "0001'a'"),
         (0x30, "0002'a'"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
-    refused(V311, (0x30, "0001'a'"), (0x30, ""), "mqtt_3_5_05", MAL);
-    refused(
+    assert_rejected(
+        V311,
+        (0x30, "0001'a'"),
+        (0x30, ""),
+        "mqtt_3_5_05",
+        MALFORMED,
+    );
+    assert_rejected(
         V311,
         (0x82, "0001 0001'a' 01"),
         (0x82, "0001 0001'a'"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 00 0002'a'"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 82 003c 00 0001'a'"),
         "mqtt_3_5_05",
-        MAL,
+        MALFORMED,
     );
 }
 
 #[test]
-fn mqtt_3_5_06_connect_flags_are_consistent() {
-    connect_refused(
-        PLAIN5,
+fn connect_flags_are_consistent() {
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 03 003c 00 0001'a'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN4,
+    assert_connect_rejected(
+        CONNECT4,
         (0x10, "0004'MQTT' 04 03 003c 0001'a'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
     let will = (0x10, "0004'MQTT' 05 16 003c 00 0001'a' 00 0001't' 0001'm'");
-    connect_refused(
+    assert_connect_rejected(
         will,
         (0x10, "0004'MQTT' 05 1e 003c 00 0001'a' 00 0001't' 0001'm'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 0a 003c 00 0001'a'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 22 003c 00 0001'a'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN4,
+    assert_connect_rejected(
+        CONNECT4,
         (0x10, "0004'MQTT' 04 22 003c 0001'a'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
+    assert_connect_rejected(
         (0x10, "0004'MQTT' 04 c2 003c 0001'a' 0001'u' 0001'p'"),
         (0x10, "0004'MQTT' 04 42 003c 0001'a' 0001'p'"),
         "mqtt_3_5_06",
-        MAL,
+        MALFORMED,
     );
     // 5.0 dropped that rule. [MQTT5 3.1.2.9]
     assert!(decode_first(&packet(0x10, "0004'MQTT' 05 42 003c 00 0001'a' 0001'p'")).is_ok());
 }
 
 #[test]
-fn mqtt_3_5_07_connect_comes_first_and_once() {
+fn connect_comes_first_and_once() {
     for version in [V311, V5] {
-        let again = if version == V5 { PLAIN5 } else { PLAIN4 };
-        refused(version, (0xc0, ""), again, "mqtt_3_5_07", PE);
+        let connect = if version == V5 { CONNECT5 } else { CONNECT4 };
+        assert_rejected(version, (0xc0, ""), connect, "mqtt_3_5_07", PROTOCOL_ERROR);
     }
-    // Known from the first byte: no body is waited for.
+    // The first byte is enough to reject it.
     let mut decoder = Decoder::server(Limits::default());
     let violation = decoder
         .decode(&mut BytesMut::from(&[0x30][..]))
@@ -352,14 +407,14 @@ fn mqtt_3_5_07_connect_comes_first_and_once() {
         }
     );
     assert_eq!(violation.rule(), "mqtt_3_5_07");
-    assert_eq!(decoder.answer_version(), None, "closed without a CONNACK");
+    assert_eq!(decoder.reply_version(), None, "closed without a CONNACK");
     for first in [0x20, 0x40, 0x62, 0x82, 0xa2, 0xc0, 0xd0, 0xe0, 0xf0] {
-        connect_refused(PLAIN5, (first, ""), "mqtt_3_5_07", PE);
+        assert_connect_rejected(CONNECT5, (first, ""), "mqtt_3_5_07", PROTOCOL_ERROR);
     }
 }
 
 #[test]
-fn mqtt_3_5_08_text_is_utf8_without_surrogates_and_nul() {
+fn text_is_utf8_without_surrogates_and_nul() {
     for bad in [
         "ff",
         "c3 28",
@@ -371,47 +426,53 @@ fn mqtt_3_5_08_text_is_utf8_without_surrogates_and_nul() {
     ] {
         let count = hex(bad).len();
         let body = format!("{count:04x} {bad}");
-        connect_refused(
-            PLAIN5,
+        assert_connect_rejected(
+            CONNECT5,
             (0x10, &format!("0004'MQTT' 05 02 003c 00 {body}")),
             "mqtt_3_5_08",
-            MAL,
+            MALFORMED,
         );
-        connect_refused(
-            PLAIN4,
+        assert_connect_rejected(
+            CONNECT4,
             (0x10, &format!("0004'MQTT' 04 02 003c {body}")),
             "mqtt_3_5_08",
-            MAL,
+            MALFORMED,
         );
-        refused(
+        assert_rejected(
             V5,
             PUBLISH0,
             (0x30, &format!("{body} 00")),
             "mqtt_3_5_08",
-            MAL,
+            MALFORMED,
         );
-        refused(V311, (0x30, "0001'a'"), (0x30, &body), "mqtt_3_5_08", MAL);
-        refused(
+        assert_rejected(
+            V311,
+            (0x30, "0001'a'"),
+            (0x30, &body),
+            "mqtt_3_5_08",
+            MALFORMED,
+        );
+        assert_rejected(
             V5,
             SUBSCRIBE5,
             (0x82, &format!("0001 00 {body} 01")),
             "mqtt_3_5_08",
-            MAL,
+            MALFORMED,
         );
-        refused(
+        assert_rejected(
             V5,
             (0xa2, "0001 00 0001'a'"),
             (0xa2, &format!("0001 00 {body}")),
             "mqtt_3_5_08",
-            MAL,
+            MALFORMED,
         );
         let block = format!("{:02x} 03 {body}", count + 3);
-        refused(
+        assert_rejected(
             V5,
             PUBLISH0,
             (0x30, &format!("0001'a' {block}")),
             "mqtt_3_5_08",
-            MAL,
+            MALFORMED,
         );
     }
     // A Byte Order Mark is a character like any other. [MQTT-1.5.4-3]
@@ -419,12 +480,12 @@ fn mqtt_3_5_08_text_is_utf8_without_surrogates_and_nul() {
 }
 
 #[test]
-fn mqtt_3_5_09_strict_text_has_no_controls_and_no_noncharacters() {
+fn strict_text_has_no_controls_and_no_noncharacters() {
     let lax = Limits {
         strict_utf8: false,
         ..Limits::default()
     };
-    for odd in [
+    for discouraged in [
         "01",
         "1f",
         "7f",
@@ -434,64 +495,64 @@ fn mqtt_3_5_09_strict_text_has_no_controls_and_no_noncharacters() {
         "ef bf be",
         "f0 9f bf bf",
     ] {
-        let body = format!("{:04x} {odd} 00", hex(odd).len());
-        refused(V5, PUBLISH0, (0x30, &body), "mqtt_3_5_09", MAL);
+        let body = format!("{:04x} {discouraged} 00", hex(discouraged).len());
+        assert_rejected(V5, PUBLISH0, (0x30, &body), "mqtt_3_5_09", MALFORMED);
         let decoder = open_decoder(Role::Server, V5, lax);
         assert!(
             decode_with(decoder, &packet(0x30, &body)).is_ok(),
-            "{odd} passes when not strict"
+            "{discouraged} passes when not strict"
         );
     }
-    for fine in ["c2 a0", "ef b7 8f", "ef bf bd", "f0 9f 98 80"] {
-        let body = format!("{:04x} {fine} 00", hex(fine).len());
+    for allowed in ["c2 a0", "ef b7 8f", "ef bf bd", "f0 9f 98 80"] {
+        let body = format!("{:04x} {allowed} 00", hex(allowed).len());
         assert!(
             decode(Role::Server, V5, &packet(0x30, &body)).is_ok(),
-            "{fine}"
+            "{allowed}"
         );
     }
 }
 
 #[test]
-fn mqtt_3_5_10_properties_are_known_in_place_and_in_bounds() {
+fn unknown_misplaced_or_truncated_properties_are_malformed() {
     // Unknown numbers.
     for id in ["00", "04", "0a", "1e", "2b", "7f"] {
-        refused(
+        assert_rejected(
             V5,
             PUBLISH0,
             (0x30, &format!("0001'a' 02 {id} 00")),
             "mqtt_3_5_10",
-            MAL,
+            MALFORMED,
         );
     }
-    // Known, but not there.
-    refused(
+    // Known properties in the wrong packet.
+    assert_rejected(
         V5,
         PUBLISH0,
         (0x30, "0001'a' 05 11 00000001"),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x40, "0001 00 00"),
         (0x40, "0001 00 05 11 00000001"),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V5,
         SUBSCRIBE5,
         (0x82, "0001 04 1f 0001'r' 0001'a' 01"),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 03 13 0001 0001'a'"),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
+    assert_connect_rejected(
         (
             0x10,
             "0004'MQTT' 05 06 003c 00 0001'a' 05 18 00000001 0001't' 0001'm'",
@@ -501,42 +562,54 @@ fn mqtt_3_5_10_properties_are_known_in_place_and_in_bounds() {
             "0004'MQTT' 05 06 003c 00 0001'a' 03 23 0001 0001't' 0001'm'",
         ),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
-    connect_refused(
-        PLAIN5,
+    assert_connect_rejected(
+        CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 05 18 00000001 0001'a'"),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
     // Cut by the end of the block, and a block that is longer than the packet.
-    refused(
+    assert_rejected(
         V5,
         (0x30, "0001'a' 05 02 00000001"),
         (0x30, "0001'a' 03 02 0000 0001"),
         "mqtt_3_5_10",
-        MAL,
+        MALFORMED,
     );
-    refused(V5, PUBLISH0, (0x30, "0001'a' 7f 01 00"), "mqtt_3_5_10", MAL);
-    refused(V5, PUBLISH0, (0x30, "0001'a' 01 26"), "mqtt_3_5_10", MAL);
+    assert_rejected(
+        V5,
+        PUBLISH0,
+        (0x30, "0001'a' 7f 01 00"),
+        "mqtt_3_5_10",
+        MALFORMED,
+    );
+    assert_rejected(
+        V5,
+        PUBLISH0,
+        (0x30, "0001'a' 01 26"),
+        "mqtt_3_5_10",
+        MALFORMED,
+    );
 }
 
 #[test]
-fn mqtt_3_5_11_properties_stand_once_with_legal_values() {
+fn repeated_or_out_of_range_properties_are_protocol_errors() {
     // Repeated.
-    refused(
+    assert_rejected(
         V5,
         (0x30, "0001'a' 02 01 00"),
         (0x30, "0001'a' 04 01 00 01 00"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x82, "0001 02 0b 01 0001'a' 01"),
         (0x82, "0001 04 0b 01 0b 02 0001'a' 01"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
     let connect = |properties: &str| {
         let length = hex(properties).len();
@@ -556,43 +629,43 @@ fn mqtt_3_5_11_properties_stand_once_with_legal_values() {
         check(
             [decode_first(&connect(good)), decode_first(&connect(bad))],
             "mqtt_3_5_11",
-            PE,
+            PROTOCOL_ERROR,
         );
     }
-    refused(
+    assert_rejected(
         V5,
         (0x30, "0001'a' 02 01 01"),
         (0x30, "0001'a' 02 01 02"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x82, "0001 02 0b 01 0001'a' 01"),
         (0x82, "0001 02 0b 00 0001'a' 01"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused(
+    assert_rejected(
         V5,
         (0xf0, "18 04 15 0001'm'"),
         (0xf0, "18 00"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0x20, "00 00 02 24 01"),
         (0x20, "00 00 02 24 02"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0x30, "0001'a' 02 0b 01"),
         (0x30, "0001'a' 02 0b 00"),
         "mqtt_3_5_11",
-        PE,
+        PROTOCOL_ERROR,
     );
     // User Properties may repeat, and so may Subscription Identifiers toward a client.
     assert!(
@@ -607,61 +680,67 @@ fn mqtt_3_5_11_properties_stand_once_with_legal_values() {
 }
 
 #[test]
-fn mqtt_3_5_12_publish_qos_3() {
-    refused(
+fn publish_with_qos_3_is_malformed() {
+    assert_rejected(
         V5,
         (0x34, "0001'a' 0001 00"),
         (0x36, "0001'a' 0001 00"),
         "mqtt_3_5_12",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V311,
         (0x34, "0001'a' 0001"),
         (0x36, "0001'a' 0001"),
         "mqtt_3_5_12",
-        MAL,
+        MALFORMED,
     );
 }
 
 #[test]
-fn mqtt_3_5_13_publish_dup_with_qos_0() {
-    refused(
+fn dup_at_qos_0_is_malformed() {
+    assert_rejected(
         V5,
         (0x3a, PUBLISH1.1),
         (0x38, PUBLISH0.1),
         "mqtt_3_5_13",
-        MAL,
+        MALFORMED,
     );
-    refused(
+    assert_rejected(
         V311,
         (0x30, "0001'a'"),
         (0x38, "0001'a'"),
         "mqtt_3_5_13",
-        MAL,
+        MALFORMED,
     );
 }
 
 #[test]
-fn mqtt_3_5_14_publish_packet_identifier_0() {
-    refused(V5, PUBLISH1, (0x32, "0001'a' 0000 00"), "mqtt_3_5_14", MAL);
-    refused(
+fn packet_identifier_0_is_malformed() {
+    assert_rejected(
+        V5,
+        PUBLISH1,
+        (0x32, "0001'a' 0000 00"),
+        "mqtt_3_5_14",
+        MALFORMED,
+    );
+    assert_rejected(
         V311,
         (0x34, "0001'a' 0001"),
         (0x34, "0001'a' 0000"),
         "mqtt_3_5_14",
-        MAL,
+        MALFORMED,
     );
 }
 
 #[test]
-fn mqtt_3_5_15_topics_have_no_wildcards() {
+fn topics_have_no_wildcards() {
     let invalid = ReasonCode::TopicNameInvalid;
     for topic in ["+", "#", "a/+", "a/#", "a+b"] {
         let body = format!("{:04x}'{topic}' 00", topic.len());
-        refused(V5, PUBLISH0, (0x30, &body), "mqtt_3_5_15", invalid);
+        assert_rejected(V5, PUBLISH0, (0x30, &body), "mqtt_3_5_15", invalid);
         let body = format!("{:04x}'{topic}'", topic.len());
-        refused(
+        assert_rejected(
             V311,
             (0x30, "0001'a'"),
             (0x30, &body),
@@ -670,21 +749,21 @@ fn mqtt_3_5_15_topics_have_no_wildcards() {
         );
     }
     let good = "0001'a' 04 08 0001'r'";
-    refused(
+    assert_rejected(
         V5,
         (0x30, good),
         (0x30, "0001'a' 04 08 0001'+'"),
         "mqtt_3_5_15",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused(
+    assert_rejected(
         V5,
         (0x30, good),
         (0x30, "0001'a' 03 08 0000"),
         "mqtt_3_5_15",
-        PE,
+        PROTOCOL_ERROR,
     );
-    connect_refused(
+    assert_connect_rejected(
         (0x10, "0004'MQTT' 05 06 003c 00 0001'a' 00 0001't' 0001'm'"),
         (0x10, "0004'MQTT' 05 06 003c 00 0001'a' 00 0001'#' 0001'm'"),
         "mqtt_3_5_15",
@@ -693,20 +772,26 @@ fn mqtt_3_5_15_topics_have_no_wildcards() {
 }
 
 #[test]
-fn mqtt_3_5_16_an_empty_topic_needs_an_alias() {
-    refused(
+fn an_empty_topic_needs_an_alias() {
+    assert_rejected(
         V5,
         (0x30, "0000 03 23 0001"),
         (0x30, "0000 00"),
         "mqtt_3_5_16",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused(V311, (0x30, "0001'a'"), (0x30, "0000"), "mqtt_3_5_16", PE);
+    assert_rejected(
+        V311,
+        (0x30, "0001'a'"),
+        (0x30, "0000"),
+        "mqtt_3_5_16",
+        PROTOCOL_ERROR,
+    );
 }
 
 #[test]
-fn mqtt_3_5_17_alias_0() {
-    refused(
+fn topic_alias_0_is_invalid() {
+    assert_rejected(
         V5,
         (0x30, "0001'a' 03 23 0001"),
         (0x30, "0001'a' 03 23 0000"),
@@ -716,65 +801,71 @@ fn mqtt_3_5_17_alias_0() {
 }
 
 #[test]
-fn mqtt_3_5_18_subscription_identifier_from_a_client() {
-    refused(V5, PUBLISH0, (0x30, "0001'a' 02 0b 01"), "mqtt_3_5_18", PE);
+fn client_must_not_publish_a_subscription_identifier() {
+    assert_rejected(
+        V5,
+        PUBLISH0,
+        (0x30, "0001'a' 02 0b 01"),
+        "mqtt_3_5_18",
+        PROTOCOL_ERROR,
+    );
     assert!(decode(Role::Client, V5, &packet(0x30, "0001'a' 02 0b 01")).is_ok());
 }
 
 #[test]
-fn mqtt_3_5_20_subscribe_and_unsubscribe_forms() {
+fn invalid_subscribe_and_unsubscribe_are_rejected() {
     let v4 = (0x82, "0001 0001'a' 01");
     for version in [V311, V5] {
         let (sub, unsub, empty) = match version {
             V311 => (v4, (0xa2, "0001 0001'a'"), "0001"),
             V5 => (SUBSCRIBE5, (0xa2, "0001 00 0001'a'"), "0001 00"),
         };
-        refused(version, sub, (0x82, empty), "mqtt_3_5_20", PE);
-        refused(version, unsub, (0xa2, empty), "mqtt_3_5_20", PE);
-        refused(
+        assert_rejected(version, sub, (0x82, empty), "mqtt_3_5_20", PROTOCOL_ERROR);
+        assert_rejected(version, unsub, (0xa2, empty), "mqtt_3_5_20", PROTOCOL_ERROR);
+        assert_rejected(
             version,
             sub,
             (0x82, &sub.1.replacen("0001", "0000", 1)),
             "mqtt_3_5_20",
-            MAL,
+            MALFORMED,
         );
-        refused(
+        assert_rejected(
             version,
             unsub,
             (0xa2, &unsub.1.replacen("0001", "0000", 1)),
             "mqtt_3_5_20",
-            MAL,
+            MALFORMED,
         );
     }
     for options in ["03", "40", "80", "c1"] {
-        refused(
+        assert_rejected(
             V5,
             SUBSCRIBE5,
             (0x82, &format!("0001 00 0001'a' {options}")),
             "mqtt_3_5_20",
-            MAL,
+            MALFORMED,
         );
     }
     for options in ["03", "04", "08", "10", "40", "80"] {
-        refused(
+        assert_rejected(
             V311,
             v4,
             (0x82, &format!("0001 0001'a' {options}")),
             "mqtt_3_5_20",
-            MAL,
+            MALFORMED,
         );
     }
-    refused(
+    assert_rejected(
         V5,
         (0x82, "0001 00 0001'a' 21"),
         (0x82, "0001 00 0001'a' 31"),
         "mqtt_3_5_20",
-        PE,
+        PROTOCOL_ERROR,
     );
 }
 
 #[test]
-fn mqtt_3_5_21_a_bad_filter_is_one_code_of_suback() {
+fn invalid_filter_affects_only_its_own_subscription() {
     for bad in [
         "",
         "a#",
@@ -795,12 +886,12 @@ fn mqtt_3_5_21_a_bad_filter_is_one_code_of_suback() {
         else {
             panic!("{bad:?} must not end the connection");
         };
-        let judged: Vec<_> = subscribe.filters.iter().map(|s| s.filter.is_ok()).collect();
-        assert_eq!(judged, [true, false, true], "{bad:?}");
+        let validity: Vec<_> = subscribe.filters.iter().map(|s| s.filter.is_ok()).collect();
+        assert_eq!(validity, [true, false, true], "{bad:?}");
         let invalid = subscribe.filters.iter().nth(1).unwrap().filter.unwrap_err();
         let violation = Violation::Filter(invalid.error);
         assert_eq!(invalid.text, bad);
-        assert_eq!(violation.reach(), Reach::Subscription);
+        assert_eq!(violation.scope(), ViolationScope::Subscription);
         assert_eq!(violation.reason_code(), ReasonCode::TopicFilterInvalid);
         assert_eq!(violation.rule(), "mqtt_3_5_21");
 
@@ -809,118 +900,154 @@ fn mqtt_3_5_21_a_bad_filter_is_one_code_of_suback() {
         else {
             panic!("{bad:?} must not end the connection");
         };
-        let judged: Vec<_> = unsubscribe.filters.iter().map(|f| f.is_ok()).collect();
-        assert_eq!(judged, [true, false], "{bad:?}");
+        let validity: Vec<_> = unsubscribe.filters.iter().map(|f| f.is_ok()).collect();
+        assert_eq!(validity, [true, false], "{bad:?}");
     }
 }
 
 #[test]
-fn mqtt_3_5_22_no_local_on_a_shared_subscription() {
-    refused(
+fn no_local_on_a_shared_subscription_is_a_protocol_error() {
+    assert_rejected(
         V5,
         (0x82, "0001 00 000a'$share/g/a' 01"),
         (0x82, "0001 00 000a'$share/g/a' 05"),
         "mqtt_3_5_22",
-        PE,
+        PROTOCOL_ERROR,
     );
     assert!(decode(Role::Server, V5, &packet(0x82, "0001 00 0001'a' 05")).is_ok());
 }
 
 #[test]
-fn mqtt_3_5_23_acknowledgements_carry_codes_of_their_set() {
+fn invalid_reason_codes_are_rejected() {
     for first in [0x40, 0x50] {
         for bad in ["01", "02", "11", "92", "81", "ff"] {
-            refused(
+            assert_rejected(
                 V5,
                 (first, "0001 10"),
                 (first, &format!("0001 {bad}")),
                 "mqtt_3_5_23",
-                PE,
+                PROTOCOL_ERROR,
             );
         }
     }
     for first in [0x62, 0x70] {
         for bad in ["10", "80", "91"] {
-            refused(
+            assert_rejected(
                 V5,
                 (first, "0001 92"),
                 (first, &format!("0001 {bad}")),
                 "mqtt_3_5_23",
-                PE,
+                PROTOCOL_ERROR,
             );
         }
     }
     for first in [0x40, 0x50, 0x62, 0x70] {
-        refused(V5, (first, "0001"), (first, "0000"), "mqtt_3_5_23", MAL);
-        refused(V311, (first, "0001"), (first, "0000"), "mqtt_3_5_23", MAL);
+        assert_rejected(
+            V5,
+            (first, "0001"),
+            (first, "0000"),
+            "mqtt_3_5_23",
+            MALFORMED,
+        );
+        assert_rejected(
+            V311,
+            (first, "0001"),
+            (first, "0000"),
+            "mqtt_3_5_23",
+            MALFORMED,
+        );
     }
-    // A client has no business with a server's reasons, and the other way round.
+    // Some DISCONNECT codes are valid in one direction only.
     for bad in ["87", "89", "8b", "8d", "8e", "9c", "a0", "01", "05"] {
-        refused(V5, (0xe0, "04"), (0xe0, bad), "mqtt_3_5_23", PE);
+        assert_rejected(V5, (0xe0, "04"), (0xe0, bad), "mqtt_3_5_23", PROTOCOL_ERROR);
     }
-    refused_by_client(V5, (0xe0, "8e"), (0xe0, "04"), "mqtt_3_5_23", PE);
-    refused(
+    assert_client_rejects(
+        V5,
+        (0xe0, "8e"),
+        (0xe0, "04"),
+        "mqtt_3_5_23",
+        PROTOCOL_ERROR,
+    );
+    assert_rejected(
         V5,
         (0xf0, "19 04 15 0001'm'"),
         (0xf0, "00 04 15 0001'm'"),
         "mqtt_3_5_23",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused_by_client(
+    assert_client_rejects(
         V311,
         (0x90, "0001 80"),
         (0x90, "0001 87"),
         "mqtt_3_5_23",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0x90, "0001 00 87"),
         (0x90, "0001 00 11"),
         "mqtt_3_5_23",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0xb0, "0001 00 11"),
         (0xb0, "0001 00 10"),
         "mqtt_3_5_23",
-        PE,
+        PROTOCOL_ERROR,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0x20, "01 00 00"),
         (0x20, "02 00 00"),
         "mqtt_3_5_23",
-        MAL,
+        MALFORMED,
     );
-    refused_by_client(
+    assert_client_rejects(
         V5,
         (0x20, "00 87 00"),
         (0x20, "01 87 00"),
         "mqtt_3_5_23",
-        MAL,
+        MALFORMED,
     );
-    refused_by_client(V311, (0x20, "00 05"), (0x20, "00 06"), "mqtt_3_5_23", PE);
+    assert_client_rejects(
+        V311,
+        (0x20, "00 05"),
+        (0x20, "00 06"),
+        "mqtt_3_5_23",
+        PROTOCOL_ERROR,
+    );
 }
 
 #[test]
-fn mqtt_3_5_24_server_packets_from_a_client() {
+fn packets_in_the_wrong_direction_are_protocol_errors() {
     for version in [V311, V5] {
         for first in [0x20, 0x90, 0xb0, 0xd0] {
-            refused(version, (0xc0, ""), (first, ""), "mqtt_3_5_24", PE);
+            assert_rejected(
+                version,
+                (0xc0, ""),
+                (first, ""),
+                "mqtt_3_5_24",
+                PROTOCOL_ERROR,
+            );
         }
         for first in [0x10, 0x82, 0xa2, 0xc0] {
-            refused_by_client(version, (0xd0, ""), (first, ""), "mqtt_3_5_24", PE);
+            assert_client_rejects(
+                version,
+                (0xd0, ""),
+                (first, ""),
+                "mqtt_3_5_24",
+                PROTOCOL_ERROR,
+            );
         }
     }
     // A 3.1.1 server has no DISCONNECT.
-    refused_by_client(V311, (0xd0, ""), (0xe0, ""), "mqtt_3_5_24", PE);
+    assert_client_rejects(V311, (0xd0, ""), (0xe0, ""), "mqtt_3_5_24", PROTOCOL_ERROR);
     assert!(decode(Role::Client, V5, &packet(0xe0, "")).is_ok());
 }
 
 #[test]
-fn mqtt_3_5_26_bytes_after_disconnect_are_discarded() {
+fn bytes_after_disconnect_are_discarded() {
     let mut decoder = open_decoder(Role::Server, V5, Limits::default());
     let mut bytes = BytesMut::from(&hex("e0 00 00 ff ff ff ff ff")[..]);
     assert!(matches!(
@@ -933,7 +1060,7 @@ fn mqtt_3_5_26_bytes_after_disconnect_are_discarded() {
 }
 
 #[test]
-fn mqtt_3_5_27_depth_is_capped_before_anybody_walks_it() {
+fn filter_depth_is_limited() {
     let deep = |levels: usize| "a/".repeat(levels - 1) + "a";
     assert!(TopicFilter::parse(&deep(128)).is_ok());
     let error = TopicFilter::parse(&deep(129)).unwrap_err();
@@ -945,14 +1072,17 @@ fn mqtt_3_5_27_depth_is_capped_before_anybody_walks_it() {
         }
     );
     assert_eq!(Violation::Filter(error).rule(), "mqtt_3_5_27");
-    assert_eq!(Violation::Filter(error).reach(), Reach::Subscription);
+    assert_eq!(
+        Violation::Filter(error).scope(),
+        ViolationScope::Subscription
+    );
     // As many slashes as a string can hold.
     assert!(TopicFilter::parse(&"/".repeat(65_535)).is_err());
 }
 
 #[test]
-fn mqtt_3_1_other_versions_are_answered_in_the_form_they_read() {
-    let answers = [
+fn unsupported_versions_get_a_compatible_connack() {
+    let cases = [
         (
             "0004'MQTT' 06 02 003c 00 0001'a'",
             ReasonCode::UnsupportedProtocolVersion,
@@ -968,23 +1098,23 @@ fn mqtt_3_1_other_versions_are_answered_in_the_form_they_read() {
             ReasonCode::UnsupportedProtocolVersion,
             Some(V311),
         ),
-        ("0006'MQIsdp' 04 02 003c 0001'a'", PE, None),
-        ("0004'HTTP' 04 02 003c 0001'a'", PE, None),
-        ("0004'mqtt' 05 02 003c 00 0001'a'", PE, None),
+        ("0006'MQIsdp' 04 02 003c 0001'a'", PROTOCOL_ERROR, None),
+        ("0004'HTTP' 04 02 003c 0001'a'", PROTOCOL_ERROR, None),
+        ("0004'mqtt' 05 02 003c 00 0001'a'", PROTOCOL_ERROR, None),
     ];
-    for (body, code, version) in answers {
+    for (body, code, version) in cases {
         let mut decoder = Decoder::server(Limits::default());
         let violation = decoder
             .decode(&mut BytesMut::from(&packet(0x10, body)[..]))
             .unwrap_err();
         assert_eq!(violation.rule(), "mqtt_3_1_version", "{body}");
         assert_eq!(violation.reason_code(), code, "{body}");
-        assert_eq!(decoder.answer_version(), version, "{body}");
+        assert_eq!(decoder.reply_version(), version, "{body}");
     }
 }
 
 #[test]
-fn a_failed_decoder_keeps_saying_so() {
+fn failed_decoder_repeats_its_error() {
     let mut decoder = open_decoder(Role::Server, V5, Limits::default());
     let mut bytes = BytesMut::from(&hex("00 00 c0 00")[..]);
     let first = decoder.decode(&mut bytes).unwrap_err();

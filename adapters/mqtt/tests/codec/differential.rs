@@ -1,5 +1,7 @@
-//! What two other codecs make of our bytes: they read them, write what they read, and we read that to be what we
-//! meant. So both directions are compared at once: ours is legal to them, and theirs is legal and equal to us.
+//! Differential tests against two other MQTT codecs.
+//!
+//! Each decodes and re-encodes our packets, and the result must decode to the original. This checks
+//! both our encoder and our decoder.
 
 use std::sync::Arc;
 
@@ -8,8 +10,8 @@ use mqtt_protocol_core::mqtt::packet as core;
 use proptest::prelude::*;
 use weida_mqtt::codec::{Encoder, Limits, Packet, PacketType, Role, Version};
 
-use crate::generators::{any_traffic, connect, reader_of};
-use crate::kit::{decode_first, decode_with, open_decoder};
+use crate::generators::{any_traffic, connect, receiver_of};
+use crate::helpers::{decode_first, decode_with, open_decoder};
 
 fn encode(version: Version, packet: &Packet) -> BytesMut {
     let mut bytes = BytesMut::new();
@@ -17,7 +19,7 @@ fn encode(version: Version, packet: &Packet) -> BytesMut {
     bytes
 }
 
-/// Our bytes through `rmqtt-codec` and out again.
+/// Decodes and re-encodes a packet with `rmqtt-codec`.
 fn through_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, String> {
     use rmqtt_codec::{v3, v5};
     use tokio_util::codec::{Decoder as _, Encoder as _};
@@ -47,13 +49,13 @@ fn through_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, Stri
     }
 }
 
-/// Splits off the fixed header, as that library wants it.
+/// Splits a packet into its flags and body, as `mqtt-protocol-core` expects.
 fn body(bytes: &[u8]) -> (u8, &[u8]) {
     let header = 1 + bytes[1..].iter().position(|byte| byte & 0x80 == 0).unwrap() + 1;
     (bytes[0] & 0x0f, &bytes[header..])
 }
 
-/// Our bytes through `mqtt-protocol-core` and out again.
+/// Decodes and re-encodes a packet with `mqtt-protocol-core`.
 fn through_core(version: Version, packet: PacketType, bytes: &[u8]) -> Result<Vec<u8>, String> {
     let (flags, body) = body(bytes);
     macro_rules! relay {
@@ -107,8 +109,8 @@ fn through_core(version: Version, packet: PacketType, bytes: &[u8]) -> Result<Ve
     })
 }
 
-/// `rmqtt-codec` leaves out what equals the standard's default; the meaning is the same, the model is not.
-fn without_spelled_out_defaults(packet: &Packet) -> Packet {
+/// Removes properties that have their default value, which `rmqtt-codec` omits.
+fn without_defaults(packet: &Packet) -> Packet {
     let mut packet = packet.clone();
     let unless = |flag: &mut Option<bool>, default: bool| *flag = flag.filter(|f| *f != default);
     match &mut packet {
@@ -139,7 +141,7 @@ fn without_spelled_out_defaults(packet: &Packet) -> Packet {
 }
 
 fn read_back(version: Version, sender: Role, bytes: &[u8]) -> Packet {
-    let decoder = open_decoder(reader_of(sender), version, Limits::default());
+    let decoder = open_decoder(receiver_of(sender), version, Limits::default());
     decode_with(decoder, bytes).unwrap()
 }
 
@@ -148,9 +150,9 @@ proptest! {
     fn rmqtt_codec_agrees((version, sender, packets) in any_traffic(3)) {
         for packet in packets {
             let theirs = through_rmqtt(version, encode(version, &packet))
-                .map_err(|why| TestCaseError::fail(format!("{why}: {packet:?}")))?;
-            let read = without_spelled_out_defaults(&read_back(version, sender, &theirs));
-            prop_assert_eq!(read, without_spelled_out_defaults(&packet));
+                .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
+            let read = without_defaults(&read_back(version, sender, &theirs));
+            prop_assert_eq!(read, without_defaults(&packet));
         }
     }
 
@@ -159,7 +161,7 @@ proptest! {
         for packet in packets {
             let ours = encode(version, &packet);
             let theirs = through_core(version, packet.packet_type(), &ours)
-                .map_err(|why| TestCaseError::fail(format!("{why}: {packet:?}")))?;
+                .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
             prop_assert_eq!(read_back(version, sender, &theirs), packet);
         }
     }
@@ -167,16 +169,16 @@ proptest! {
     #[test]
     fn both_agree_on_connect(mut packet in prop_oneof![connect(Version::V311), connect(Version::V5)]) {
         let Packet::Connect(connect) = &mut packet else { unreachable!() };
-        // Legal in 5.0 (the server assigns an id), but refused by one of the two.
+        // An empty client ID without Clean Start is valid in 5.0, but one of the codecs rejects it.
         connect.clean_start |= connect.client_id.is_empty();
         let version = connect.version;
         let ours = encode(version, &packet);
         let rmqtt = through_rmqtt(version, ours.clone())
-            .map_err(|why| TestCaseError::fail(format!("{why}: {packet:?}")))?;
-        let read = without_spelled_out_defaults(&decode_first(&rmqtt).unwrap());
-        prop_assert_eq!(&read, &without_spelled_out_defaults(&packet));
+            .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
+        let read = without_defaults(&decode_first(&rmqtt).unwrap());
+        prop_assert_eq!(&read, &without_defaults(&packet));
         let core = through_core(version, PacketType::Connect, &ours)
-            .map_err(|why| TestCaseError::fail(format!("{why}: {packet:?}")))?;
+            .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
         prop_assert_eq!(&decode_first(&core).unwrap(), &packet);
     }
 }

@@ -1,4 +1,4 @@
-//! Any packet that may legally be sent, by version and sender.
+//! Proptest strategies for valid packets, by version and sender.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -63,7 +63,7 @@ fn reason(packet: PacketType, sender: Role) -> impl Strategy<Value = ReasonCode>
     let legal: Vec<_> = ReasonCode::ALL
         .iter()
         .copied()
-        .filter(|code| code.may_stand_in(packet, sender))
+        .filter(|code| code.is_valid_in(packet, sender))
         .collect();
     select(legal)
 }
@@ -124,7 +124,7 @@ fn publish(version: Version, sender: Role) -> impl Strategy<Value = Packet> {
                     Role::Client => [].into_iter().collect(),
                 },
                 message: message.into(),
-                left_out: 0,
+                dropped_properties: 0,
             },
         });
     (
@@ -290,17 +290,19 @@ fn connack(version: Version) -> impl Strategy<Value = Packet> {
         ReasonCode::NotAuthorized,
     ]);
     let v5 = reason(PacketType::Connack, Role::Server);
-    (any::<bool>(), v4, v5, connack_properties()).prop_map(move |(present, v4, v5, properties)| {
-        let (reason, properties) = match version {
-            Version::V311 => (v4, ConnackProperties::default()),
-            Version::V5 => (v5, properties),
-        };
-        Packet::Connack(Box::new(Connack {
-            session_present: present && reason == ReasonCode::Success,
-            reason,
-            properties,
-        }))
-    })
+    (any::<bool>(), v4, v5, connack_properties()).prop_map(
+        move |(session_present, v4, v5, properties)| {
+            let (reason, properties) = match version {
+                Version::V311 => (v4, ConnackProperties::default()),
+                Version::V5 => (v5, properties),
+            };
+            Packet::Connack(Box::new(Connack {
+                session_present: session_present && reason == ReasonCode::Success,
+                reason,
+                properties,
+            }))
+        },
+    )
 }
 
 fn ack_properties(version: Version) -> impl Strategy<Value = AckProperties> {
@@ -472,7 +474,7 @@ fn auth(sender: Role) -> impl Strategy<Value = Packet> {
     )
 }
 
-/// Any packet but CONNECT that `sender` may send.
+/// Generates any packet except CONNECT that `sender` may send.
 pub(crate) fn any_packet(version: Version, sender: Role) -> BoxedStrategy<Packet> {
     let both = prop_oneof![
         4 => publish(version, sender),
@@ -509,7 +511,7 @@ pub(crate) fn any_packet(version: Version, sender: Role) -> BoxedStrategy<Packet
     }
 }
 
-/// A version, a sender, and what it sends.
+/// Generates a version, a sender and a sequence of its packets.
 pub(crate) fn any_traffic(max: usize) -> impl Strategy<Value = (Version, Role, Vec<Packet>)> {
     let version = select(vec![Version::V311, Version::V5]);
     let sender = select(vec![Role::Client, Role::Server]);
@@ -519,8 +521,8 @@ pub(crate) fn any_traffic(max: usize) -> impl Strategy<Value = (Version, Role, V
     })
 }
 
-/// Who reads what `sender` wrote.
-pub(crate) fn reader_of(sender: Role) -> Role {
+/// Returns the role that receives the packets of `sender`.
+pub(crate) fn receiver_of(sender: Role) -> Role {
     match sender {
         Role::Client => Role::Server,
         Role::Server => Role::Client,

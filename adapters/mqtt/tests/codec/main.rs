@@ -1,11 +1,11 @@
-//! Floor 1, from outside: golden vectors, the bad-input table, laws, and what other codecs say.
+//! Codec tests: golden vectors, malformed input, property tests and comparisons with other codecs.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
 mod differential;
 mod generators;
-mod kit;
+mod helpers;
 mod props;
 mod topics;
 mod vectors;

@@ -1,4 +1,4 @@
-//! Laws of the codec, on any packet and on any bytes.
+//! Property tests of the codec.
 
 use bytes::BytesMut;
 use proptest::prelude::*;
@@ -6,8 +6,8 @@ use weida_mqtt::codec::{
     Decoded, Decoder, EncodeError, Encoder, Limits, Packet, Role, Version, Violation, fuzzing,
 };
 
-use crate::generators::{any_packet, any_traffic, connect, reader_of};
-use crate::kit::{decode_first, decode_with, open_decoder};
+use crate::generators::{any_packet, any_traffic, connect, receiver_of};
+use crate::helpers::{decode_first, decode_with, open_decoder};
 
 fn encode(version: Version, packet: &Packet) -> BytesMut {
     let encoder = Encoder::new(version);
@@ -22,31 +22,29 @@ fn encode(version: Version, packet: &Packet) -> BytesMut {
     bytes
 }
 
-fn ends(packet: &Packet) -> bool {
+fn is_disconnect(packet: &Packet) -> bool {
     matches!(packet, Packet::Disconnect(_))
 }
 
 proptest! {
     #[test]
-    fn what_is_written_reads_the_same((version, sender, packets) in any_traffic(4)) {
+    fn packets_round_trip((version, sender, packets) in any_traffic(4)) {
         for packet in packets {
             let bytes = encode(version, &packet);
-            let decoder = open_decoder(reader_of(sender), version, Limits::default());
+            let decoder = open_decoder(receiver_of(sender), version, Limits::default());
             prop_assert_eq!(decode_with(decoder, &bytes).unwrap(), packet);
         }
     }
 
     #[test]
-    fn connect_reads_the_same(packet in prop_oneof![connect(Version::V311), connect(Version::V5)]) {
+    fn connect_round_trips(packet in prop_oneof![connect(Version::V311), connect(Version::V5)]) {
         let Packet::Connect(connect) = &packet else { unreachable!() };
         let bytes = encode(connect.version, &packet);
         prop_assert_eq!(decode_first(&bytes).unwrap(), packet);
     }
 
-    /// Where reads happen to split is invisible to whoever reads packets, and an unfinished packet is never more than
-    /// "need more".
     #[test]
-    fn chunking_is_invisible(
+    fn decoding_is_independent_of_read_boundaries(
         (version, sender, packets) in any_traffic(12),
         cuts in proptest::collection::vec(1usize..64, 1..40),
     ) {
@@ -54,13 +52,13 @@ proptest! {
         let mut sent = Vec::new();
         for packet in packets {
             wire.extend_from_slice(&encode(version, &packet));
-            let last = ends(&packet);
+            let last = is_disconnect(&packet);
             sent.push(packet);
             if last {
                 break;
             }
         }
-        let mut decoder = open_decoder(reader_of(sender), version, Limits::default());
+        let mut decoder = open_decoder(receiver_of(sender), version, Limits::default());
         let mut buffer = BytesMut::new();
         let mut seen = Vec::new();
         let mut cuts = cuts.iter().cycle();
@@ -96,9 +94,8 @@ proptest! {
         }
     }
 
-    /// Any bytes, in any pieces: no panic, and never more held than the cap allows.
     #[test]
-    fn arbitrary_bytes_stay_within_the_bound(
+    fn arbitrary_input_never_exceeds_the_packet_limit(
         bytes in proptest::collection::vec(any::<u8>(), 0..600),
         role in prop_oneof![Just(Role::Server), Just(Role::Client)],
         version in prop_oneof![Just(Version::V311), Just(Version::V5)],
@@ -117,9 +114,8 @@ proptest! {
         }
     }
 
-    /// A packet with one byte changed is refused or is another packet that reads the same again.
     #[test]
-    fn damaged_packets_are_refused_or_mean_something(
+    fn corrupt_packets_are_rejected_or_round_trip(
         (version, sender, packets) in any_traffic(2),
         at in any::<prop::sample::Index>(),
         value in any::<u8>(),
@@ -127,17 +123,17 @@ proptest! {
         let mut bytes = encode(version, &packets[0]);
         let at = at.index(bytes.len());
         bytes[at] = value;
-        let role = reader_of(sender);
+        let role = receiver_of(sender);
         let mut decoder = open_decoder(role, version, Limits::default());
         let mut buffer = bytes.clone();
         if let Ok(Decoded::Packet(packet)) = decoder.decode(&mut buffer) {
-            let again = encode(version, &packet);
+            let encoded = encode(version, &packet);
             let decoder = open_decoder(role, version, Limits::default());
-            prop_assert_eq!(decode_with(decoder, &again).unwrap(), packet);
+            prop_assert_eq!(decode_with(decoder, &encoded).unwrap(), packet);
         }
     }
 
-    /// Within the peer's Maximum Packet Size or not at all; diagnostics go first, the meaning never. [MQTT-3.1.2-24]
+    /// Diagnostic properties are dropped to fit the limit. [MQTT-3.1.2-24]
     #[test]
     fn nothing_is_larger_than_the_peer_allows(
         packet in any_packet(Version::V5, Role::Server),
@@ -164,9 +160,8 @@ proptest! {
         }
     }
 
-    /// Every refusal has a rule and an answer that a server's CONNACK or DISCONNECT may carry.
     #[test]
-    fn every_violation_knows_its_answer(bytes in proptest::collection::vec(any::<u8>(), 1..60)) {
+    fn every_violation_has_a_rule_and_an_error_code(bytes in proptest::collection::vec(any::<u8>(), 1..60)) {
         let mut decoder = open_decoder(Role::Server, Version::V5, Limits::default());
         if let Err(violation) = decoder.decode(&mut BytesMut::from(&bytes[..])) {
             prop_assert!(violation.rule().starts_with("mqtt_"));
@@ -177,7 +172,7 @@ proptest! {
     }
 }
 
-/// The fuzz targets on seeded input, so that a plain test run walks them too.
+/// Runs the fuzz targets on seeded input as part of the normal tests.
 #[test]
 fn fuzz_targets_replay() {
     let mut state = 0x9e37_79b9_7f4a_7c15u64;
@@ -190,7 +185,7 @@ fn fuzz_targets_replay() {
     for _ in 0..4000 {
         let length = usize::try_from(random() % 96).unwrap();
         let mut bytes: Vec<u8> = (0..length).map(|_| random().to_le_bytes()[0]).collect();
-        // Half of the time a first byte and a length that let the body be read.
+        // Give half of the inputs a valid fixed header so that the body is decoded.
         if length > 2 && random() % 2 == 0 {
             let firsts = [
                 0x10, 0x30, 0x32, 0x3d, 0x40, 0x62, 0x82, 0xa2, 0xc0, 0xe0, 0xf0, 0x20, 0x90, 0xb0,

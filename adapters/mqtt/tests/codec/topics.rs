@@ -1,4 +1,4 @@
-//! Matching and containment. [MQTT5 4.7] [mqtt 5.1] [mqtt 9.2]
+//! Topic filter matching and containment. [MQTT5 4.7]
 
 use proptest::prelude::*;
 use weida_mqtt::codec::{FilterError, TopicError, TopicFilter, TopicName};
@@ -16,7 +16,7 @@ fn contains(outer: &str, inner: &str) -> bool {
 }
 
 #[test]
-fn mqtt_5_1_the_required_examples() {
+fn matching_examples() {
     for (filter, topic, expected) in [
         ("sport/#", "sport", true),
         ("sport/#", "sport/tennis/player1", true),
@@ -50,7 +50,7 @@ fn mqtt_5_1_the_required_examples() {
 }
 
 #[test]
-fn mqtt_9_2_containment_examples() {
+fn containment_examples() {
     for (outer, inner, expected) in [
         ("a/+", "a/b", true),
         ("a/+", "a/+", true),
@@ -75,7 +75,7 @@ fn mqtt_9_2_containment_examples() {
 }
 
 #[test]
-fn names_and_filters_say_what_is_wrong() {
+fn invalid_names_and_filters_report_the_cause() {
     assert_eq!(TopicName::parse(""), Err(TopicError::Empty));
     assert_eq!(TopicName::parse("a/+"), Err(TopicError::Wildcard));
     assert!(TopicName::parse("a\0").is_err());
@@ -105,12 +105,12 @@ fn names_and_filters_say_what_is_wrong() {
     assert!(TopicFilter::parse(&format!("$share/{long}g/a")).is_err());
 }
 
-/// The plainest possible matcher: the standard's text, level by level, with recursion.
+/// A recursive reference implementation of topic matching.
 fn naive(filter: &[&str], topic: &[&str]) -> bool {
     match (filter, topic) {
         (["#"], _) => true,
         (["+", filter @ ..], [_, topic @ ..]) => naive(filter, topic),
-        ([wanted, filter @ ..], [level, topic @ ..]) => wanted == level && naive(filter, topic),
+        ([expected, filter @ ..], [level, topic @ ..]) => expected == level && naive(filter, topic),
         ([], []) => true,
         _ => false,
     }
@@ -125,7 +125,7 @@ fn naive_match(filter: &str, topic: &str) -> bool {
     naive(&filter, &topic)
 }
 
-/// Few words, so that things meet.
+/// Uses few distinct levels so that matches are likely.
 fn topic() -> impl Strategy<Value = String> {
     proptest::collection::vec(prop_oneof!["", "a", "b", "\\$x", "é"], 1..5)
         .prop_map(|levels| levels.join("/"))
@@ -146,13 +146,13 @@ fn filter() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn the_matcher_agrees_with_the_plainest_one(filter in filter(), topic in topic()) {
+    fn matcher_agrees_with_the_reference(filter in filter(), topic in topic()) {
         prop_assert_eq!(matches(&filter, &topic), naive_match(&filter, &topic));
     }
 
-    /// Soundness: what a grant contains can never deliver a topic outside the grant.
+    /// An allowed subscription can therefore never deliver a topic outside its ACL rule.
     #[test]
-    fn what_a_filter_contains_it_also_matches(outer in filter(), inner in filter(), topic in topic()) {
+    fn containment_implies_matching(outer in filter(), inner in filter(), topic in topic()) {
         if contains(&outer, &inner) && matches(&inner, &topic) {
             prop_assert!(matches(&outer, &topic), "{} contains {} but misses {}", outer, inner, topic);
         }
@@ -165,7 +165,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_judged_without_a_panic(text in ".{0,40}") {
+    fn parsing_arbitrary_text_never_panics(text in ".{0,40}") {
         let _: Result<TopicFilter, FilterError> = TopicFilter::parse(&text);
         let _: Result<TopicName, TopicError> = TopicName::parse(&text);
     }

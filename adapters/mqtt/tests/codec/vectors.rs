@@ -1,5 +1,4 @@
-//! Golden packets of both versions: what they mean, how they are written, that every prefix needs more and that a byte
-//! more is not swallowed.
+//! Golden packets of both versions: decoding, encoding, truncation and trailing bytes.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -13,8 +12,8 @@ use weida_mqtt::codec::{
     Utf8Bytes, Version, Will, WillProperties,
 };
 
-use crate::generators::reader_of;
-use crate::kit::{hex, open_decoder};
+use crate::generators::receiver_of;
+use crate::helpers::{hex, open_decoder};
 
 const FILE: &str = include_str!("../vectors/packets.hex");
 
@@ -56,11 +55,15 @@ fn fresh_decoder(vector: &Vector) -> Decoder {
     if vector.id.starts_with("connect") {
         return Decoder::server(Limits::default());
     }
-    open_decoder(reader_of(vector.sender), vector.version, Limits::default())
+    open_decoder(
+        receiver_of(vector.sender),
+        vector.version,
+        Limits::default(),
+    )
 }
 
 #[test]
-fn golden_packets_mean_what_they_should() {
+fn golden_packets_decode_as_expected() {
     for vector in vectors() {
         let mut buffer = BytesMut::from(&vector.bytes[..]);
         let decoded = fresh_decoder(&vector).decode(&mut buffer);
@@ -112,10 +115,10 @@ fn every_prefix_of_a_golden_packet_needs_more() {
 }
 
 #[test]
-fn one_byte_more_is_not_swallowed() {
+fn trailing_byte_is_not_ignored() {
     for vector in vectors() {
         let packet = expected(vector.id);
-        // Behind the packet it stays for the next one.
+        // A byte after the packet stays in the buffer.
         let mut buffer = BytesMut::from(&vector.bytes[..]);
         buffer.extend_from_slice(&[0xc0]);
         let decoded = fresh_decoder(&vector).decode(&mut buffer);
@@ -126,7 +129,7 @@ fn one_byte_more_is_not_swallowed() {
             vector.id
         );
         assert_eq!(&buffer[..], &[0xc0], "{}", vector.id);
-        // Inside the packet it is refused, or means something else.
+        // An extra byte inside the packet is rejected or changes its meaning.
         let mut longer = vector.bytes.clone();
         longer[1] += 1;
         longer.push(0xff);

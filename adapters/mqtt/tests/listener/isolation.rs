@@ -1,5 +1,4 @@
-//! One bad client does not cost the others: round trips stay short, rates stay up, memory stays
-//! bounded. [mqtt 8.2] [issue 2 item 15]
+//! A misbehaving client must not affect the latency, throughput or memory of others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,24 +6,25 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weida_bridge::MemoryFabric;
+use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::{Count, Parsed, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
-use weida_mqtt::metrics::Closed;
+use weida_mqtt::metrics::CloseCause;
 
-use crate::common::{Client, Options, World, config, eventually};
+use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
 
-/// A session that measures its own round trips.
-async fn probe(world: &World) -> Client {
-    let mut client = world.client("probe").await;
+/// Connects a client that measures its own round trips.
+async fn probe(server: &TestServer) -> Client {
+    let mut client = server.client("probe").await;
     client.subscribe("probe", QoS::AtLeastOnce).await;
     client
 }
 
-/// Measures quiet and disturbed stretches in turn, so that the machine's own load meets both: the
-/// rate keeps 80 % and the 99th percentile stays below a second. Other work on the machine may
-/// spoil one comparison, not all of them.
-async fn unharmed(client: &mut Client, disturb: &AtomicBool) {
+/// Asserts that the disturbance keeps throughput above 80 % and p99 latency below one second.
+///
+/// Quiet and disturbed periods alternate so that background load affects both. One of six attempts
+/// has to pass.
+async fn assert_unaffected(client: &mut Client, disturb: &AtomicBool) {
     let mut last = String::new();
     for _ in 0..6 {
         let (mut quiet, mut busy) = (Vec::new(), Vec::new());
@@ -54,22 +54,21 @@ async fn unharmed(client: &mut Client, disturb: &AtomicBool) {
     panic!("{last}");
 }
 
-/// A subscriber that never reads loses QoS 0 copies, counted; the publisher and others do not
-/// notice. The flood is paced so that the machine itself is not the limit.
+/// The flood is paced so that the CPU is not the bottleneck.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_reader_costs_only_itself() {
-    let world = World::local().await;
-    let mut probe = probe(&world).await;
-    let mut lazy = world.client("lazy").await;
-    lazy.subscribe("flood/#", QoS::AtLeastOnce).await;
+async fn slow_reader_does_not_affect_other_clients() {
+    let server = TestServer::local().await;
+    let mut probe = probe(&server).await;
+    let mut stalled = server.client("lazy").await;
+    stalled.subscribe("flood/#", QoS::AtLeastOnce).await;
     let disturb = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();
-    let (addr, on) = (world.addr, Arc::clone(&disturb));
+    let (addr, enabled) = (server.addr, Arc::clone(&disturb));
     tasks.spawn(async move {
-        let mut source = Client::connect(addr, Options::v5("source")).await;
+        let mut source = Client::connect(addr, ConnectOptions::v5("source")).await;
         let payload = vec![7; 4096];
         loop {
-            if on.load(Ordering::Relaxed) {
+            if enabled.load(Ordering::Relaxed) {
                 for _ in 0..10 {
                     source.publish("flood/0", &payload, QoS::AtMostOnce).await;
                 }
@@ -78,73 +77,71 @@ async fn a_slow_reader_costs_only_itself() {
         }
     });
     eventually("copies are dropped", || {
-        world.metrics.qos0_dropped.get() > 0
+        server.metrics.qos0_dropped.get() > 0
     })
     .await;
-    unharmed(&mut probe, &disturb).await;
+    assert_unaffected(&mut probe, &disturb).await;
     tasks.shutdown().await;
     assert_eq!(
-        world.metrics.closed(Closed::WriteStall).get(),
+        server.metrics.closed(CloseCause::WriteStall).get(),
         0,
         "the 30 s write stall timeout has not passed"
     );
 }
 
-/// QoS 1 toward a client that never acknowledges is bounded by the queue, and counted. [N5]
 #[tokio::test]
-async fn mqtt_18_21_a_client_that_never_acknowledges_is_bounded() {
+async fn queue_of_a_client_that_never_acknowledges_is_bounded() {
     let mut config = config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(100);
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut lazy = world.client("lazy").await;
-    lazy.subscribe("x", QoS::AtLeastOnce).await;
-    let mut source = world.client("source").await;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut stalled = server.client("lazy").await;
+    stalled.subscribe("x", QoS::AtLeastOnce).await;
+    let mut source = server.client("source").await;
     for _ in 0..300 {
         assert_eq!(
             source.publish_acked("x", &[0; 100]).await,
             ReasonCode::Success
         );
     }
-    assert_eq!(world.metrics.queue_messages.get(), 100);
+    assert_eq!(server.metrics.queue_messages.get(), 100);
     let policy = weida_mqtt::config::QueueFull::DropNewest;
-    assert_eq!(world.metrics.queue_dropped(policy).get(), 200);
-    lazy.send(&weida_mqtt::codec::Packet::Pingreq).await;
-    drop(lazy);
+    assert_eq!(server.metrics.queue_dropped(policy).get(), 200);
+    stalled.send(&weida_mqtt::codec::Packet::Pingreq).await;
+    drop(stalled);
     eventually("the queue is released", || {
-        world.metrics.queue_messages.get() == 0
+        server.metrics.queue_messages.get() == 0
     })
     .await;
 }
 
-/// With `end-session` the client is told and starts again. [mqtt 18 #31]
 #[tokio::test]
-async fn mqtt_18_31_end_session_tells_the_client() {
+async fn end_session_policy_disconnects_with_quota_exceeded() {
     let mut config = config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(10);
     config.listeners[0].options.mqtt.queue_full = weida_mqtt::config::QueueFull::EndSession;
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut lazy = world.client("lazy").await;
-    lazy.subscribe("x", QoS::AtLeastOnce).await;
-    let mut source = world.client("source").await;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut stalled = server.client("lazy").await;
+    stalled.subscribe("x", QoS::AtLeastOnce).await;
+    let mut source = server.client("source").await;
     for _ in 0..11 {
         source.publish_acked("x", b"").await;
     }
-    assert_eq!(lazy.closed().await, Some(ReasonCode::QuotaExceeded));
-    assert_eq!(world.metrics.closed(Closed::QueueFull).get(), 1);
+    assert_eq!(stalled.closed().await, Some(ReasonCode::QuotaExceeded));
+    assert_eq!(server.metrics.closed(CloseCause::QueueFull).get(), 1);
 }
 
-/// With `block` a listed client that reads slowly costs its publishers time and nobody a message; pings go on. [mqtt 8.2]
 #[tokio::test]
-async fn mqtt_8_2_block_holds_the_publisher_up() {
+async fn block_policy_delays_the_publisher() {
     let mut config = config();
     let listener = &mut config.listeners[0];
     listener.options.mqtt.queue_messages = Count::new(2);
     listener.options.mqtt.queue_full = weida_mqtt::config::QueueFull::Block;
     listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut slow = Client::connect(world.addr, Options::v5("slow").receive_maximum(1)).await;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut slow =
+        Client::connect(server.addr, ConnectOptions::v5("slow").receive_maximum(1)).await;
     slow.subscribe("x", QoS::AtLeastOnce).await;
-    let mut source = world.client("source").await;
+    let mut source = server.client("source").await;
     for payload in [b"0", b"1"] {
         source.publish_acked("x", payload).await;
     }
@@ -152,20 +149,19 @@ async fn mqtt_8_2_block_holds_the_publisher_up() {
     // Anything but PINGRESP fails here.
     source.ping().await;
     for payload in [b"0", b"1", b"2"] {
-        let got = slow.message().await;
-        assert_eq!(&got.payload[..], payload);
-        slow.acknowledge(&got).await;
+        let received = slow.message().await;
+        assert_eq!(&received.payload[..], payload);
+        slow.acknowledge(&received).await;
     }
     assert_eq!(source.puback().await, (third, ReasonCode::Success));
 }
 
-/// UNSUBACK and PINGRESP come although the queue is full and the window closed. [mqtt 18 #32]
 #[tokio::test]
-async fn mqtt_18_32_the_control_lane_is_never_dropped() {
-    let world = World::local().await;
-    let mut client = Client::connect(world.addr, Options::v5("c").receive_maximum(1)).await;
+async fn control_packets_bypass_a_full_queue() {
+    let server = TestServer::local().await;
+    let mut client = Client::connect(server.addr, ConnectOptions::v5("c").receive_maximum(1)).await;
     client.subscribe("x", QoS::AtLeastOnce).await;
-    let mut source = world.client("source").await;
+    let mut source = server.client("source").await;
     for _ in 0..1010 {
         source.publish("x", b"", QoS::AtLeastOnce).await;
         source.puback().await;
@@ -177,39 +173,38 @@ async fn mqtt_18_32_the_control_lane_is_never_dropped() {
     client.acknowledge(&first).await;
 }
 
-/// A flood of connections, half of them silent, leaves another client's round trips alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_connects_costs_nobody_else() {
+async fn connection_flood_does_not_affect_other_clients() {
     let mut config = config();
     config.fixed.exempt_loopback = false;
     config.listeners[0].common.handshake_timeout = Some(Time::new(500));
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut probe = probe(&world).await;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut probe = probe(&server).await;
     let disturb = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();
-    let (addr, on) = (world.addr, Arc::clone(&disturb));
+    let (addr, enabled) = (server.addr, Arc::clone(&disturb));
     tasks.spawn(async move {
-        let mut held = std::collections::VecDeque::new();
+        let mut connections = std::collections::VecDeque::new();
         loop {
-            if on.load(Ordering::Relaxed) {
-                let mut stranger = Client::open(addr, Version::V5).await;
-                if held.len() % 2 == 0 {
-                    stranger
+            if enabled.load(Ordering::Relaxed) {
+                let mut attacker = Client::open(addr, Version::V5).await;
+                if connections.len() % 2 == 0 {
+                    attacker
                         .send_hex("10 0e 0004 4d515454 05 02 003c 00 0001")
                         .await;
                 }
-                held.push_back(stranger);
-                if held.len() > 200 {
-                    held.pop_front();
+                connections.push_back(attacker);
+                if connections.len() > 200 {
+                    connections.pop_front();
                 }
             }
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
     });
     eventually("connections are rejected", || {
-        world.metrics.refused_total() > 20
+        server.metrics.refused_total() > 20
     })
     .await;
-    unharmed(&mut probe, &disturb).await;
+    assert_unaffected(&mut probe, &disturb).await;
     tasks.shutdown().await;
 }

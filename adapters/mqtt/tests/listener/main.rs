@@ -1,9 +1,10 @@
-//! The listener over loopback sockets and a fabric in memory: one behaviour per file.
+//! Listener tests over loopback sockets with an in-memory route table.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
+mod access;
 mod blocked;
 mod connect;
 mod delivery;
@@ -11,24 +12,23 @@ mod durable;
 mod exactly_once;
 mod exchange;
 mod flow;
-mod hostile;
-mod identity;
 mod isolation;
-mod legacy;
 mod malformed;
 mod model;
 mod panics;
-mod promises;
 mod reload;
 mod requests;
+mod resource_exhaustion;
 mod retained;
 mod routes;
 #[cfg(feature = "scram")]
 mod scram;
 mod sessions;
 mod shared;
+mod store_faults;
 mod takeover;
 mod tls;
 mod unix;
+mod v311;
 mod websocket;
 mod wills;

@@ -1,41 +1,41 @@
-//! Malformed and illegal packets over a socket: the standard's code, then the close. Each row
-//! comes after its valid neighbour on the same connection. [mqtt 3.5]
+//! Malformed and illegal packets over a socket: the server sends the reason code and closes the
+//! connection.
 
 use weida_bridge::config::Size;
 use weida_mqtt::codec::{ReasonCode, Version};
 
-use crate::common::{Client, World};
+use crate::common::{Client, TestServer};
 
 const MALFORMED: Option<ReasonCode> = Some(ReasonCode::MalformedPacket);
 const PROTOCOL: Option<ReasonCode> = Some(ReasonCode::ProtocolError);
 
-/// Sends each row to a fresh connection that first showed that it is alive.
-async fn reject(rows: &[(&str, &str, Option<ReasonCode>)]) {
-    let world = World::local().await;
-    for (name, hex, code) in rows {
-        let mut v5 = world.client("v5").await;
+/// Sends each packet on a new 5.0 connection and checks the DISCONNECT code.
+async fn assert_closes(cases: &[(&str, &str, Option<ReasonCode>)]) {
+    let server = TestServer::local().await;
+    for (name, hex, code) in cases {
+        let mut v5 = server.client("v5").await;
         v5.ping().await;
         v5.send_hex(hex).await;
         assert_eq!(v5.closed().await, *code, "{name} in 5.0");
     }
-    crate::common::eventually("every session ended", || world.metrics.sessions.get() == 0).await;
+    crate::common::eventually("every session ended", || server.metrics.sessions.get() == 0).await;
 }
 
-/// 3.1.1 hears nothing.
-async fn reject_v4(rows: &[(&str, &str)]) {
-    let world = World::local().await;
-    for (name, hex) in rows {
-        let mut v4 = world.client_v4("v4").await;
+/// Sends each packet on a new 3.1.1 connection, which must close without a DISCONNECT.
+async fn assert_closes_v4(cases: &[(&str, &str)]) {
+    let server = TestServer::local().await;
+    for (name, hex) in cases {
+        let mut v4 = server.client_v4("v4").await;
         v4.ping().await;
         v4.send_hex(hex).await;
         assert_eq!(v4.closed().await, None, "{name} in 3.1.1");
     }
-    crate::common::eventually("every session ended", || world.metrics.sessions.get() == 0).await;
+    crate::common::eventually("every session ended", || server.metrics.sessions.get() == 0).await;
 }
 
 #[tokio::test]
-async fn mqtt_3_5_01_lengths_that_are_none() {
-    reject(&[
+async fn invalid_lengths_close_the_connection() {
+    assert_closes(&[
         ("five length bytes", "30 ff ff ff ff 01", MALFORMED),
         ("non-minimal length", "c0 80 00", MALFORMED),
         (
@@ -45,12 +45,12 @@ async fn mqtt_3_5_01_lengths_that_are_none() {
         ),
     ])
     .await;
-    reject_v4(&[("non-minimal length", "c0 80 00")]).await;
+    assert_closes_v4(&[("non-minimal length", "c0 80 00")]).await;
 }
 
 #[tokio::test]
-async fn mqtt_3_5_02_a_packet_above_our_maximum_is_never_read() {
-    reject(&[(
+async fn oversized_packet_closes_the_connection() {
+    assert_closes(&[(
         "2 MiB announced",
         "30 80 80 80 01",
         Some(ReasonCode::PacketTooLarge),
@@ -59,8 +59,8 @@ async fn mqtt_3_5_02_a_packet_above_our_maximum_is_never_read() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_03_reserved_flags() {
-    reject(&[
+async fn reserved_flags_close_the_connection() {
+    assert_closes(&[
         ("PINGREQ", "c1 00", MALFORMED),
         ("SUBSCRIBE", "80 07 0001 00 0001 78 00", MALFORMED),
         ("UNSUBSCRIBE", "a0 06 0001 00 0001 78", MALFORMED),
@@ -72,14 +72,14 @@ async fn mqtt_3_5_03_reserved_flags() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_04_reserved_types() {
-    reject(&[("type 0", "00 00", MALFORMED)]).await;
-    reject_v4(&[("type 0", "00 00"), ("AUTH", "f0 00")]).await;
+async fn reserved_packet_types_close_the_connection() {
+    assert_closes(&[("type 0", "00 00", MALFORMED)]).await;
+    assert_closes_v4(&[("type 0", "00 00"), ("AUTH", "f0 00")]).await;
 }
 
 #[tokio::test]
-async fn mqtt_3_5_05_packets_shorter_or_longer_than_their_fields() {
-    reject(&[
+async fn truncated_or_padded_packets_close_the_connection() {
+    assert_closes(&[
         ("PINGREQ with a body", "c0 01 00", MALFORMED),
         ("topic longer than the packet", "30 03 0005 78", MALFORMED),
         ("PUBACK of one byte", "40 01 00", MALFORMED),
@@ -88,18 +88,18 @@ async fn mqtt_3_5_05_packets_shorter_or_longer_than_their_fields() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_07_connect_twice() {
-    let again = "10 0e 0004 4d515454 05 02 003c 00 0001 61";
-    reject(&[("second CONNECT", again, PROTOCOL)]).await;
-    let world = World::local().await;
-    let mut early = Client::open(world.addr, Version::V5).await;
+async fn missing_or_repeated_connect_closes_the_connection() {
+    let connect = "10 0e 0004 4d515454 05 02 003c 00 0001 61";
+    assert_closes(&[("second CONNECT", connect, PROTOCOL)]).await;
+    let server = TestServer::local().await;
+    let mut early = Client::open(server.addr, Version::V5).await;
     early.send_hex("c0 00").await;
     assert_eq!(early.closed().await, None, "a packet before CONNECT");
 }
 
 #[tokio::test]
-async fn mqtt_3_5_08_09_strings_that_are_none() {
-    reject(&[
+async fn invalid_strings_close_the_connection() {
+    assert_closes(&[
         ("not UTF-8", "30 05 0002 c328 00", MALFORMED),
         ("surrogate", "30 06 0003 eda080 00", MALFORMED),
         ("NUL", "30 04 0001 00 00", MALFORMED),
@@ -109,8 +109,8 @@ async fn mqtt_3_5_08_09_strings_that_are_none() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_10_11_properties_out_of_place() {
-    reject(&[
+async fn invalid_properties_close_the_connection() {
+    assert_closes(&[
         ("unknown", "30 06 0001 78 02 7f 00", MALFORMED),
         ("misplaced", "30 09 0001 78 05 11 00000001", MALFORMED),
         ("past the packet", "30 05 0001 78 7f 01", MALFORMED),
@@ -121,14 +121,14 @@ async fn mqtt_3_5_10_11_properties_out_of_place() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_12_13_14_publish_flags_and_identifier() {
-    reject(&[
+async fn invalid_publish_flags_or_id_close_the_connection() {
+    assert_closes(&[
         ("QoS 3", "36 06 0001 78 0001 00", MALFORMED),
         ("DUP with QoS 0", "38 04 0001 78 00", MALFORMED),
         ("identifier 0", "32 06 0001 78 0000 00", MALFORMED),
     ])
     .await;
-    reject_v4(&[
+    assert_closes_v4(&[
         ("QoS 3", "36 05 0001 78 0001"),
         ("identifier 0", "32 05 0001 78 0000"),
     ])
@@ -136,9 +136,9 @@ async fn mqtt_3_5_12_13_14_publish_flags_and_identifier() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_15_16_topics_that_are_none() {
+async fn invalid_topics_close_the_connection() {
     let invalid = Some(ReasonCode::TopicNameInvalid);
-    reject(&[
+    assert_closes(&[
         ("wildcard topic", "30 04 0001 2b 00", invalid),
         ("empty topic", "30 03 0000 00", PROTOCOL),
         (
@@ -148,13 +148,13 @@ async fn mqtt_3_5_15_16_topics_that_are_none() {
         ),
     ])
     .await;
-    reject_v4(&[("wildcard topic", "30 03 0001 2b")]).await;
+    assert_closes_v4(&[("wildcard topic", "30 03 0001 2b")]).await;
 }
 
 #[tokio::test]
-async fn mqtt_3_5_17_18_aliases_and_identifiers_of_a_client() {
+async fn invalid_alias_or_subscription_id_closes_the_connection() {
     let invalid = Some(ReasonCode::TopicAliasInvalid);
-    reject(&[
+    assert_closes(&[
         ("alias 0", "30 07 0001 78 03 23 0000", invalid),
         ("alias above ours", "alias above the maximum", invalid),
         ("alias never set", "30 06 0000 03 23 0001", PROTOCOL),
@@ -164,8 +164,8 @@ async fn mqtt_3_5_17_18_aliases_and_identifiers_of_a_client() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_20_22_subscribe_without_sense() {
-    reject(&[
+async fn invalid_subscribe_closes_the_connection() {
+    assert_closes(&[
         ("no filter", "82 03 0001 00", PROTOCOL),
         ("option bits", "82 07 0001 00 0001 78 c0", MALFORMED),
         ("QoS 3", "82 07 0001 00 0001 78 03", MALFORMED),
@@ -180,8 +180,8 @@ async fn mqtt_3_5_20_22_subscribe_without_sense() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_23_24_packets_of_the_other_side() {
-    reject(&[
+async fn invalid_acks_and_server_packets_close_the_connection() {
+    assert_closes(&[
         ("PUBACK identifier 0", "40 02 0000", MALFORMED),
         ("PUBACK with a DISCONNECT code", "40 03 0001 8e", PROTOCOL),
         ("CONNACK", "20 03 00 00 00", PROTOCOL),
@@ -193,15 +193,15 @@ async fn mqtt_3_5_23_24_packets_of_the_other_side() {
 }
 
 #[tokio::test]
-async fn mqtt_3_5_25_26_disconnect() {
-    reject(&[(
+async fn disconnect_is_validated_and_trailing_bytes_are_ignored() {
+    assert_closes(&[(
         "raises the expiry from 0",
         "e0 07 00 05 11 00000001",
         PROTOCOL,
     )])
     .await;
-    let world = World::local().await;
-    let mut client = world.client("c").await;
+    let server = TestServer::local().await;
+    let mut client = server.client("c").await;
     client.send_hex("e0 00 ff ff ff ff").await;
     assert_eq!(
         client.closed().await,
@@ -209,20 +209,20 @@ async fn mqtt_3_5_25_26_disconnect() {
         "bytes after DISCONNECT are ignored"
     );
     crate::common::eventually("it counts as a client disconnect", || {
-        world
+        server
             .metrics
-            .closed(weida_mqtt::metrics::Closed::Client)
+            .closed(weida_mqtt::metrics::CloseCause::Client)
             .get()
             == 1
     })
     .await;
 }
 
-/// CVE-2019-11779 class: depth is capped before anything walks it. [mqtt 18 #46]
+/// Guards against bugs like CVE-2019-11779.
 #[tokio::test]
-async fn mqtt_18_46_a_topic_of_65_k_slashes_is_refused() {
-    let world = World::local().await;
-    let mut client = world.client("c").await;
+async fn excessively_deep_topics_and_filters_are_rejected() {
+    let server = TestServer::local().await;
+    let mut client = server.client("c").await;
     assert_eq!(
         client.publish_acked(&"a/".repeat(15), b"").await,
         ReasonCode::NoMatchingSubscribers
@@ -250,12 +250,12 @@ async fn mqtt_18_46_a_topic_of_65_k_slashes_is_refused() {
 
 /// User properties are limited by `max_meta_bytes`, not by their number.
 #[tokio::test]
-async fn user_properties_beyond_the_bound_cost_the_message() {
+async fn oversized_user_properties_reject_the_message() {
     use weida_mqtt::codec::QoS;
     let mut config = crate::common::config();
     config.limits.max_meta_bytes = Size::new(700);
-    let world = World::start(config, weida_bridge::MemoryFabric::new()).await;
-    let mut client = world.client("c").await;
+    let server = TestServer::start(config, weida_bridge::MemoryRouteTable::new()).await;
+    let mut client = server.client("c").await;
     for (count, code) in [
         (100, ReasonCode::NoMatchingSubscribers),
         (101, ReasonCode::QuotaExceeded),
@@ -268,17 +268,16 @@ async fn user_properties_beyond_the_bound_cost_the_message() {
     }
 }
 
-/// One more unacknowledged publish than announced: 0x93, readable before the close.
 #[tokio::test]
-async fn mqtt_8_1_the_65th_open_publish_is_answered_0x93() {
-    use weida_bridge::{MemoryFabric, Outcome};
+async fn exceeding_receive_maximum_disconnects() {
+    use weida_bridge::{MemoryRouteTable, Outcome};
     use weida_mqtt::codec::QoS;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = crate::common::config();
     config.ingress = vec![crate::common::push("in", "#")];
-    let world = World::start(config, fabric).await;
-    let mut client = world.client("c").await;
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
     probe.hold();
     for _ in 0..64 {
         client.publish("x", b"", QoS::AtLeastOnce).await;
@@ -291,11 +290,10 @@ async fn mqtt_8_1_the_65th_open_publish_is_answered_0x93() {
     );
 }
 
-/// Acknowledgements of nothing are ignored and counted, never a close. [mqtt 3.2]
 #[tokio::test]
-async fn mqtt_18_39_unknown_acknowledgements_are_no_close() {
-    let world = World::local().await;
-    let mut client = world.client("c").await;
+async fn unknown_acknowledgements_keep_the_connection_open() {
+    let server = TestServer::local().await;
+    let mut client = server.client("c").await;
     client.send_hex("40 02 0009  70 02 0009").await;
     client.ping().await;
     client.send_hex("50 02 0009").await;
@@ -308,20 +306,18 @@ async fn mqtt_18_39_unknown_acknowledgements_are_no_close() {
     client.ping().await;
 }
 
-/// A payload that is not the text its publisher says it is: 0x99, when the listener looks.
-/// [mqtt 3.3]
 #[tokio::test]
-async fn mqtt_3_3_a_payload_that_is_not_utf8_is_answered_0x99_when_validated() {
+async fn invalid_utf8_payload_is_rejected_when_validation_is_on() {
     use weida_mqtt::codec::QoS;
     let mut config = crate::common::config();
     config.listeners[0].options.mqtt.validate_payload_utf8 = true;
-    let world = World::start(config, weida_bridge::MemoryFabric::new()).await;
-    let mut client = world.client("c").await;
-    let rows: [(&[u8], ReasonCode); 2] = [
+    let server = TestServer::start(config, weida_bridge::MemoryRouteTable::new()).await;
+    let mut client = server.client("c").await;
+    let cases: [(&[u8], ReasonCode); 2] = [
         ("ä".as_bytes(), ReasonCode::NoMatchingSubscribers),
         (b"\xff", ReasonCode::PayloadFormatInvalid),
     ];
-    for (payload, code) in rows {
+    for (payload, code) in cases {
         let mut publish = crate::common::client::message("x", payload, QoS::AtLeastOnce);
         publish.properties.message.payload_is_utf8 = Some(true);
         client.publish_with(publish).await;

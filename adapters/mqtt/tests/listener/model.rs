@@ -1,13 +1,14 @@
-//! Random lives of sessions against a model of what every subscriber must get. [mqtt 20 "State"]
+//! Model-based test of persistent sessions.
 //!
-//! Publishers and subscribers lose their connections at any point of an exchange and come back. Whatever happens: no
-//! acknowledged message is lost, QoS 2 arrives once, order holds, identifiers are unique, the window is obeyed.
+//! Publishers and subscribers disconnect at random points of an exchange and reconnect. The model
+//! checks that no acknowledged message is lost, QoS 2 arrives once, order is preserved, identifiers
+//! are unique and the window is respected.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::MemoryFabric;
+use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions,
@@ -16,79 +17,81 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{Config, SessionExpiry};
 
 use crate::common::client::message;
-use crate::common::{Client, Disk, Options, World, config};
+use crate::common::{Client, ConnectOptions, Disk, TestServer, config};
 
 const TOPICS: [&str; 2] = ["a", "b"];
 const LEVELS: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
 const WINDOW: usize = 4;
 
-/// Numbers that are the same in every run of one seed.
-struct Dice(u64);
+/// A small deterministic random number generator.
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
+impl Rng {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % sides as u64) as usize
+        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
     }
 
-    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.roll(of.len())]
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())]
     }
 }
 
-fn options(id: &str) -> Options {
-    Options::v5(id)
+fn options(id: &str) -> ConnectOptions {
+    ConnectOptions::v5(id)
         .not_clean()
         .expiry(u32::MAX)
         .receive_maximum(WINDOW as u16)
 }
 
-/// A subscriber with a memory that outlives its connections, and what the model owes it.
-struct Reader {
+/// A subscriber whose state outlives its connections, and the messages that it must receive.
+struct Subscriber {
     id: String,
     client: Option<Client>,
     granted: HashMap<&'static str, QoS>,
-    /// Payloads of QoS 1 and 2 in the order they must arrive first.
-    owed: Vec<(String, QoS)>,
-    got: Vec<String>,
+    /// QoS 1 and 2 payloads in the order of their first delivery.
+    expected: Vec<(String, QoS)>,
+    received: Vec<String>,
     seen: HashSet<String>,
     /// QoS 2 identifiers that were received and not released.
-    have: HashSet<PacketId>,
-    /// Of this connection: what was not answered yet, and what is not finished.
-    unanswered: VecDeque<Publish>,
-    unfinished: HashSet<PacketId>,
+    unreleased: HashSet<PacketId>,
+    /// Per connection: the unacknowledged messages and the identifiers in flight.
+    unacked: VecDeque<Publish>,
+    in_flight: HashSet<PacketId>,
 }
 
-impl Reader {
-    async fn new(world: &World, id: String) -> Self {
-        let client = Client::connect(world.addr, options(&id)).await;
+impl Subscriber {
+    async fn new(server: &TestServer, id: String) -> Self {
+        let client = Client::connect(server.addr, options(&id)).await;
         Self {
             id,
             client: Some(client),
             granted: HashMap::new(),
-            owed: Vec::new(),
-            got: Vec::new(),
+            expected: Vec::new(),
+            received: Vec::new(),
             seen: HashSet::new(),
-            have: HashSet::new(),
-            unanswered: VecDeque::new(),
-            unfinished: HashSet::new(),
+            unreleased: HashSet::new(),
+            unacked: VecDeque::new(),
+            in_flight: HashSet::new(),
         }
     }
 
-    fn owe(&mut self, topic: &str, payload: &str, qos: QoS) {
+    fn expect(&mut self, topic: &str, payload: &str, qos: QoS) {
         let granted = self.granted.get(topic).copied().unwrap_or_default();
         let qos = qos.min(granted);
         if self.granted.contains_key(topic) && qos != QoS::AtMostOnce {
-            self.owed.push((payload.to_owned(), qos));
+            self.expected.push((payload.to_owned(), qos));
         }
     }
 
-    /// Something must come: the window is open and not everything was there yet.
-    fn expects(&self) -> bool {
-        self.client.is_some() && self.unfinished.len() < WINDOW && self.got.len() < self.owed.len()
+    /// Returns whether a message must arrive: the window is open and some are outstanding.
+    fn has_deliverable(&self) -> bool {
+        self.client.is_some()
+            && self.in_flight.len() < WINDOW
+            && self.received.len() < self.expected.len()
     }
 
     async fn send(&mut self, packet: Packet) {
@@ -101,8 +104,8 @@ impl Reader {
         match &packet {
             Packet::Publish(publish) => self.on_publish(publish),
             Packet::PubRel(ack) => {
-                self.have.remove(&ack.packet_id);
-                self.unfinished.remove(&ack.packet_id);
+                self.unreleased.remove(&ack.packet_id);
+                self.in_flight.remove(&ack.packet_id);
                 self.send(Packet::PubComp(Ack::new(
                     ack.packet_id,
                     ReasonCode::Success,
@@ -116,24 +119,24 @@ impl Reader {
 
     fn on_publish(&mut self, publish: &Publish) {
         let Some(id) = publish.packet_id else { return };
-        assert!(self.unfinished.insert(id), "{id:?} is in use");
-        assert!(self.unfinished.len() <= WINDOW);
-        self.unanswered.push_back(publish.clone());
+        assert!(self.in_flight.insert(id), "{id:?} is in use");
+        assert!(self.in_flight.len() <= WINDOW);
+        self.unacked.push_back(publish.clone());
         let payload = String::from_utf8(publish.payload.to_vec()).unwrap();
-        let known = publish.qos == QoS::ExactlyOnce && !self.have.insert(id);
-        if known {
+        let is_duplicate = publish.qos == QoS::ExactlyOnce && !self.unreleased.insert(id);
+        if is_duplicate {
             assert!(publish.dup);
             return;
         }
         if self.seen.insert(payload.clone()) {
-            let (wanted, qos) = &self.owed[self.got.len()];
+            let (expected_payload, qos) = &self.expected[self.received.len()];
             assert_eq!(
-                (wanted, *qos),
+                (expected_payload, *qos),
                 (&payload, publish.qos),
                 "order of {}",
                 self.id
             );
-            self.got.push(payload);
+            self.received.push(payload);
         } else {
             assert_eq!(
                 publish.qos,
@@ -144,28 +147,28 @@ impl Reader {
     }
 
     /// Acknowledges the oldest message; PUBREL of a QoS 2 one is read later.
-    async fn answer(&mut self) {
-        let Some(publish) = self.unanswered.pop_front() else {
+    async fn ack_oldest(&mut self) {
+        let Some(publish) = self.unacked.pop_front() else {
             return;
         };
         let ack = Ack::new(publish.packet_id.unwrap(), ReasonCode::Success);
         if publish.qos == QoS::AtLeastOnce {
-            self.unfinished.remove(&ack.packet_id);
+            self.in_flight.remove(&ack.packet_id);
             self.send(Packet::PubAck(ack)).await;
         } else {
             self.send(Packet::PubRec(ack)).await;
         }
     }
 
-    fn lose(&mut self) {
+    fn drop_connection(&mut self) {
         self.client = None;
-        self.unanswered.clear();
-        self.unfinished.clear();
+        self.unacked.clear();
+        self.in_flight.clear();
     }
 
-    async fn come(&mut self, world: &World) {
+    async fn ensure_connected(&mut self, server: &TestServer) {
         if self.client.is_none() {
-            let client = Client::connect(world.addr, options(&self.id)).await;
+            let client = Client::connect(server.addr, options(&self.id)).await;
             assert!(client.connack.as_ref().unwrap().session_present);
             self.client = Some(client);
         }
@@ -195,14 +198,14 @@ impl Reader {
     }
 }
 
-/// A gateway with its clients. With a disk it is killed now and then.
+/// A server and its clients. With a disk, the server is killed at random.
 struct Model {
-    world: World,
+    server: TestServer,
     disk: Option<Disk>,
     config: Config,
-    readers: Vec<Reader>,
+    subscribers: Vec<Subscriber>,
     publisher: Client,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Model {
@@ -211,48 +214,48 @@ impl Model {
         config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
         config.listeners[0].options.anonymous_sessions = true;
         config.limits.takeovers_per_minute = Count::new(1_000_000);
-        let world = match &disk {
-            Some(disk) => World::on(config.clone(), disk).await,
-            None => World::start(config.clone(), MemoryFabric::new()).await,
+        let server = match &disk {
+            Some(disk) => TestServer::with_disk(config.clone(), disk).await,
+            None => TestServer::start(config.clone(), MemoryRouteTable::new()).await,
         };
-        let mut readers = Vec::new();
+        let mut subscribers = Vec::new();
         for n in 0..3 {
-            readers.push(Reader::new(&world, format!("reader-{n}")).await);
+            subscribers.push(Subscriber::new(&server, format!("reader-{n}")).await);
         }
         Self {
-            publisher: Client::connect(world.addr, options("publisher")).await,
-            world,
+            publisher: Client::connect(server.addr, options("publisher")).await,
+            server,
             disk,
             config,
-            readers,
-            dice: Dice(seed),
+            subscribers,
+            rng: Rng(seed),
         }
     }
 
-    /// Everybody loses the connection, and what was not written is gone.
+    /// Crashes and restarts the server, which drops all connections and unwritten changes.
     async fn kill(&mut self) {
         let Some(disk) = &self.disk else { return };
-        self.world.kill().await;
-        self.world = World::on(self.config.clone(), disk).await;
-        for reader in &mut self.readers {
-            reader.lose();
+        self.server.kill().await;
+        self.server = TestServer::with_disk(self.config.clone(), disk).await;
+        for subscriber in &mut self.subscribers {
+            subscriber.drop_connection();
         }
     }
 
     async fn reconnect(&mut self) {
-        if self.dice.roll(2) == 0 {
+        if self.rng.below(2) == 0 {
             self.kill().await;
         }
-        self.publisher = Client::connect(self.world.addr, options("publisher")).await;
+        self.publisher = Client::connect(self.server.addr, options("publisher")).await;
     }
 
-    /// Publishes until it is acknowledged, over as many connections as it takes.
+    /// Publishes a message, reconnecting and resending until it is acknowledged.
     async fn publish(&mut self, mut publish: Publish) {
         publish.packet_id = (publish.qos != QoS::AtMostOnce).then(|| self.publisher.id());
         loop {
             self.publisher.publish_with(publish.clone()).await;
             let Some(id) = publish.packet_id else { return };
-            if self.dice.roll(5) == 0 {
+            if self.rng.below(5) == 0 {
                 self.reconnect().await;
                 publish.dup = true;
                 continue;
@@ -262,7 +265,7 @@ impl Model {
                 return;
             }
             assert_eq!(self.publisher.pubrec().await.0, id);
-            if self.dice.roll(5) == 0 {
+            if self.rng.below(5) == 0 {
                 self.reconnect().await;
             }
             self.publisher.release(id).await;
@@ -270,64 +273,74 @@ impl Model {
         }
     }
 
-    async fn live(&mut self) {
+    async fn run(&mut self) {
         for n in 0..150 {
-            let at = self.dice.roll(self.readers.len());
-            let reader = &mut self.readers[at];
-            match self.dice.roll(12) {
+            let index = self.rng.below(self.subscribers.len());
+            let subscriber = &mut self.subscribers[index];
+            match self.rng.below(12) {
                 0..4 => {
-                    let (topic, qos) = (self.dice.pick(&TOPICS), self.dice.pick(&LEVELS));
+                    let (topic, qos) = (self.rng.pick(&TOPICS), self.rng.pick(&LEVELS));
                     let payload = format!("{n}");
-                    for reader in &mut self.readers {
-                        reader.owe(topic, &payload, qos);
+                    for subscriber in &mut self.subscribers {
+                        subscriber.expect(topic, &payload, qos);
                     }
                     let publish = message(topic, payload.as_bytes(), qos);
                     self.publish(publish).await;
                 }
-                4..7 if reader.expects() => drop(reader.read().await),
-                7..9 if reader.client.is_some() => reader.answer().await,
-                9 => reader.lose(),
-                10 => reader.come(&self.world).await,
-                11 if reader.client.is_some() => {
-                    let (topic, qos) = (self.dice.pick(&TOPICS), self.dice.pick(&LEVELS));
-                    match self.dice.roll(4) {
-                        0 => reader.unsubscribe(topic).await,
-                        _ => reader.subscribe(topic, qos).await,
+                4..7 if subscriber.has_deliverable() => drop(subscriber.read().await),
+                7..9 if subscriber.client.is_some() => subscriber.ack_oldest().await,
+                9 => subscriber.drop_connection(),
+                10 => subscriber.ensure_connected(&self.server).await,
+                11 if subscriber.client.is_some() => {
+                    let (topic, qos) = (self.rng.pick(&TOPICS), self.rng.pick(&LEVELS));
+                    match self.rng.below(4) {
+                        0 => subscriber.unsubscribe(topic).await,
+                        _ => subscriber.subscribe(topic, qos).await,
                     }
                 }
                 _ => {}
             }
         }
-        for reader in &mut self.readers {
-            reader.come(&self.world).await;
-            while reader.got.len() < reader.owed.len() || !reader.have.is_empty() {
-                while !reader.unanswered.is_empty() {
-                    reader.answer().await;
+        for subscriber in &mut self.subscribers {
+            subscriber.ensure_connected(&self.server).await;
+            while subscriber.received.len() < subscriber.expected.len()
+                || !subscriber.unreleased.is_empty()
+            {
+                while !subscriber.unacked.is_empty() {
+                    subscriber.ack_oldest().await;
                 }
-                reader.read().await;
+                subscriber.read().await;
             }
-            while !reader.unanswered.is_empty() {
-                reader.answer().await;
+            while !subscriber.unacked.is_empty() {
+                subscriber.ack_oldest().await;
             }
-            let wanted: Vec<_> = reader.owed.iter().map(|(payload, _)| payload).collect();
-            assert_eq!(reader.got.iter().collect::<Vec<_>>(), wanted);
+            let expected_payload: Vec<_> = subscriber
+                .expected
+                .iter()
+                .map(|(payload, _)| payload)
+                .collect();
+            assert_eq!(
+                subscriber.received.iter().collect::<Vec<_>>(),
+                expected_payload
+            );
         }
-        // A kill can take more acknowledgements than the window has places: their copies come once more, bit by bit.
+        // A crash can lose more acknowledgements than fit into the window, so drain the
+        // redeliveries in rounds.
         let deadline = Instant::now() + Duration::from_secs(10);
-        while self.world.metrics.queue_messages.get() > 0 {
+        while self.server.metrics.queue_messages.get() > 0 {
             assert!(Instant::now() < deadline, "a queue did not drain");
-            for reader in &mut self.readers {
-                reader.ping().await;
-                while !reader.unanswered.is_empty() {
-                    reader.answer().await;
+            for subscriber in &mut self.subscribers {
+                subscriber.ping().await;
+                while !subscriber.unacked.is_empty() {
+                    subscriber.ack_oldest().await;
                 }
             }
         }
     }
 }
 
-impl Reader {
-    /// Reads whatever came before the answer.
+impl Subscriber {
+    /// Reads packets until PINGRESP.
     async fn ping(&mut self) {
         self.send(Packet::Pingreq).await;
         while !matches!(self.read().await, Packet::Pingresp) {}
@@ -335,16 +348,15 @@ impl Reader {
 }
 
 #[tokio::test]
-async fn mqtt_20_random_lives_of_sessions_follow_the_model() {
+async fn random_disconnects_lose_no_acknowledged_message() {
     for seed in 0..25 {
-        Model::new(seed, None).await.live().await;
+        Model::new(seed, None).await.run().await;
     }
 }
 
-/// The same while the gateway is killed at any point of an exchange and starts again. [mqtt 18 #24]
 #[tokio::test]
-async fn mqtt_18_24_random_kills_lose_nothing_that_was_acknowledged() {
+async fn random_crashes_lose_no_acknowledged_message() {
     for seed in 100..125 {
-        Model::new(seed, Some(Disk::new())).await.live().await;
+        Model::new(seed, Some(Disk::new())).await.run().await;
     }
 }

@@ -1,70 +1,69 @@
-//! Request and reply in both directions. [mqtt 11.4]
+//! Request and reply in both directions.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Refusal, Reply};
+use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
 use weida_mqtt::config::SessionExpiry;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, Options, World, allow, config, egress, envelope, eventually, requests,
+    Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually, requests,
 };
 
-fn request(topic: &str, back: &str) -> Publish {
+fn request(topic: &str, response_topic: &str) -> Publish {
     let mut publish = message(topic, b"question", QoS::AtLeastOnce);
-    publish.properties.message.response_topic = Some(TopicName::parse(back).unwrap());
+    publish.properties.message.response_topic = Some(TopicName::parse(response_topic).unwrap());
     publish.properties.message.correlation_data = Some(Bytes::from_static(b"c-1"));
     publish
 }
 
-/// The answer of weida comes to the Response Topic with the same Correlation Data.
+/// The reply is published to the Response Topic with the same Correlation Data.
 #[tokio::test]
-async fn an_mqtt_requester_gets_the_weida_answer() {
-    let fabric = MemoryFabric::new();
-    let answer = Reply {
+async fn mqtt_requester_gets_the_reply_of_the_route() {
+    let route_table = MemoryRouteTable::new();
+    let response = Reply {
         payload: Bytes::from_static(b"42"),
         ..Reply::default()
     };
-    let probe = fabric.add_ingress("ask", Outcome::Reply(Box::new(answer)));
+    let probe = route_table.add_ingress("ask", Outcome::Reply(Box::new(response)));
     let mut config = config();
     config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
-    let world = World::start(config, fabric).await;
-    let mut client = world.client("c").await;
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
     client.subscribe("back/c", QoS::AtLeastOnce).await;
     client.publish_with(request("ask/life", "back/c")).await;
-    let (mut acked, mut got) = (None, None);
+    let (mut acked, mut received) = (None, None);
     for _ in 0..2 {
         match client.next().await.unwrap() {
             weida_mqtt::codec::Packet::PubAck(ack) => acked = Some(ack.reason),
-            weida_mqtt::codec::Packet::Publish(publish) => got = Some(publish),
+            weida_mqtt::codec::Packet::Publish(publish) => received = Some(publish),
             other => panic!("unexpected {other:?}"),
         }
     }
-    let got = got.unwrap();
+    let received = received.unwrap();
     assert_eq!(acked, Some(ReasonCode::Success));
     assert_eq!(
-        (got.topic.as_str(), &got.payload[..]),
+        (received.topic.as_str(), &received.payload[..]),
         ("back/c", &b"42"[..])
     );
     assert_eq!(
-        got.properties.message.correlation_data.as_deref(),
+        received.properties.message.correlation_data.as_deref(),
         Some(&b"c-1"[..])
     );
     assert_eq!(probe.next().await.topic.as_str(), "ask/life");
 }
 
-/// A request that names no place for its answer is told what it lacks, not only that a name is wrong. [mqtt 11.4]
 #[tokio::test]
-async fn mqtt_11_4_a_request_without_a_response_topic_says_so() {
-    let fabric = MemoryFabric::new();
-    let _probe = fabric.add_ingress("ask", Outcome::Receipt);
+async fn request_without_a_response_topic_gets_a_reason_string() {
+    let route_table = MemoryRouteTable::new();
+    let _probe = route_table.add_ingress("ask", Outcome::Receipt);
     let mut config = config();
     config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
-    let world = World::start(config, fabric).await;
-    let mut client = world.client("c").await;
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
     client
         .publish("ask/life", b"question", QoS::AtLeastOnce)
         .await;
@@ -72,25 +71,24 @@ async fn mqtt_11_4_a_request_without_a_response_topic_says_so() {
         panic!("expected PUBACK")
     };
     assert_eq!(ack.reason, ReasonCode::TopicNameInvalid);
-    let said = ack.properties.reason_string.unwrap();
+    let reason_string = ack.properties.reason_string.unwrap();
     assert_eq!(
-        said.as_str(),
+        reason_string.as_str(),
         "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply"
     );
 }
 
-/// Every failure is an empty answer with the word, never a hang. [reconciled R6]
 #[tokio::test]
-async fn a_failed_request_is_answered_with_its_word() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+async fn failed_request_gets_an_empty_reply_with_an_error_property() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let mut config = config();
     config.ingress = vec![requests("ask", "ask/#", AckOn::Sent)];
-    let world = World::start(config, fabric).await;
-    let mut client = world.client("c").await;
-    let mut watch = world.client("watch").await;
-    watch.subscribe("back/#", QoS::AtMostOnce).await;
-    let rows = [
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
+    let mut observer = server.client("watch").await;
+    observer.subscribe("back/#", QoS::AtMostOnce).await;
+    let cases = [
         (
             Outcome::Refused(Refusal::UnknownEndpoint),
             "unknown-endpoint",
@@ -104,31 +102,30 @@ async fn a_failed_request_is_answered_with_its_word() {
         (Outcome::Expired, "no-reply"),
         (Outcome::Indeterminate, "indeterminate"),
     ];
-    for (outcome, word) in rows {
-        probe.answer(outcome);
+    for (outcome, error) in cases {
+        probe.set_outcome(outcome);
         client.publish_with(request("ask/x", "back/c")).await;
         assert_eq!(
             client.puback().await.1,
             ReasonCode::Success,
             "with ack_on = sent, PUBACK does not wait for the reply"
         );
-        let got = watch.message().await;
-        assert!(got.payload.is_empty());
-        let pairs: Vec<_> = got.properties.message.user_properties.iter().collect();
-        assert_eq!(pairs, [("weida-error", word)]);
+        let received = observer.message().await;
+        assert!(received.payload.is_empty());
+        let pairs: Vec<_> = received.properties.message.user_properties.iter().collect();
+        assert_eq!(pairs, [("weida-error", error)]);
     }
 }
 
-/// No Response Topic, or one the client may not publish to: refused.
 #[tokio::test]
-async fn a_request_must_be_answerable_by_its_sender() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+async fn request_needs_an_authorized_response_topic() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let mut config = config();
-    config.grants = vec![allow("anonymous", &["ask/#", "back/#"], &["#"])];
+    config.acl = vec![allow("anonymous", &["ask/#", "back/#"], &["#"])];
     config.ingress = vec![requests("ask", "ask/#", AckOn::Sent)];
-    let world = World::start(config, fabric).await;
-    let mut client = world.client("c").await;
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
     probe.hold();
     client.publish_with(request("ask/x", "back/c")).await;
     assert_eq!(client.puback().await.1, ReasonCode::Success);
@@ -142,158 +139,166 @@ async fn a_request_must_be_answerable_by_its_sender() {
     eventually("only one request is forwarded", || probe.seen() == 1).await;
 }
 
-/// A weida requester gets the first right answer of an MQTT responder.
 #[tokio::test]
-async fn a_weida_requester_gets_the_mqtt_answer() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("rpc", 4);
+async fn route_gets_the_first_valid_reply_of_an_mqtt_responder() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("rpc", 4);
     let mut config = config();
     config.egress = vec![egress("rpc", AckOn::Reply)];
-    let world = World::start(config, fabric).await;
-    let mut responder = world.client("device").await;
-    let mut stranger = world.client("stranger").await;
+    let server = TestServer::start(config, route_table).await;
+    let mut responder = server.client("device").await;
+    let mut other = server.client("stranger").await;
     responder.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let settled = probe.request(envelope("rpc.7", b"state?"), deadline);
-    let asked = responder.message().await;
-    responder.acknowledge(&asked).await;
-    let back = asked.properties.message.response_topic.clone().unwrap();
-    assert!(back.as_str().starts_with("$reply/abababababababab/"));
-    assert!(asked.properties.message.message_expiry_secs.is_some());
-    let mut answer = message("x", b"open", QoS::AtLeastOnce);
-    answer.topic = back;
-    answer.properties.message.user_properties = user_properties(&[("site", "7")]);
-    // Without the correlation, and from a session that was not asked: refused.
-    responder.publish_with(answer.clone()).await;
+    let delivered = responder.message().await;
+    responder.acknowledge(&delivered).await;
+    let response_topic = delivered.properties.message.response_topic.clone().unwrap();
+    assert!(
+        response_topic
+            .as_str()
+            .starts_with("$reply/abababababababab/")
+    );
+    assert!(delivered.properties.message.message_expiry_secs.is_some());
+    let mut response = message("x", b"open", QoS::AtLeastOnce);
+    response.topic = response_topic;
+    response.properties.message.user_properties = user_properties(&[("site", "7")]);
+    // Replies without the Correlation Data, or from a session that did not get the request, are
+    // rejected.
+    responder.publish_with(response.clone()).await;
     assert_eq!(responder.puback().await.1, ReasonCode::NotAuthorized);
-    answer.properties.message.correlation_data = asked.properties.message.correlation_data.clone();
-    stranger.publish_with(answer.clone()).await;
-    assert_eq!(stranger.puback().await.1, ReasonCode::NotAuthorized);
-    responder.publish_with(answer.clone()).await;
+    response.properties.message.correlation_data =
+        delivered.properties.message.correlation_data.clone();
+    other.publish_with(response.clone()).await;
+    assert_eq!(other.puback().await.1, ReasonCode::NotAuthorized);
+    responder.publish_with(response.clone()).await;
     assert_eq!(responder.puback().await.1, ReasonCode::Success);
     let Outcome::Reply(reply) = settled.await else {
         panic!("no reply")
     };
     assert_eq!(&reply.payload[..], b"open");
-    assert_eq!(reply.meta.get("site"), Some("7"));
-    responder.publish_with(answer).await;
+    assert_eq!(reply.headers.get("site"), Some("7"));
+    responder.publish_with(response).await;
     assert_eq!(
         responder.puback().await.1,
         ReasonCode::NoMatchingSubscribers,
         "only the first reply is accepted"
     );
-    assert_eq!(world.metrics.late_reply.get(), 1);
+    assert_eq!(server.metrics.late_reply.get(), 1);
 }
 
-/// Nobody subscribed: the requester hears at once. Nobody answers: it hears at the deadline.
+/// It fails immediately without a subscriber, and at the deadline without a reply.
 #[tokio::test]
-async fn a_weida_requester_never_hangs() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("rpc", 4);
+async fn route_request_without_a_reply_never_hangs() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("rpc", 4);
     let mut config = config();
     config.egress = vec![egress("rpc", AckOn::Reply)];
-    let world = World::start(config, fabric).await;
+    let server = TestServer::start(config, route_table).await;
     let started = Instant::now();
     let deadline = started + Duration::from_secs(5);
     let settled = probe.request(envelope("rpc.7", b""), deadline);
     assert_eq!(settled.await, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(started.elapsed() < Duration::from_secs(1));
-    let mut mute = world.client("mute").await;
-    mute.subscribe("rpc/#", QoS::AtLeastOnce).await;
+    let mut silent = server.client("mute").await;
+    silent.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_millis(200);
     let settled = probe.request(envelope("rpc.7", b""), deadline);
     assert_eq!(settled.await, Outcome::Indeterminate);
 }
 
-/// A responder that is away and is kept nothing was not asked: the requester hears that at once. [mqtt 11.4]
 #[tokio::test]
-async fn mqtt_11_4_who_gets_no_copy_is_not_waited_for() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("rpc", 4);
+async fn request_to_an_offline_qos0_responder_fails_immediately() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("rpc", 4);
     let mut config = config();
     config.egress = vec![egress("rpc", AckOn::Reply)];
     let listener = &mut config.listeners[0];
     listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
     listener.options.anonymous_sessions = true;
-    let world = World::start(config, fabric).await;
-    let mut device = Client::connect(world.addr, Options::v5("device").expiry(3600)).await;
+    let server = TestServer::start(config, route_table).await;
+    let mut device = Client::connect(server.addr, ConnectOptions::v5("device").expiry(3600)).await;
     device.subscribe("rpc/#", QoS::AtMostOnce).await;
     drop(device);
     eventually("the session is offline", || {
-        world.metrics.sessions_away.get() == 1
+        server.metrics.sessions_offline.get() == 1
     })
     .await;
     let deadline = Instant::now() + Duration::from_secs(3600);
     let settled = probe.request(envelope("rpc.7", b""), deadline);
-    let heard = timeout(Duration::from_secs(10), settled).await;
-    assert_eq!(heard, Ok(Outcome::Dropped(DropCause::NoSubscriber)));
+    let outcome = timeout(Duration::from_secs(10), settled).await;
+    assert_eq!(outcome, Ok(Outcome::Dropped(DropCause::NoSubscriber)));
 }
 
-/// Named loss N9: 3.1.1 has no properties, so its clients neither ask nor answer.
+/// 3.1.1 has no Response Topic property.
 #[tokio::test]
-async fn mqtt_n9_v4_has_no_request_and_no_reply() {
-    let fabric = MemoryFabric::new();
-    let ask = fabric.add_ingress("ask", Outcome::Reply(Box::default()));
-    let rpc = fabric.add_egress("rpc", 4);
+async fn v311_clients_cannot_request_or_reply() {
+    let route_table = MemoryRouteTable::new();
+    let ingress_probe = route_table.add_ingress("ask", Outcome::Reply(Box::default()));
+    let egress_probe = route_table.add_egress("rpc", 4);
     let mut config = config();
     config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
     config.egress = vec![egress("rpc", AckOn::Reply)];
-    let world = World::start(config, fabric).await;
-    let mut old = world.client_v4("old").await;
-    old.subscribe("rpc/#", QoS::AtMostOnce).await;
+    let server = TestServer::start(config, route_table).await;
+    let mut v4 = server.client_v4("old").await;
+    v4.subscribe("rpc/#", QoS::AtMostOnce).await;
     let deadline = Instant::now() + Duration::from_millis(200);
-    let asked = rpc.request(envelope("rpc.7", b"?"), deadline);
-    let question = old.message().await;
-    assert_eq!(question.properties.message.response_topic, None);
-    assert_eq!(asked.await, Outcome::Indeterminate);
-    old.publish("ask/x", b"?", QoS::AtLeastOnce).await;
-    assert_eq!(old.closed().await, None);
-    assert_eq!(ask.seen(), 0);
+    let delivered = egress_probe.request(envelope("rpc.7", b"?"), deadline);
+    let received = v4.message().await;
+    assert_eq!(received.properties.message.response_topic, None);
+    assert_eq!(delivered.await, Outcome::Indeterminate);
+    v4.publish("ask/x", b"?", QoS::AtLeastOnce).await;
+    assert_eq!(v4.closed().await, None);
+    assert_eq!(ingress_probe.seen(), 0);
 }
 
-/// A client that asks is told where others can answer it. Only it may listen there, only who has a grant may write there, and
-/// the place is the same after a reconnect. [mqtt 3.3]
+/// Only the owner may subscribe to the prefix, and publishing there needs an ACL rule.
 #[tokio::test]
-async fn mqtt_3_3_response_information_is_a_place_of_ones_own() {
+async fn response_information_is_private_and_stable() {
     let mut config = config();
     config.listeners[0].options.mqtt.response_information = true;
-    config.grants = vec![allow("anonymous", &["#", "$reply/#"], &["#"])];
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut options = Options::v5("asking");
-    assert_eq!(information(&world, options.clone()).await.1, None);
+    config.acl = vec![allow("anonymous", &["#", "$reply/#"], &["#"])];
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut options = ConnectOptions::v5("asking");
+    assert_eq!(response_information(&server, options.clone()).await.1, None);
     options.connect.properties.request_response_information = Some(true);
-    let (client, first) = information(&world, options.clone()).await;
+    let (client, first) = response_information(&server, options.clone()).await;
     drop(client);
-    let (mut asking, again) = information(&world, options).await;
-    assert_eq!(first, again);
-    let place = again.unwrap();
-    let filter = format!("{place}#");
-    let mut other = world.client("other").await;
+    let (mut requester, second) = response_information(&server, options).await;
+    assert_eq!(first, second);
+    let prefix = second.unwrap();
+    let filter = format!("{prefix}#");
+    let mut other = server.client("other").await;
     let denied = other.subscribe(&filter, QoS::AtMostOnce).await;
     assert_eq!(denied, ReasonCode::NotAuthorized);
-    let granted = asking.subscribe(&filter, QoS::AtMostOnce).await;
+    let granted = requester.subscribe(&filter, QoS::AtMostOnce).await;
     assert_eq!(granted, ReasonCode::Success);
     other.subscribe("ask", QoS::AtMostOnce).await;
-    asking
-        .publish_with(request("ask", &format!("{place}1")))
+    requester
+        .publish_with(request("ask", &format!("{prefix}1")))
         .await;
-    asking.puback().await;
-    let back = other
+    requester.puback().await;
+    let response_topic = other
         .message()
         .await
         .properties
         .message
         .response_topic
         .clone();
-    let code = other.publish_acked(back.unwrap().as_str(), b"yes").await;
+    let code = other
+        .publish_acked(response_topic.unwrap().as_str(), b"yes")
+        .await;
     assert_eq!(code, ReasonCode::Success);
-    assert_eq!(&asking.message().await.payload[..], b"yes");
+    assert_eq!(&requester.message().await.payload[..], b"yes");
     let code = other.publish_acked("$reply/elsewhere/1", b"").await;
     assert_eq!(code, ReasonCode::NotAuthorized);
 }
 
-async fn information(world: &World, options: Options) -> (Client, Option<String>) {
-    let client = Client::connect(world.addr, options).await;
+async fn response_information(
+    server: &TestServer,
+    options: ConnectOptions,
+) -> (Client, Option<String>) {
+    let client = Client::connect(server.addr, options).await;
     let properties = &client.connack.as_ref().unwrap().properties;
     let text = properties.response_information.as_ref();
     let text = text.map(|text| text.as_str().to_owned());

@@ -1,17 +1,17 @@
-//! Retained messages between clients, and across routes. [mqtt 6]
+//! Retained messages between clients, and across routes.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use weida_bridge::config::Count;
-use weida_bridge::{AckOn, MemoryFabric, Outcome, RetainPolicy};
+use weida_bridge::{AckOn, MemoryRouteTable, Outcome, RetainPolicy};
 use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, SubscriptionId,
 };
 
 use crate::common::client::message;
 use crate::common::{
-    Client, Options, World, allow, config, egress, envelope, eventually, filters, push,
+    Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually, filters, push,
 };
 
 const QUIET: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ async fn retain(client: &mut Client, topic: &str, payload: &[u8]) -> ReasonCode 
     client.puback().await.1
 }
 
-fn seen(publish: &Publish) -> (&str, &[u8], QoS, bool) {
+fn summary(publish: &Publish) -> (&str, &[u8], QoS, bool) {
     let Publish {
         topic,
         payload,
@@ -41,12 +41,12 @@ fn seen(publish: &Publish) -> (&str, &[u8], QoS, bool) {
     (topic.as_str(), payload, *qos, *retain)
 }
 
-/// Live copies carry RETAIN 0 unless asked; later subscribers get the last value with RETAIN 1, the smaller QoS and
-/// their identifier.
+/// Live messages have RETAIN cleared unless Retain As Published is set. Later subscribers get the
+/// last value with RETAIN set.
 #[tokio::test]
-async fn mqtt_6_the_last_value_waits_for_subscribers() {
-    let world = World::local().await;
-    let (mut sensor, mut live) = (world.client("sensor").await, world.client("live").await);
+async fn new_subscribers_get_the_last_retained_message() {
+    let server = TestServer::local().await;
+    let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
     let as_published = SubscribeOptions {
         retain_as_published: true,
         ..SubscribeOptions::new(QoS::AtMostOnce)
@@ -71,9 +71,9 @@ async fn mqtt_6_the_last_value_waits_for_subscribers() {
         ("a/b", b"passing", false),
     ] {
         let expected = (topic, payload, QoS::AtMostOnce, flag);
-        assert_eq!(seen(&live.message().await), expected);
+        assert_eq!(summary(&live.message().await), expected);
     }
-    let mut late = world.client("late").await;
+    let mut late = server.client("late").await;
     let properties = SubscribeProperties {
         subscription_id: SubscriptionId::new(7),
         ..SubscribeProperties::default()
@@ -81,49 +81,51 @@ async fn mqtt_6_the_last_value_waits_for_subscribers() {
     late.subscribe_with("a/#", SubscribeOptions::new(QoS::AtLeastOnce), properties)
         .await;
     for (topic, payload) in [("a/b", b"new"), ("a/c", b"yes")] {
-        let got = late.message().await;
-        assert_eq!(seen(&got), (topic, &payload[..], QoS::AtLeastOnce, true));
-        let ids = got.properties.subscription_ids;
+        let received = late.message().await;
+        assert_eq!(
+            summary(&received),
+            (topic, &payload[..], QoS::AtLeastOnce, true)
+        );
+        let ids = received.properties.subscription_ids;
         assert_eq!(ids.as_slice(), [SubscriptionId::new(7).unwrap()]);
     }
-    let mut old = world.client_v4("v4").await;
-    old.subscribe("a/b", QoS::AtMostOnce).await;
+    let mut v4 = server.client_v4("v4").await;
+    v4.subscribe("a/b", QoS::AtMostOnce).await;
     let expected = ("a/b", &b"new"[..], QoS::AtMostOnce, true);
-    assert_eq!(seen(&old.message().await), expected);
+    assert_eq!(summary(&v4.message().await), expected);
 }
 
-/// RETAIN with nothing in it is delivered like any message and takes the value away. [MQTT-3.3.1-6]
+/// [MQTT-3.3.1-6]
 #[tokio::test]
-async fn mqtt_6_an_empty_payload_clears_the_topic() {
-    let world = World::local().await;
-    let (mut sensor, mut live) = (world.client("sensor").await, world.client("live").await);
+async fn an_empty_payload_clears_the_topic() {
+    let server = TestServer::local().await;
+    let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
     retain(&mut sensor, "x", b"1").await;
     live.subscribe("x", QoS::AtMostOnce).await;
     assert!(live.message().await.retain);
     retain(&mut sensor, "x", b"").await;
     assert_eq!(
-        seen(&live.message().await),
+        summary(&live.message().await),
         ("x", &b""[..], QoS::AtMostOnce, false)
     );
-    let mut late = world.client("late").await;
+    let mut late = server.client("late").await;
     late.subscribe("#", QoS::AtMostOnce).await;
     late.silent_for(QUIET).await;
-    assert_eq!(world.metrics.retained_messages.get(), 0);
+    assert_eq!(server.metrics.retained_messages.get(), 0);
 }
 
-/// Retain Handling 0: at every subscribe; 1: when it is new; 2: never. [mqtt 5.3]
 #[tokio::test]
-async fn mqtt_5_3_retain_handling() {
-    let world = World::local().await;
-    let mut client = world.client("c").await;
+async fn retain_handling_controls_the_replay() {
+    let server = TestServer::local().await;
+    let mut client = server.client("c").await;
     retain(&mut client, "x", b"1").await;
-    let rows = [
+    let cases = [
         (RetainHandling::DoNotSend, false),
         (RetainHandling::SendIfNew, false),
         (RetainHandling::Send, true),
         (RetainHandling::Send, true),
     ];
-    for (retain_handling, sent) in rows {
+    for (retain_handling, sent) in cases {
         let options = SubscribeOptions {
             retain_handling,
             ..SubscribeOptions::new(QoS::AtMostOnce)
@@ -148,31 +150,29 @@ async fn mqtt_5_3_retain_handling() {
     assert!(client.message().await.retain);
 }
 
-/// A subscription to everything is sent everything, in order, through the client's window and beside other traffic.
-/// [mqtt 18 #12]
 #[tokio::test]
-async fn mqtt_18_12_retained_messages_are_sent_for_everything() {
+async fn large_retained_replay_respects_the_window_and_loses_nothing() {
     let mut config = config();
-    // Far less room than there are messages: nothing may be dropped for that.
+    // The queue is much smaller than the number of retained messages.
     config.listeners[0].options.mqtt.queue_messages = Count::new(20);
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut sensor = world.client("sensor").await;
-    for at in 0..500 {
-        let topic = format!("t/{at:03}");
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut sensor = server.client("sensor").await;
+    for index in 0..500 {
+        let topic = format!("t/{index:03}");
         sensor
             .publish_with(retained(&topic, b"1", QoS::AtLeastOnce))
             .await;
         sensor.puback().await;
     }
-    let mut all = Client::connect(world.addr, Options::v5("all").receive_maximum(5)).await;
+    let mut all = Client::connect(server.addr, ConnectOptions::v5("all").receive_maximum(5)).await;
     all.subscribe("#", QoS::AtLeastOnce).await;
     let mut window = Vec::new();
-    for at in 0..500 {
+    for index in 0..500 {
         window.push(all.message().await);
-        assert_eq!(window[at % 5].topic.as_str(), format!("t/{at:03}"));
+        assert_eq!(window[index % 5].topic.as_str(), format!("t/{index:03}"));
         if window.len() == 5 {
-            if at == 4 {
-                // The window is full, and only publishes wait for it.
+            if index == 4 {
+                // A full window does not delay control packets.
                 all.ping().await;
             }
             for publish in window.drain(..) {
@@ -181,16 +181,15 @@ async fn mqtt_18_12_retained_messages_are_sent_for_everything() {
         }
     }
     eventually("the queue is empty", || {
-        world.metrics.queue_messages.get() == 0
+        server.metrics.queue_messages.get() == 0
     })
     .await;
 }
 
-/// The expiry counts down while a message is retained; 5 s of it are left when 5 s are left.
 #[tokio::test]
-async fn mqtt_6_the_remaining_expiry_is_told() {
-    let world = World::local().await;
-    let mut client = world.client("c").await;
+async fn retained_message_expiry_counts_down() {
+    let server = TestServer::local().await;
+    let mut client = server.client("c").await;
     let mut publish = retained("x", b"1", QoS::AtMostOnce);
     publish.properties.message.message_expiry_secs = Some(100);
     client.publish_with(publish.clone()).await;
@@ -199,93 +198,91 @@ async fn mqtt_6_the_remaining_expiry_is_told() {
     client.publish_with(publish).await;
     tokio::time::sleep(Duration::from_millis(1100)).await;
     client.subscribe("#", QoS::AtMostOnce).await;
-    let got = client.message().await;
-    assert_eq!(got.topic.as_str(), "x");
+    let received = client.message().await;
+    assert_eq!(received.topic.as_str(), "x");
     assert!(matches!(
-        got.properties.message.message_expiry_secs,
+        received.properties.message.message_expiry_secs,
         Some(90..=99)
     ));
     client.silent_for(QUIET).await;
 }
 
-/// Without the grant, and without a place, nobody gets the message either.
 #[tokio::test]
-async fn mqtt_6_what_may_not_be_retained_is_not_delivered() {
+async fn message_that_cannot_be_retained_is_not_delivered() {
     let mut config = config();
     config.limits.max_retained = Count::new(1);
-    config.grants = vec![allow("anonymous", &["#"], &["#"])];
-    config.grants[0].retain = Some(filters(&["state/#"]));
-    let world = World::start(config, MemoryFabric::new()).await;
-    let (mut sensor, mut live) = (world.client("sensor").await, world.client("live").await);
+    config.acl = vec![allow("anonymous", &["#"], &["#"])];
+    config.acl[0].retain = Some(filters(&["state/#"]));
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
     live.subscribe("#", QoS::AtMostOnce).await;
-    let rows = [
+    let cases = [
         ("other", ReasonCode::NotAuthorized),
         ("state/1", ReasonCode::Success),
         ("state/2", ReasonCode::QuotaExceeded),
         ("state/1", ReasonCode::Success),
     ];
-    for (topic, code) in rows {
+    for (topic, code) in cases {
         assert_eq!(retain(&mut sensor, topic, b"1").await, code, "{topic}");
     }
     for _ in 0..2 {
         assert_eq!(live.message().await.topic.as_str(), "state/1");
     }
     live.silent_for(QUIET).await;
-    let mut options = Options::v5("dying").will("other", "gone", None);
+    let mut options = ConnectOptions::v5("dying").will("other", "gone", None);
     options.connect.will.as_mut().unwrap().retain = true;
-    let refused = Client::try_connect(world.addr, options).await;
-    assert_eq!(refused.refusal(), Some(ReasonCode::NotAuthorized));
+    let refused = Client::try_connect(server.addr, options).await;
+    assert_eq!(refused.connack_reason(), Some(ReasonCode::NotAuthorized));
 }
 
-/// A will is retained when it says so. [mqtt 7]
 #[tokio::test]
-async fn mqtt_7_a_will_is_retained() {
-    let world = World::local().await;
-    let mut options = Options::v5("dying").will("will/x", "gone", None);
+async fn a_will_is_retained() {
+    let server = TestServer::local().await;
+    let mut options = ConnectOptions::v5("dying").will("will/x", "gone", None);
     options.connect.will.as_mut().unwrap().retain = true;
-    drop(Client::connect(world.addr, options).await);
+    drop(Client::connect(server.addr, options).await);
     eventually("the will is retained", || {
-        world.metrics.retained_messages.get() == 1
+        server.metrics.retained_messages.get() == 1
     })
     .await;
-    let mut late = world.client("late").await;
+    let mut late = server.client("late").await;
     late.subscribe("will/#", QoS::AtMostOnce).await;
     let expected = ("will/x", &b"gone"[..], QoS::AtMostOnce, true);
-    assert_eq!(seen(&late.message().await), expected);
+    assert_eq!(summary(&late.message().await), expected);
 }
 
-/// Toward weida the flag is a mark, no mark, or no message. [mqtt 11.3]
 #[tokio::test]
-async fn mqtt_11_3_the_retain_flag_crosses_as_the_route_says() {
-    let fabric = MemoryFabric::new();
+async fn retain_policy_applies_to_messages_from_clients() {
+    let route_table = MemoryRouteTable::new();
     let policies = [
         ("marked", RetainPolicy::AsPublished),
         ("stripped", RetainPolicy::Strip),
         ("left-out", RetainPolicy::NeverForward),
     ];
-    let probes = policies.map(|(id, _)| fabric.add_ingress(id, Outcome::Receipt));
+    let probes = policies.map(|(id, _)| route_table.add_ingress(id, Outcome::Receipt));
     let mut config = config();
     for (id, policy) in policies {
         let mut route = push(id, "#");
         route.route.retain = policy;
         config.ingress.push(route);
     }
-    let world = World::start(config, fabric.clone()).await;
-    let mut sensor = world.client("sensor").await;
+    let server = TestServer::start(config, route_table.clone()).await;
+    let mut sensor = server.client("sensor").await;
     assert_eq!(retain(&mut sensor, "x", b"1").await, ReasonCode::Success);
     sensor.publish_acked("x", b"2").await;
     let [marked, stripped, left_out] = probes;
-    assert_eq!(marked.next().await.meta.get("mqtt.retain"), Some("1"));
-    assert_eq!(marked.next().await.meta.get("mqtt.retain"), None);
-    assert_eq!(stripped.next().await.meta.get("mqtt.retain"), None);
+    assert_eq!(marked.next().await.headers.get("mqtt.retain"), Some("1"));
+    assert_eq!(marked.next().await.headers.get("mqtt.retain"), None);
+    assert_eq!(stripped.next().await.headers.get("mqtt.retain"), None);
     assert_eq!(left_out.next().await.payload, Bytes::from_static(b"2"));
-    assert_eq!(fabric.counters("left-out").filtered, 1);
+    assert_eq!(route_table.counters("left-out").filtered, 1);
 }
 
-/// From weida a message is retained when it says so, or when the route does; the marks of one are never properties.
+/// A message is retained if it has the `mqtt.retain` header or the route sets `retain`. The header
+/// is not forwarded as a property.
 #[tokio::test]
-async fn mqtt_6_weida_input_is_retained_when_marked() {
-    let fabric = MemoryFabric::new();
+async fn retain_policy_applies_to_messages_from_routes() {
+    let route_table = MemoryRouteTable::new();
     let routes = [
         ("marked", RetainPolicy::AsPublished, false),
         ("stripped", RetainPolicy::Strip, false),
@@ -295,38 +292,41 @@ async fn mqtt_6_weida_input_is_retained_when_marked() {
     let mut config = config();
     let mut probes = Vec::new();
     for (id, policy, all) in routes {
-        probes.push((id, fabric.add_egress(id, 16)));
+        probes.push((id, route_table.add_egress(id, 16)));
         let mut route = egress(id, AckOn::Receipt);
         route.route.retain = policy;
         route.to.retain = all;
         config.egress.push(route);
     }
-    let world = World::start(config, fabric).await;
+    let server = TestServer::start(config, route_table).await;
     for (id, probe) in &probes {
         let mut outcomes = Vec::new();
-        for mark in [true, false] {
-            let topic = format!("{id}.{mark}");
+        for has_header in [true, false] {
+            let topic = format!("{id}.{has_header}");
             let mut envelope = envelope(&topic, b"1");
-            if mark {
-                envelope.meta.push("mqtt.retain", "1").unwrap();
+            if has_header {
+                envelope.headers.push("mqtt.retain", "1").unwrap();
             }
             outcomes.push(probe.push(envelope).await);
         }
-        let nobody = Outcome::Dropped(weida_bridge::DropCause::NoSubscriber);
+        let no_subscriber = Outcome::Dropped(weida_bridge::DropCause::NoSubscriber);
         let expected = match *id {
-            "marked" => [Outcome::Accepted, nobody],
-            "stripped" => [nobody.clone(), nobody],
-            "left-out" => [Outcome::Filtered, nobody],
+            "marked" => [Outcome::Accepted, no_subscriber],
+            "stripped" => [no_subscriber.clone(), no_subscriber],
+            "left-out" => [Outcome::Filtered, no_subscriber],
             _ => [Outcome::Accepted, Outcome::Accepted],
         };
         assert_eq!(outcomes, expected, "{id}");
     }
-    let mut late = world.client("late").await;
+    let mut late = server.client("late").await;
     late.subscribe("#", QoS::AtLeastOnce).await;
     for topic in ["all/false", "all/true", "marked/true"] {
-        let got = late.message().await;
-        assert_eq!(seen(&got), (topic, &b"1"[..], QoS::AtLeastOnce, true));
-        assert!(got.properties.message.user_properties.is_empty());
+        let received = late.message().await;
+        assert_eq!(
+            summary(&received),
+            (topic, &b"1"[..], QoS::AtLeastOnce, true)
+        );
+        assert!(received.properties.message.user_properties.is_empty());
     }
     late.silent_for(QUIET).await;
 }

@@ -1,22 +1,22 @@
-//! SCRAM-SHA-256 over AUTH packets: at the door, and again later. [MQTT5 4.12] [mqtt 9.3]
+//! SCRAM-SHA-256 authentication and re-authentication. [MQTT5 4.12]
 
 use bytes::Bytes;
 use data_encoding::BASE64;
 use ring::{digest, hmac, pbkdf2};
-use weida_bridge::MemoryFabric;
+use weida_bridge::MemoryRouteTable;
 use weida_bridge::auth::CredentialFile;
 use weida_bridge::auth::scram::hash as scram_hash;
 use weida_mqtt::codec::{
     Auth, AuthProperties, Connack, Packet, PacketId, ReasonCode, Utf8Bytes, Version,
 };
 use weida_mqtt::config::{AuthMethod, Config};
-use weida_mqtt::metrics::Closed;
+use weida_mqtt::metrics::CloseCause;
 
-use crate::common::{Client, Options, World, allow, config};
+use crate::common::{Client, ConnectOptions, TestServer, allow, config};
 
 const METHOD: &str = "SCRAM-SHA-256";
 
-/// Users whose password is their name.
+/// Returns a configuration whose users have their name as their password.
 fn with_users(users: &[&str]) -> (Config, tempfile::TempDir) {
     use std::os::unix::fs::PermissionsExt;
     let line = |user: &&str| format!("{user}:{}\n", scram_hash(user).unwrap());
@@ -31,15 +31,15 @@ fn with_users(users: &[&str]) -> (Config, tempfile::TempDir) {
         file: path.into(),
         tenant: None,
     }];
-    config.grants = vec![
+    config.acl = vec![
         allow("user:ann", &["ann"], &[]),
         allow("user:bob", &["bob"], &[]),
     ];
     (config, dir)
 }
 
-/// The client's half of the method.
-struct Prover {
+/// The client side of SCRAM.
+struct ScramClient {
     user: &'static str,
     password: &'static str,
     expected: String,
@@ -50,7 +50,7 @@ fn sign(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }
 
-impl Prover {
+impl ScramClient {
     fn new(user: &'static str, password: &'static str) -> Self {
         let expected = String::new();
         Self {
@@ -64,9 +64,9 @@ impl Prover {
         format!("n,,n={},r=abc", self.user).into()
     }
 
-    fn prove(&mut self, question: &[u8]) -> Bytes {
-        let question = std::str::from_utf8(question).unwrap();
-        let field = |at: usize| question.split(',').nth(at).unwrap().split_at(2).1;
+    fn prove(&mut self, challenge: &[u8]) -> Bytes {
+        let challenge = std::str::from_utf8(challenge).unwrap();
+        let field = |index: usize| challenge.split(',').nth(index).unwrap().split_at(2).1;
         let (nonce, salt) = (field(0), BASE64.decode(field(1).as_bytes()).unwrap());
         assert!(nonce.starts_with("abc") && nonce.len() > 20);
         let mut salted = [0; 32];
@@ -79,18 +79,18 @@ impl Prover {
             self.password.as_bytes(),
             &mut salted,
         );
-        let unproved = format!("c=biws,r={nonce}");
-        let said = format!("n={},r=abc,{question},{unproved}", self.user);
+        let without_proof = format!("c=biws,r={nonce}");
+        let auth_message = format!("n={},r=abc,{challenge},{without_proof}", self.user);
         let client_key = sign(&salted, "Client Key");
         let stored_key = digest::digest(&digest::SHA256, &client_key);
-        let mut proof = sign(stored_key.as_ref(), &said);
+        let mut proof = sign(stored_key.as_ref(), &auth_message);
         proof
             .iter_mut()
             .zip(&client_key)
             .for_each(|(byte, key)| *byte ^= key);
-        let signature = sign(&sign(&salted, "Server Key"), &said);
+        let signature = sign(&sign(&salted, "Server Key"), &auth_message);
         self.expected = format!("v={}", BASE64.encode(&signature));
-        format!("{unproved},p={}", BASE64.encode(&proof)).into()
+        format!("{without_proof},p={}", BASE64.encode(&proof)).into()
     }
 }
 
@@ -105,8 +105,8 @@ fn auth(reason: ReasonCode, data: Bytes) -> Packet {
     })
 }
 
-/// The data of an AUTH with that reason.
-async fn asked(client: &mut Client, reason: ReasonCode) -> Bytes {
+/// Expects an AUTH with `reason` and returns its data.
+async fn expect_auth(client: &mut Client, reason: ReasonCode) -> Bytes {
     match client.next().await {
         Some(Packet::Auth(auth)) if auth.reason == reason => {
             assert_eq!(auth.properties.method.unwrap().as_str(), METHOD);
@@ -116,16 +116,16 @@ async fn asked(client: &mut Client, reason: ReasonCode) -> Bytes {
     }
 }
 
-async fn connect(world: &World, prover: &mut Prover) -> (Client, Connack) {
-    let mut client = Client::open(world.addr, Version::V5).await;
-    let mut options = Options::v5(prover.user);
+async fn connect(server: &TestServer, scram: &mut ScramClient) -> (Client, Connack) {
+    let mut client = Client::open(server.addr, Version::V5).await;
+    let mut options = ConnectOptions::v5(scram.user);
     options.connect.properties.authentication_method = Utf8Bytes::parse(METHOD).ok();
-    options.connect.properties.authentication_data = Some(prover.first());
+    options.connect.properties.authentication_data = Some(scram.first());
     client
         .send(&Packet::Connect(Box::new(options.connect)))
         .await;
-    let question = asked(&mut client, ReasonCode::ContinueAuthentication).await;
-    let proof = prover.prove(&question);
+    let challenge = expect_auth(&mut client, ReasonCode::ContinueAuthentication).await;
+    let proof = scram.prove(&challenge);
     client
         .send(&auth(ReasonCode::ContinueAuthentication, proof))
         .await;
@@ -135,13 +135,13 @@ async fn connect(world: &World, prover: &mut Prover) -> (Client, Connack) {
     }
 }
 
-/// Both sides prove that they know the password, and nobody says it; who is unknown is asked like everybody.
+/// An unknown user gets a challenge like any other.
 #[tokio::test]
-async fn mqtt_9_3_a_client_proves_its_password() {
+async fn scram_authenticates_client_and_server() {
     let (config, _dir) = with_users(&["ann"]);
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut ann = Prover::new("ann", "ann");
-    let (mut client, connack) = connect(&world, &mut ann).await;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut ann = ScramClient::new("ann", "ann");
+    let (mut client, connack) = connect(&server, &mut ann).await;
     assert_eq!(connack.reason, ReasonCode::Success);
     let properties = connack.properties;
     assert_eq!(properties.authentication_method.unwrap().as_str(), METHOD);
@@ -150,72 +150,74 @@ async fn mqtt_9_3_a_client_proves_its_password() {
     assert_eq!(own, ReasonCode::NoMatchingSubscribers);
     let other = client.publish_acked("bob", b"").await;
     assert_eq!(other, ReasonCode::NotAuthorized);
-    for mut wrong in [Prover::new("ann", "bob"), Prover::new("bob", "bob")] {
-        let (_, connack) = connect(&world, &mut wrong).await;
+    for mut wrong in [
+        ScramClient::new("ann", "bob"),
+        ScramClient::new("bob", "bob"),
+    ] {
+        let (_, connack) = connect(&server, &mut wrong).await;
         assert_eq!(connack.reason, ReasonCode::BadUserNameOrPassword);
     }
-    // The same line serves clients that cannot do it, where the listener lets them say it.
-    let said = Client::connect(world.addr, Options::v4("v4").login("ann", "ann")).await;
-    drop(said);
+    // The same password file entry also works for plain password logins.
+    let plain = Client::connect(server.addr, ConnectOptions::v4("v4").login("ann", "ann")).await;
+    drop(plain);
 }
 
-/// A live connection may prove itself again, as the same user and nobody else; messages go on meanwhile.
 #[tokio::test]
-async fn mqtt_9_3_proving_again_keeps_the_principal() {
+async fn reauthentication_must_keep_the_principal() {
     let (config, _dir) = with_users(&["ann", "bob"]);
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut ann = Prover::new("ann", "ann");
-    let (mut client, _) = connect(&world, &mut ann).await;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut ann = ScramClient::new("ann", "ann");
+    let (mut client, _) = connect(&server, &mut ann).await;
     client
         .send(&auth(ReasonCode::ReAuthenticate, ann.first()))
         .await;
-    let question = asked(&mut client, ReasonCode::ContinueAuthentication).await;
+    let challenge = expect_auth(&mut client, ReasonCode::ContinueAuthentication).await;
     assert_eq!(
         client.publish_acked("ann", b"").await,
         ReasonCode::NoMatchingSubscribers
     );
-    let proof = ann.prove(&question);
+    let proof = ann.prove(&challenge);
     client
         .send(&auth(ReasonCode::ContinueAuthentication, proof))
         .await;
-    let answer = asked(&mut client, ReasonCode::Success).await;
-    assert_eq!(answer, ann.expected);
+    let server_final = expect_auth(&mut client, ReasonCode::Success).await;
+    assert_eq!(server_final, ann.expected);
 
-    let mut bob = Prover::new("bob", "bob");
+    let mut bob = ScramClient::new("bob", "bob");
     client
         .send(&auth(ReasonCode::ReAuthenticate, bob.first()))
         .await;
-    let question = asked(&mut client, ReasonCode::ContinueAuthentication).await;
-    let proof = bob.prove(&question);
+    let challenge = expect_auth(&mut client, ReasonCode::ContinueAuthentication).await;
+    let proof = bob.prove(&challenge);
     client
         .send(&auth(ReasonCode::ContinueAuthentication, proof))
         .await;
     assert_eq!(client.closed().await, Some(ReasonCode::NotAuthorized));
-    assert_eq!(world.metrics.closed(Closed::NotAuthorized).get(), 1);
+    assert_eq!(server.metrics.closed(CloseCause::NotAuthorized).get(), 1);
 }
 
-/// AUTH has its place and its method; everything else ends the connection.
 #[tokio::test]
-async fn mqtt_3_2_an_auth_out_of_place_is_an_error() {
+async fn unexpected_auth_is_a_protocol_error() {
     let (config, _dir) = with_users(&["ann"]);
-    let world = World::start(config, MemoryFabric::new()).await;
-    let again = auth(ReasonCode::ReAuthenticate, "n,,n=ann,r=abc".into());
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let reauth = auth(ReasonCode::ReAuthenticate, "n,,n=ann,r=abc".into());
     let step = auth(ReasonCode::ContinueAuthentication, Bytes::new());
-    let mut said = Client::connect(world.addr, Options::v5("said").login("ann", "ann")).await;
-    said.send(&again).await;
-    assert_eq!(said.closed().await, Some(ReasonCode::ProtocolError));
-    let (mut client, _) = connect(&world, &mut Prover::new("ann", "ann")).await;
+    let mut plain =
+        Client::connect(server.addr, ConnectOptions::v5("said").login("ann", "ann")).await;
+    plain.send(&reauth).await;
+    assert_eq!(plain.closed().await, Some(ReasonCode::ProtocolError));
+    let (mut client, _) = connect(&server, &mut ScramClient::new("ann", "ann")).await;
     client.send(&step).await;
     assert_eq!(client.closed().await, Some(ReasonCode::ProtocolError));
-    // Nothing but the proof may follow the question.
-    let mut eager = Client::open(world.addr, Version::V5).await;
-    let mut options = Options::v5("eager");
+    // Only the proof may follow the challenge.
+    let mut eager = Client::open(server.addr, Version::V5).await;
+    let mut options = ConnectOptions::v5("eager");
     options.connect.properties.authentication_method = Utf8Bytes::parse(METHOD).ok();
     options.connect.properties.authentication_data = Some("n,,n=ann,r=abc".into());
     eager
         .send(&Packet::Connect(Box::new(options.connect)))
         .await;
-    asked(&mut eager, ReasonCode::ContinueAuthentication).await;
+    expect_auth(&mut eager, ReasonCode::ContinueAuthentication).await;
     eager
         .send(&Packet::PubAck(weida_mqtt::codec::Ack::new(
             PacketId::new(1).unwrap(),

@@ -1,4 +1,4 @@
-//! TLS with and without client certificates. [mqtt 3.1] [mqtt 9.1]
+//! TLS with and without client certificates.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use weida_bridge::MemoryFabric;
+use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::{ClientAuth, ServerTlsConfig};
 use weida_mqtt::codec::{
     ClientId, Connect, Decoded, Decoder, Encoder, Limits, Packet, ReasonCode, UserName, Version,
 };
 use weida_mqtt::config::{AuthMethod, Config, WebSocket};
-use weida_mqtt::metrics::Op;
+use weida_mqtt::metrics::Operation;
 
-use crate::common::{Options, World, allow, config, eventually};
+use crate::common::{ConnectOptions, TestServer, allow, config, eventually};
 
 struct Pki {
     ca: CertifiedIssuer<'static, KeyPair>,
@@ -61,7 +61,7 @@ impl Pki {
     }
 }
 
-async fn start(pki: &Pki, dir: &Path, client_auth: ClientAuth, auth: AuthMethod) -> World {
+async fn start(pki: &Pki, dir: &Path, client_auth: ClientAuth, auth: AuthMethod) -> TestServer {
     start_with(pki, dir, client_auth, auth, None).await
 }
 
@@ -71,13 +71,13 @@ async fn start_with(
     client_auth: ClientAuth,
     auth: AuthMethod,
     websocket: Option<WebSocket>,
-) -> World {
-    let config = serve(pki, dir, client_auth, auth, websocket, None);
-    World::start(config, MemoryFabric::new()).await
+) -> TestServer {
+    let config = tls_config(pki, dir, client_auth, auth, websocket, None);
+    TestServer::start(config, MemoryRouteTable::new()).await
 }
 
-/// `client_crl`: a revocation list.
-fn serve(
+/// Returns a TLS listener configuration. `client_crl` is a certificate revocation list in PEM.
+fn tls_config(
     pki: &Pki,
     dir: &Path,
     client_auth: ClientAuth,
@@ -101,7 +101,7 @@ fn serve(
         client_crl_file: client_crl.map(|list| write("revoked.pem", &list)),
         client_auth: Some(client_auth),
     });
-    config.grants = vec![
+    config.acl = vec![
         allow("anonymous", &["#"], &["#"]),
         allow(
             "cert-subject:CN=press-*",
@@ -113,22 +113,22 @@ fn serve(
 }
 
 async fn dial(
-    world: &World,
+    server: &TestServer,
     pki: &Pki,
     identity: Option<&Identity>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    dial_as(world, pki, identity, b"mqtt").await
+    dial_as(server, pki, identity, b"mqtt").await
 }
 
 async fn dial_as(
-    world: &World,
+    server: &TestServer,
     pki: &Pki,
     identity: Option<&Identity>,
     alpn: &[u8],
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let mut config = client_config(pki, identity, rustls::DEFAULT_VERSIONS);
     config.alpn_protocols = vec![alpn.to_vec()];
-    dial_with(world, config.into()).await
+    dial_with(server, config.into()).await
 }
 
 fn client_config(
@@ -152,16 +152,16 @@ fn client_config(
 }
 
 async fn dial_with(
-    world: &World,
+    server: &TestServer,
     config: Arc<rustls::ClientConfig>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    let tcp = TcpStream::connect(world.addr).await?;
+    let tcp = TcpStream::connect(server.addr).await?;
     let name = ServerName::try_from("localhost").unwrap();
     TlsConnector::from(config).connect(name, tcp).await
 }
 
-/// CONNECT and one publish; the codes of CONNACK and PUBACK.
-async fn greet(
+/// Sends CONNECT and one PUBLISH, and returns the codes of CONNACK and PUBACK.
+async fn connect_and_publish(
     mut tls: TlsStream<TcpStream>,
     user: Option<&str>,
     topic: &str,
@@ -185,7 +185,7 @@ async fn greet(
     loop {
         while let Decoded::Packet(packet) = decoder.decode(&mut input).unwrap() {
             match packet {
-                Packet::Connack(answer) => connack = Some(answer.reason),
+                Packet::Connack(packet) => connack = Some(packet.reason),
                 Packet::PubAck(ack) => puback = Some(ack.reason),
                 other => panic!("unexpected {other:?}"),
             }
@@ -203,57 +203,60 @@ async fn greet(
 #[tokio::test]
 async fn tls_without_client_certificates() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
-    let world = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
-    let answers = greet(dial(&world, &pki, None).await.unwrap(), None, "x").await;
+    let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
+    let codes = connect_and_publish(dial(&server, &pki, None).await.unwrap(), None, "x").await;
     assert_eq!(
-        answers,
+        codes,
         (
             Some(ReasonCode::Success),
             Some(ReasonCode::NoMatchingSubscribers)
         )
     );
-    let mut plain = crate::common::Client::open(world.addr, Version::V5).await;
+    let mut plain = crate::common::Client::open(server.addr, Version::V5).await;
     plain
         .send_hex("10 0e 0004 4d515454 05 02 003c 00 0001 61")
         .await;
     let mut rest = Vec::new();
     let _: std::io::Result<usize> = plain.stream.read_to_end(&mut rest).await;
     eventually("plain MQTT on a TLS port is refused", || {
-        world
+        server
             .metrics
-            .refused(Op::Connect, weida_mqtt::metrics::Cause::NotAuthenticated)
+            .refused(
+                Operation::Connect,
+                weida_mqtt::metrics::RejectionCause::NotAuthenticated,
+            )
             .get()
             == 1
     })
     .await;
 }
 
-/// A browser offers `http/1.1`; who showed a certificate underneath is that client.
+/// Browsers offer the ALPN protocol `http/1.1`.
 #[tokio::test]
-async fn mqtt_3_1_websocket_over_tls_with_a_client_certificate() {
+async fn websocket_over_tls_with_a_client_certificate() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
     let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
     let websocket = Some(WebSocket::default());
-    let world = start_with(&pki, dir.path(), required, auth, websocket).await;
+    let server = start_with(&pki, dir.path(), required, auth, websocket).await;
     let press = pki.issue("press-7", &[]);
     for (identity, code) in [
         (&press, ReasonCode::Success),
         (&pki.issue("visitor", &[]), ReasonCode::NotAuthorized),
     ] {
-        let tls = dial_as(&world, &pki, Some(identity), b"http/1.1")
+        let tls = dial_as(&server, &pki, Some(identity), b"http/1.1")
             .await
             .unwrap();
-        let mut socket = crate::websocket::Socket::upgrade(tls, "mqtt").await;
-        assert_eq!(socket.connect(Options::v5("dev")).await, code);
+        let mut socket = crate::websocket::WebSocketClient::upgrade(tls, "mqtt").await;
+        assert_eq!(socket.connect(ConnectOptions::v5("dev")).await, code);
     }
 }
 
-/// The certificate's key is the principal, its subject what grants name; a user name beside it
-/// must be the subject.
+/// The key is the principal and ACL rules match the subject. A user name, if present, must equal
+/// the subject.
 #[tokio::test]
-async fn mqtt_9_1_a_client_certificate_is_a_login() {
+async fn client_certificate_authenticates_the_client() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
-    let world = start(
+    let server = start(
         &pki,
         dir.path(),
         ClientAuth::Required,
@@ -261,67 +264,68 @@ async fn mqtt_9_1_a_client_certificate_is_a_login() {
     )
     .await;
     let press = pki.issue("press-7", &["press-7.example"]);
-    let dial = |identity| dial(&world, &pki, Some(identity));
-    let answers = greet(dial(&press).await.unwrap(), None, "sensors/press-7/x").await;
+    let dial = |identity| dial(&server, &pki, Some(identity));
+    let codes = connect_and_publish(dial(&press).await.unwrap(), None, "sensors/press-7/x").await;
     assert_eq!(
-        answers,
+        codes,
         (
             Some(ReasonCode::Success),
             Some(ReasonCode::NoMatchingSubscribers)
         )
     );
-    let answers = greet(
+    let codes = connect_and_publish(
         dial(&press).await.unwrap(),
         Some("press-7"),
         "sensors/press-8/x",
     )
     .await;
     assert_eq!(
-        answers,
+        codes,
         (Some(ReasonCode::Success), Some(ReasonCode::NotAuthorized))
     );
-    let answers = greet(dial(&press).await.unwrap(), Some("press-8"), "x").await;
-    assert_eq!(answers.0, Some(ReasonCode::BadUserNameOrPassword));
+    let codes = connect_and_publish(dial(&press).await.unwrap(), Some("press-8"), "x").await;
+    assert_eq!(codes.0, Some(ReasonCode::BadUserNameOrPassword));
     let visitor = pki.issue("visitor", &[]);
-    let answers = greet(dial(&visitor).await.unwrap(), None, "x").await;
+    let codes = connect_and_publish(dial(&visitor).await.unwrap(), None, "x").await;
     assert_eq!(
-        answers.0,
+        codes.0,
         Some(ReasonCode::NotAuthorized),
         "authenticated, but no ACL rule matches"
     );
-    let stranger = Pki::new().issue("press-9", &[]);
-    let refused = match dial(&stranger).await {
+    let untrusted = Pki::new().issue("press-9", &[]);
+    let refused = match dial(&untrusted).await {
         Err(_) => true,
-        Ok(tls) => greet(tls, None, "x").await == (None, None),
+        Ok(tls) => connect_and_publish(tls, None, "x").await == (None, None),
     };
     assert!(refused, "a certificate from another CA");
 }
 
-/// Old and new TLS, with and without ALPN; whoever returns resumes with the ticket that it got. [mqtt 3.1]
 #[tokio::test]
-async fn mqtt_3_1_tls_1_2_no_alpn_and_tickets_are_served() {
+async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
     use rustls::version::{TLS12, TLS13};
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
-    let world = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
+    let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
     for version in [&TLS12, &TLS13] {
         let config = Arc::new(client_config(&pki, None, &[version]));
         let mut kinds = Vec::new();
         for _ in 0..2 {
-            let tls = dial_with(&world, Arc::clone(&config)).await.unwrap();
+            let tls = dial_with(&server, Arc::clone(&config)).await.unwrap();
             let session = tls.get_ref().1;
             assert_eq!(session.protocol_version(), Some(version.version));
             assert_eq!(session.alpn_protocol(), None);
             kinds.push(session.handshake_kind().unwrap());
-            assert_eq!(greet(tls, None, "x").await.0, Some(ReasonCode::Success));
+            assert_eq!(
+                connect_and_publish(tls, None, "x").await.0,
+                Some(ReasonCode::Success)
+            );
         }
         let resumed = [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed];
         assert_eq!(kinds, resumed, "{version:?}");
     }
 }
 
-/// A certificate on the revocation list is no login, its neighbours are. [mqtt 9.1]
 #[tokio::test]
-async fn mqtt_9_1_a_revoked_certificate_is_refused() {
+async fn a_revoked_certificate_is_refused() {
     use rcgen::{
         CertificateRevocationListParams, KeyIdMethod, RevocationReason, RevokedCertParams,
         SerialNumber, date_time_ymd,
@@ -350,14 +354,14 @@ async fn mqtt_9_1_a_revoked_certificate_is_refused() {
     };
     let list = list.signed_by(&pki.ca).unwrap().pem().unwrap();
     let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
-    let config = serve(&pki, dir.path(), required, auth, None, Some(list));
-    let world = World::start(config, MemoryFabric::new()).await;
-    let mut answers = Vec::new();
+    let config = tls_config(&pki, dir.path(), required, auth, None, Some(list));
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut codes = Vec::new();
     for serial in [6, 7] {
-        answers.push(match dial(&world, &pki, Some(&issue(serial))).await {
-            Ok(tls) => greet(tls, None, "x").await.0,
+        codes.push(match dial(&server, &pki, Some(&issue(serial))).await {
+            Ok(tls) => connect_and_publish(tls, None, "x").await.0,
             Err(_) => None,
         });
     }
-    assert_eq!(answers, [Some(ReasonCode::Success), None]);
+    assert_eq!(codes, [Some(ReasonCode::Success), None]);
 }

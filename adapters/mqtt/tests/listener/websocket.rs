@@ -1,4 +1,4 @@
-//! MQTT over WebSocket, spoken frame by frame. [MQTT5 6.0] [mqtt 3.1]
+//! MQTT over WebSocket, tested at the frame level. [MQTT5 6.0]
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,17 +7,17 @@ use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use weida_bridge::MemoryFabric;
+use weida_bridge::MemoryRouteTable;
 use weida_mqtt::codec::{
     Decoded, Decoder, Encoder, Limits, Packet, PacketId, QoS, ReasonCode, Version,
 };
 use weida_mqtt::config::{Config, WebSocket};
-use weida_mqtt::metrics::{Closed, Op};
+use weida_mqtt::metrics::{CloseCause, Operation};
 
 use crate::common::client::message;
-use crate::common::{Options, World, config, eventually, with_passwords};
+use crate::common::{ConnectOptions, TestServer, config, eventually, with_passwords};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const CONTINUATION: u8 = 0;
 const TEXT: u8 = 1;
 const BINARY: u8 = 2;
@@ -31,12 +31,12 @@ fn websocket(mut config: Config) -> Config {
     config
 }
 
-async fn local() -> World {
-    World::start(websocket(config()), MemoryFabric::new()).await
+async fn local() -> TestServer {
+    TestServer::start(websocket(config()), MemoryRouteTable::new()).await
 }
 
-/// A client whose every frame is written by hand.
-pub(crate) struct Socket<S> {
+/// A WebSocket client that writes raw frames.
+pub(crate) struct WebSocketClient<S> {
     stream: S,
     input: BytesMut,
     packets: BytesMut,
@@ -44,14 +44,14 @@ pub(crate) struct Socket<S> {
     encoder: Encoder,
 }
 
-/// What a server's frame holds.
+/// A frame received from the server.
 #[derive(Debug, PartialEq, Eq)]
 struct Frame {
     opcode: u8,
     payload: Vec<u8>,
 }
 
-impl Socket<TcpStream> {
+impl WebSocketClient<TcpStream> {
     async fn open(addr: SocketAddr) -> Self {
         let stream = TcpStream::connect(addr).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -59,7 +59,7 @@ impl Socket<TcpStream> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> WebSocketClient<S> {
     pub(crate) async fn upgrade(mut stream: S, subprotocol: &str) -> Self {
         let request = format!(
             "GET /mqtt HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
@@ -69,15 +69,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut input = BytesMut::new();
         let end = loop {
-            if let Some(at) = input.windows(4).position(|it| it == b"\r\n\r\n") {
+            if let Some(at) = input.windows(4).position(|window| window == b"\r\n\r\n") {
                 break at + 4;
             }
             assert!(stream.read_buf(&mut input).await.unwrap() > 0);
         };
         let head = String::from_utf8(input.split_to(end).to_vec()).unwrap();
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
-        let spoken = format!("sec-websocket-protocol: {subprotocol}\r\n");
-        assert!(head.to_ascii_lowercase().contains(&spoken), "{head}");
+        let protocol_header = format!("sec-websocket-protocol: {subprotocol}\r\n");
+        assert!(
+            head.to_ascii_lowercase().contains(&protocol_header),
+            "{head}"
+        );
         Self {
             stream,
             input,
@@ -113,7 +116,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         } else {
             bytes.put_slice(payload);
         }
-        // The other side may have closed already.
+        // The server may have closed the connection.
         let _: std::io::Result<()> = self.stream.write_all(&bytes).await;
         let _: std::io::Result<()> = self.stream.flush().await;
     }
@@ -129,9 +132,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         self.frame(FIN | BINARY, &bytes).await;
     }
 
-    /// The next frame; `None` when the other side closed the connection underneath.
+    /// Returns the next frame, or `None` if the transport was closed.
     async fn next_frame(&mut self) -> Option<Frame> {
-        timeout(PATIENCE, self.read_frame())
+        timeout(TIMEOUT, self.read_frame())
             .await
             .expect("timed out waiting for a frame")
     }
@@ -162,8 +165,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             short => usize::from(short),
         };
         let payload = rest.get(..length)?.to_vec();
-        let taken = self.input.len() - rest.len() + length;
-        self.input.advance(taken);
+        let frame_len = self.input.len() - rest.len() + length;
+        self.input.advance(frame_len);
         assert_eq!(head & 0xf0, FIN, "whole frames, no extensions");
         Some(Frame {
             opcode: head & 0x0f,
@@ -171,7 +174,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         })
     }
 
-    /// The next MQTT packet; `None` when a Close came.
+    /// Returns the next MQTT packet, or `None` after a Close frame.
     pub(crate) async fn next(&mut self) -> Option<Packet> {
         loop {
             if let Decoded::Packet(packet) = self.decoder.decode(&mut self.packets).unwrap() {
@@ -186,7 +189,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         }
     }
 
-    pub(crate) async fn connect(&mut self, options: Options) -> ReasonCode {
+    pub(crate) async fn connect(&mut self, options: ConnectOptions) -> ReasonCode {
         self.send(&Packet::Connect(Box::new(options.connect))).await;
         match self.next().await {
             Some(Packet::Connack(connack)) => connack.reason,
@@ -199,7 +202,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         assert_eq!(self.next().await, Some(Packet::Pingresp));
     }
 
-    /// The code of the Close that ends it, with the connection closed behind it.
+    /// Waits for the Close frame and the end of the transport, and returns the close code.
     async fn close_code(&mut self) -> u16 {
         loop {
             let frame = self.next_frame().await.expect("a Close before the end");
@@ -211,14 +214,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     }
 }
 
-/// ngx-mqtt, hbmqtt and paho.mqtt.javascript: several packets in a frame, a packet over several frames, and the name that
-/// clients of MQTT 3.1 offer.
+/// Clients such as ngx-mqtt, hbmqtt and Paho JavaScript send several packets per frame, split
+/// packets across frames, or offer the `mqttv3.1` subprotocol.
 #[tokio::test]
-async fn mqtt_18_49_packets_and_frames_do_not_know_each_other() {
-    let world = local().await;
-    let tcp = TcpStream::connect(world.addr).await.unwrap();
-    let mut client = Socket::upgrade(tcp, "mqttv3.1").await;
-    let connect = Packet::Connect(Box::new(Options::v5("ws").connect));
+async fn packets_are_independent_of_frame_boundaries() {
+    let server = local().await;
+    let tcp = TcpStream::connect(server.addr).await.unwrap();
+    let mut client = WebSocketClient::upgrade(tcp, "mqttv3.1").await;
+    let connect = Packet::Connect(Box::new(ConnectOptions::v5("ws").connect));
     let mut publish = message("a/b", b"21.5", QoS::AtLeastOnce);
     publish.packet_id = PacketId::new(7);
     let stream = [
@@ -227,9 +230,9 @@ async fn mqtt_18_49_packets_and_frames_do_not_know_each_other() {
         client.encode(&Packet::Pingreq),
     ]
     .concat();
-    // One frame with all of it.
+    // All packets in one frame.
     client.frame(FIN | BINARY, &stream).await;
-    let expect_all = async |client: &mut Socket<TcpStream>| {
+    let expect_all = async |client: &mut WebSocketClient<TcpStream>| {
         assert!(matches!(client.next().await, Some(Packet::Connack(_))));
         let mut rest = [client.next().await, client.next().await].map(Option::unwrap);
         rest.sort_by_key(|packet| matches!(packet, Packet::Pingresp));
@@ -238,15 +241,15 @@ async fn mqtt_18_49_packets_and_frames_do_not_know_each_other() {
     };
     expect_all(&mut client).await;
 
-    let mut split = Socket::open(world.addr).await;
+    let mut split = WebSocketClient::open(server.addr).await;
     for byte in &stream {
-        // A frame without payload in between is a frame like any other.
+        // One byte per frame, with empty frames in between.
         split.frame(FIN | BINARY, &[*byte]).await;
         split.frame(FIN | BINARY, &[]).await;
     }
     expect_all(&mut split).await;
 
-    let mut fragments = Socket::open(world.addr).await;
+    let mut fragments = WebSocketClient::open(server.addr).await;
     let (first, rest) = stream.split_at(5);
     let (middle, last) = rest.split_at(9);
     fragments.frame(BINARY, first).await;
@@ -258,25 +261,24 @@ async fn mqtt_18_49_packets_and_frames_do_not_know_each_other() {
     expect_all(&mut fragments).await;
 }
 
-/// mosquitto #18: over WebSocket the client was only hung up on.
 #[tokio::test]
-async fn mqtt_18_34_a_refusal_is_a_connack_over_websocket_too() {
+async fn refused_connect_gets_a_connack_before_close() {
     let (config, _dir) = with_passwords(&["ann"]);
-    let world = World::start(websocket(config), MemoryFabric::new()).await;
-    let mut wrong = Socket::open(world.addr).await;
-    let options = Options::v5("ann").login("ann", "bob");
+    let server = TestServer::start(websocket(config), MemoryRouteTable::new()).await;
+    let mut wrong = WebSocketClient::open(server.addr).await;
+    let options = ConnectOptions::v5("ann").login("ann", "bob");
     let refused = wrong.connect(options).await;
     assert_eq!(refused, ReasonCode::BadUserNameOrPassword);
     assert_eq!(wrong.close_code().await, 1000);
-    let mut right = Socket::open(world.addr).await;
-    let options = Options::v5("ann").login("ann", "ann");
+    let mut right = WebSocketClient::open(server.addr).await;
+    let options = ConnectOptions::v5("ann").login("ann", "ann");
     assert_eq!(right.connect(options).await, ReasonCode::Success);
 }
 
 #[tokio::test]
-async fn mqtt_3_5_28_frames_that_mqtt_does_not_have() {
-    type Wrong = (&'static str, u8, &'static [u8], bool, u16);
-    let rows: [Wrong; 6] = [
+async fn invalid_frames_close_the_connection() {
+    type InvalidFrame = (&'static str, u8, &'static [u8], bool, u16);
+    let cases: [InvalidFrame; 6] = [
         ("text", FIN | TEXT, b"hello", true, 1003),
         ("invalid UTF-8 text", FIN | TEXT, b"\xff\xff", true, 1003),
         (
@@ -290,42 +292,45 @@ async fn mqtt_3_5_28_frames_that_mqtt_does_not_have() {
         ("reserved bit", FIN | 0x40 | BINARY, b"\xc0\0", true, 1002),
         ("unknown opcode", FIN | 3, b"x", true, 1002),
     ];
-    let world = local().await;
+    let server = local().await;
     for connected in [true, false] {
-        for (name, head, payload, masked, code) in rows {
-            let mut client = Socket::open(world.addr).await;
+        for (name, head, payload, masked, code) in cases {
+            let mut client = WebSocketClient::open(server.addr).await;
             if connected {
-                assert_eq!(client.connect(Options::v5("w")).await, ReasonCode::Success);
+                assert_eq!(
+                    client.connect(ConnectOptions::v5("w")).await,
+                    ReasonCode::Success
+                );
                 client.ping().await;
             }
             client.raw_frame(head, payload, masked).await;
             assert_eq!(client.close_code().await, code, "{name}, {connected}");
         }
     }
-    eventually("every session ended", || world.metrics.sessions.get() == 0).await;
-    assert_eq!(world.metrics.closed(Closed::Malformed).get(), 6);
+    eventually("every session ended", || server.metrics.sessions.get() == 0).await;
+    assert_eq!(server.metrics.closed(CloseCause::Malformed).get(), 6);
 }
 
-/// A frame is judged by its header and never held whole; what is in it is bounded like everything before CONNECT.
+/// The frame size is checked from its header, and the CONNECT size limit still applies.
 #[tokio::test]
-async fn mqtt_18_44_a_huge_frame_is_refused_unread() {
-    let world = local().await;
+async fn a_huge_frame_is_refused_unread() {
+    let server = local().await;
     let max = config().listeners[0].max_packet_bytes() as u64;
-    let mut stranger = Socket::open(world.addr).await;
+    let mut attacker = WebSocketClient::open(server.addr).await;
     let head = [&[FIN | BINARY, 0xff][..], &(max + 1).to_be_bytes(), &[0; 4]].concat();
-    stranger.stream.write_all(&head).await.unwrap();
-    assert_eq!(stranger.close_code().await, 1009);
+    attacker.stream.write_all(&head).await.unwrap();
+    assert_eq!(attacker.close_code().await, 1009);
 
-    // A CONNECT that claims 1 MiB, in a frame that may be as large.
-    let mut stranger = Socket::open(world.addr).await;
-    stranger
+    // A CONNECT that declares 1 MiB.
+    let mut attacker = WebSocketClient::open(server.addr).await;
+    attacker
         .frame(FIN | BINARY, b"\x10\x80\x80\x40\0\x04MQTT")
         .await;
-    assert_eq!(stranger.close_code().await, 1000);
+    assert_eq!(attacker.close_code().await, 1000);
 
-    let mut client = Socket::open(world.addr).await;
+    let mut client = WebSocketClient::open(server.addr).await;
     assert_eq!(
-        client.connect(Options::v5("big")).await,
+        client.connect(ConnectOptions::v5("big")).await,
         ReasonCode::Success
     );
     let payload = vec![7; 1 << 20];
@@ -335,13 +340,12 @@ async fn mqtt_18_44_a_huge_frame_is_refused_unread() {
     assert!(matches!(client.next().await, Some(Packet::PubAck(_))));
 }
 
-/// Large messages come over in frames of at most 64 KiB, whole and in order, to a client that reads late.
 #[tokio::test]
 async fn a_large_message_reaches_a_client_that_reads_late() {
-    let world = local().await;
-    let mut client = Socket::open(world.addr).await;
+    let server = local().await;
+    let mut client = WebSocketClient::open(server.addr).await;
     assert_eq!(
-        client.connect(Options::v5("late")).await,
+        client.connect(ConnectOptions::v5("late")).await,
         ReasonCode::Success
     );
     let subscribe = "82 07 00 01 00 00 01 23 01";
@@ -358,8 +362,8 @@ async fn a_large_message_reaches_a_client_that_reads_late() {
         client.send(&Packet::Publish(publish)).await;
     }
     let mut acked = 0;
-    let mut came = 0;
-    while acked < 4 || came < 4 {
+    let mut received = 0;
+    while acked < 4 || received < 4 {
         match client.next().await.unwrap() {
             Packet::PubAck(ack) => {
                 assert_eq!(ack.reason, ReasonCode::Success);
@@ -367,21 +371,20 @@ async fn a_large_message_reaches_a_client_that_reads_late() {
             }
             Packet::Publish(publish) => {
                 assert!(publish.payload == payload);
-                came += 1;
+                received += 1;
             }
             other => panic!("unexpected {other:?}"),
         }
     }
 }
 
-/// A ping of the framing is answered and is no sign of life for MQTT. [mqtt 3.1] [mqtt 8.3]
 #[tokio::test]
-async fn mqtt_3_1_a_websocket_ping_is_no_keep_alive() {
-    let world = local().await;
-    let mut client = Socket::open(world.addr).await;
-    let options = Options::v5("quiet").keep_alive(1);
+async fn websocket_ping_does_not_reset_keep_alive() {
+    let server = local().await;
+    let mut client = WebSocketClient::open(server.addr).await;
+    let options = ConnectOptions::v5("quiet").keep_alive(1);
     assert_eq!(client.connect(options).await, ReasonCode::Success);
-    let said = loop {
+    let disconnect = loop {
         client.frame(FIN | PING, b"?").await;
         let frame = client.next_frame().await.unwrap();
         if frame.opcode != PONG {
@@ -390,48 +393,55 @@ async fn mqtt_3_1_a_websocket_ping_is_no_keep_alive() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!(
-        (said.opcode, &said.payload[..]),
+        (disconnect.opcode, &disconnect.payload[..]),
         (BINARY, &[0xe0, 1, 0x8d][..])
     );
     assert_eq!(client.close_code().await, 1000);
 }
 
-/// A Close of the client is answered; without DISCONNECT its will is due.
 #[tokio::test]
-async fn a_closing_client_hears_close_and_leaves_its_will() {
-    let world = local().await;
-    let mut watcher = Socket::open(world.addr).await;
-    assert_eq!(watcher.connect(Options::v5("w")).await, ReasonCode::Success);
+async fn close_without_disconnect_publishes_the_will() {
+    let server = local().await;
+    let mut watcher = WebSocketClient::open(server.addr).await;
+    assert_eq!(
+        watcher.connect(ConnectOptions::v5("w")).await,
+        ReasonCode::Success
+    );
     let bytes = [0x82, 7, 0, 1, 0, 0, 1, b'#', 0];
     watcher.frame(FIN | BINARY, &bytes).await;
     assert!(matches!(watcher.next().await, Some(Packet::Suback(_))));
-    let mut client = Socket::open(world.addr).await;
-    let options = Options::v5("gone").will("will", "gone", None);
+    let mut client = WebSocketClient::open(server.addr).await;
+    let options = ConnectOptions::v5("gone").will("will", "gone", None);
     assert_eq!(client.connect(options).await, ReasonCode::Success);
     client.frame(FIN | CLOSE, &1001u16.to_be_bytes()).await;
     assert_eq!(client.close_code().await, 1001);
     assert!(matches!(watcher.next().await, Some(Packet::Publish(will)) if will.payload == "gone"));
 }
 
-/// What is no upgrade is answered in HTTP and counted.
 #[tokio::test]
-async fn mqtt_3_1_a_page_of_another_site_is_refused() {
-    let world = local().await;
-    let mut stream = TcpStream::connect(world.addr).await.unwrap();
+async fn cross_origin_upgrade_is_forbidden() {
+    let server = local().await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let request = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Protocol: mqtt\r\nOrigin: https://evil.example\r\n\r\n";
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer))
+    let mut response = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut response))
         .await
         .unwrap()
         .unwrap();
-    assert!(answer.starts_with("HTTP/1.1 403 Forbidden\r\n"), "{answer}");
+    assert!(
+        response.starts_with("HTTP/1.1 403 Forbidden\r\n"),
+        "{response}"
+    );
     let refused = || {
-        world
+        server
             .metrics
-            .refused(Op::Connect, weida_mqtt::metrics::Cause::NotAuthorized)
+            .refused(
+                Operation::Connect,
+                weida_mqtt::metrics::RejectionCause::NotAuthorized,
+            )
             .get()
     };
     eventually("the refusal is counted", || refused() == 1).await;

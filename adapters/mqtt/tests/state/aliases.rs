@@ -1,18 +1,18 @@
-//! Aliases toward the client. [mqtt 5.6]
+//! Outgoing topic aliases.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{Packet, QoS, Version};
-use weida_mqtt::state::{Connection, Terms};
+use weida_mqtt::state::{Connection, ServerLimits};
 
-use crate::kit::{connect, connected, connected_with, publish, read_as_client, start};
+use crate::helpers::{connect, connected, connected_with, publish, read_as_client, start};
 
-fn allowing(aliases: u16) -> Connection {
-    let mut asked = connect(Version::V5);
-    asked.properties.topic_alias_maximum = Some(aliases);
-    connected_with(Terms::default(), asked, start())
+fn with_alias_maximum(aliases: u16) -> Connection {
+    let mut request = connect(Version::V5);
+    request.properties.topic_alias_maximum = Some(aliases);
+    connected_with(ServerLimits::default(), request, start())
 }
 
-/// Topic and alias as they stand on the wire.
+/// Publishes to `topic` and returns the topic and alias on the wire.
 fn sent(connection: &mut Connection, topic: &str) -> (String, Option<u16>) {
     let mut wire = BytesMut::new();
     connection
@@ -28,8 +28,8 @@ fn sent(connection: &mut Connection, topic: &str) -> (String, Option<u16>) {
 }
 
 #[test]
-fn mqtt_5_6_first_use_teaches_later_uses_save_and_the_oldest_gives_way() {
-    let mut connection = allowing(2);
+fn aliases_are_assigned_reused_and_evicted_lru() {
+    let mut connection = with_alias_maximum(2);
     assert_eq!(sent(&mut connection, "a"), ("a".into(), Some(1)));
     assert_eq!(sent(&mut connection, "b"), ("b".into(), Some(2)));
     assert_eq!(sent(&mut connection, "a"), (String::new(), Some(1)));
@@ -43,8 +43,8 @@ fn mqtt_5_6_first_use_teaches_later_uses_save_and_the_oldest_gives_way() {
 }
 
 #[test]
-fn mqtt_5_6_no_aliases_unless_the_client_allows_them() {
-    for mut connection in [allowing(0), connected(Version::V5)] {
+fn no_aliases_unless_the_client_allows_them() {
+    for mut connection in [with_alias_maximum(0), connected(Version::V5)] {
         for _ in 0..2 {
             assert_eq!(sent(&mut connection, "a"), ("a".into(), None));
         }
@@ -52,13 +52,13 @@ fn mqtt_5_6_no_aliases_unless_the_client_allows_them() {
 }
 
 #[test]
-fn mqtt_5_6_a_retransmission_carries_its_full_topic() {
-    let mut connection = allowing(4);
+fn a_retransmission_carries_its_full_topic() {
+    let mut connection = with_alias_maximum(4);
     sent(&mut connection, "a");
-    let mut again = publish("a", QoS::AtLeastOnce, None);
-    again.dup = true;
+    let mut resent = publish("a", QoS::AtLeastOnce, None);
+    resent.dup = true;
     let mut wire = BytesMut::new();
-    connection.publish(&again, &mut wire).unwrap();
+    connection.publish(&resent, &mut wire).unwrap();
     let Packet::Publish(read) = read_as_client(Version::V5, &mut wire) else {
         panic!()
     };
@@ -69,11 +69,11 @@ fn mqtt_5_6_a_retransmission_carries_its_full_topic() {
 }
 
 #[test]
-fn mqtt_5_6_a_packet_that_is_not_written_teaches_nothing() {
-    let mut asked = connect(Version::V5);
-    asked.properties.topic_alias_maximum = Some(4);
-    asked.properties.maximum_packet_bytes = std::num::NonZeroU32::new(12);
-    let mut connection = connected_with(Terms::default(), asked, start());
+fn failed_write_assigns_no_alias() {
+    let mut request = connect(Version::V5);
+    request.properties.topic_alias_maximum = Some(4);
+    request.properties.maximum_packet_bytes = std::num::NonZeroU32::new(12);
+    let mut connection = connected_with(ServerLimits::default(), request, start());
     let mut large = publish("a", QoS::AtMostOnce, None);
     large.payload = vec![0; 50].into();
     assert!(connection.publish(&large, &mut BytesMut::new()).is_err());
@@ -82,7 +82,7 @@ fn mqtt_5_6_a_packet_that_is_not_written_teaches_nothing() {
         ("a".into(), Some(1)),
         "the alias is assigned only now"
     );
-    // 2 + 2 + 1 + 1 + 6 = 12 bytes: room for the message, not for an alias of three bytes.
+    // 2 + 2 + 1 + 1 + 6 = 12 bytes: the message fits, but not with a three-byte alias.
     let mut exact = publish("b", QoS::AtMostOnce, None);
     exact.payload = vec![0; 6].into();
     let mut wire = BytesMut::new();

@@ -1,14 +1,14 @@
-//! The rows of the bad-input table that need to know the connection. [mqtt 3.5]
+//! Violations that depend on connection state.
 
 use std::num::NonZeroU16;
 
 use weida_mqtt::codec::{
-    Disconnect, DisconnectProperties, MessageProperties, Packet, PublishProperties, QoS, Reach,
-    ReasonCode, TopicName, UserProperties, Utf8Bytes, Version, Violation,
+    Disconnect, DisconnectProperties, MessageProperties, Packet, PublishProperties, QoS,
+    ReasonCode, TopicName, UserProperties, Utf8Bytes, Version, Violation, ViolationScope,
 };
-use weida_mqtt::state::{Event, Terms};
+use weida_mqtt::state::{Event, ServerLimits};
 
-use crate::kit::{connect, connected, connected_with, id, publish, start};
+use crate::helpers::{connect, connected, connected_with, id, publish, start};
 
 fn with_alias(topic: &str, alias: u16) -> Packet {
     let mut publish = publish("t", QoS::AtMostOnce, None);
@@ -22,20 +22,20 @@ fn with_alias(topic: &str, alias: u16) -> Packet {
 }
 
 #[test]
-fn mqtt_3_5_17_aliases_above_the_maximum_or_never_set() {
+fn out_of_range_or_unknown_alias_is_a_violation() {
     let now = start();
     let mut connection = connected(Version::V5);
-    let Ok(Event::Publish(heard)) = connection.on_packet(with_alias("a/b", 16), now) else {
+    let Ok(Event::Publish(received)) = connection.on_packet(with_alias("a/b", 16), now) else {
         panic!("16 is the advertised maximum")
     };
     assert_eq!(
-        (heard.topic.as_str(), heard.properties.topic_alias),
+        (received.topic.as_str(), received.properties.topic_alias),
         ("a/b", None)
     );
-    let Ok(Event::Publish(heard)) = connection.on_packet(with_alias("", 16), now) else {
+    let Ok(Event::Publish(received)) = connection.on_packet(with_alias("", 16), now) else {
         panic!()
     };
-    assert_eq!(heard.topic.as_str(), "a/b");
+    assert_eq!(received.topic.as_str(), "a/b");
 
     let violation = connection
         .on_packet(with_alias("a/b", 17), now)
@@ -57,15 +57,15 @@ fn mqtt_3_5_17_aliases_above_the_maximum_or_never_set() {
 }
 
 #[test]
-fn mqtt_3_5_19_qos_and_retain_beyond_the_announced() {
+fn unsupported_qos_or_retain_is_a_violation() {
     let now = start();
-    let terms = Terms {
+    let limits = ServerLimits {
         max_qos: QoS::AtLeastOnce,
         retain_available: false,
-        ..Terms::default()
+        ..ServerLimits::default()
     };
     for version in [Version::V311, Version::V5] {
-        let mut connection = connected_with(terms, connect(version), now);
+        let mut connection = connected_with(limits, connect(version), now);
         let good = publish("t", QoS::AtLeastOnce, Some(1));
         assert!(
             connection
@@ -78,22 +78,22 @@ fn mqtt_3_5_19_qos_and_retain_beyond_the_announced() {
             .on_packet(Packet::Publish(retained), now)
             .unwrap_err();
         assert_eq!(violation.reason_code(), ReasonCode::RetainNotSupported);
-        let twice = publish("t", QoS::ExactlyOnce, Some(2));
+        let qos2 = publish("t", QoS::ExactlyOnce, Some(2));
         let violation = connection
-            .on_packet(Packet::Publish(twice), now)
+            .on_packet(Packet::Publish(qos2), now)
             .unwrap_err();
         assert_eq!(violation.reason_code(), ReasonCode::QosNotSupported);
         assert_eq!(
-            (violation.rule(), violation.reach()),
-            ("mqtt_3_5_19", Reach::Connection)
+            (violation.rule(), violation.scope()),
+            ("mqtt_3_5_19", ViolationScope::Connection)
         );
     }
 }
 
 #[test]
-fn mqtt_3_5_25_disconnect_may_not_raise_expiry_from_0() {
+fn disconnect_may_not_raise_expiry_from_0() {
     let now = start();
-    let later = |secs| {
+    let disconnect_with = |secs| {
         Packet::Disconnect(Disconnect {
             reason: ReasonCode::Success,
             properties: DisconnectProperties {
@@ -102,21 +102,27 @@ fn mqtt_3_5_25_disconnect_may_not_raise_expiry_from_0() {
             },
         })
     };
-    assert!(connected(Version::V5).on_packet(later(0), now).is_ok());
-    let violation = connected(Version::V5).on_packet(later(1), now).unwrap_err();
+    assert!(
+        connected(Version::V5)
+            .on_packet(disconnect_with(0), now)
+            .is_ok()
+    );
+    let violation = connected(Version::V5)
+        .on_packet(disconnect_with(1), now)
+        .unwrap_err();
     assert_eq!(violation, Violation::SessionExpiryRaised);
     assert_eq!(violation.reason_code(), ReasonCode::ProtocolError);
-    let mut asked = connect(Version::V5);
-    asked.properties.session_expiry_secs = Some(1);
+    let mut request = connect(Version::V5);
+    request.properties.session_expiry_secs = Some(1);
     assert!(
-        connected_with(Terms::default(), asked, now)
-            .on_packet(later(9), now)
+        connected_with(ServerLimits::default(), request, now)
+            .on_packet(disconnect_with(9), now)
             .is_ok()
     );
 }
 
 #[test]
-fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
+fn oversized_topic_rejects_only_its_message() {
     let now = start();
     let mut connection = connected(Version::V5);
     let fits = "a/".repeat(31) + "a";
@@ -129,7 +135,7 @@ fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
     assert!(matches!(event, Ok(Event::Publish(_))));
     for topic in [&deep, &long, &"/".repeat(60_000)] {
         let packet = Packet::Publish(publish(topic, QoS::AtLeastOnce, Some(2)));
-        let Ok(Event::PublishRefused {
+        let Ok(Event::PublishRejected {
             packet_id,
             violation,
             ..
@@ -141,8 +147,8 @@ fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
         assert_eq!(violation.packet_id(), Some(id(2)));
         assert_eq!(violation.reason_code(), ReasonCode::TopicNameInvalid);
         assert_eq!(
-            (violation.rule(), violation.reach()),
-            ("mqtt_3_5_27", Reach::Message)
+            (violation.rule(), violation.scope()),
+            ("mqtt_3_5_27", ViolationScope::Message)
         );
     }
     assert_eq!(
@@ -150,18 +156,18 @@ fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
         1,
         "rejected messages use no receive quota"
     );
-    // A refused topic keeps its alias number, and stays refused under it.
-    let refused = connection.on_packet(with_alias(&deep, 1), now);
-    assert!(matches!(refused, Ok(Event::PublishRefused { .. })));
+    // An alias for a rejected topic stays valid, and its messages are rejected too.
+    let rejected = connection.on_packet(with_alias(&deep, 1), now);
+    assert!(matches!(rejected, Ok(Event::PublishRejected { .. })));
     let again = connection.on_packet(with_alias("", 1), now);
     assert!(
-        matches!(again, Ok(Event::PublishRefused { .. })),
+        matches!(again, Ok(Event::PublishRejected { .. })),
         "{again:?}"
     );
 }
 
 #[test]
-fn user_properties_beyond_the_size_limit_cost_one_message() {
+fn oversized_user_properties_reject_only_their_message() {
     let now = start();
     let mut connection = connected(Version::V5);
     let mut packet = |pairs: usize, value: &str| {
@@ -184,7 +190,7 @@ fn user_properties_beyond_the_size_limit_cost_one_message() {
         connection.on_packet(Packet::Publish(publish), now).unwrap()
     };
     assert!(matches!(packet(1000, "v"), Event::Publish(_)));
-    let Event::PublishRefused {
+    let Event::PublishRejected {
         packet_id: None,
         violation,
         ..

@@ -1,18 +1,18 @@
-//! CONNECT and its answers. [mqtt 3.1] [mqtt 3.3] [mqtt 3.4]
+//! The CONNECT and CONNACK handshake.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{
     ClientId, Connect, Packet, QoS, ReasonCode, SubscribeOptions, SubscribeProperties,
     Subscription, SubscriptionId, TopicFilter, TopicName, Utf8Bytes, Version, Will, WillProperties,
 };
-use weida_mqtt::state::{Admission, Connection, Event, Terms};
+use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 
-use crate::kit::{connect, start};
+use crate::helpers::{connect, start};
 
-/// What the machine says to `connect`, and the CONNACK of a refusal.
-fn refusal(terms: Terms, connect: Connect) -> Option<ReasonCode> {
+/// Returns the reason code with which `connect` is refused, if any.
+fn refusal(limits: ServerLimits, connect: Connect) -> Option<ReasonCode> {
     let now = start();
-    let mut connection = Connection::new(terms, now);
+    let mut connection = Connection::new(limits, now);
     match connection.on_packet(Packet::Connect(Box::new(connect)), now) {
         Ok(Event::Connect(_)) => None,
         Ok(other) => panic!("{other:?}"),
@@ -21,51 +21,58 @@ fn refusal(terms: Terms, connect: Connect) -> Option<ReasonCode> {
 }
 
 #[test]
-fn mqtt_3_3_connack_announces_what_is_not_there() {
+fn connack_advertises_limits_and_disabled_features() {
     let now = start();
-    let terms = Terms {
+    let limits = ServerLimits {
         max_qos: QoS::AtLeastOnce,
         retain_available: false,
         shared_subscriptions: false,
-        ..Terms::default()
+        ..ServerLimits::default()
     };
-    let mut asked = connect(Version::V5);
-    asked.properties.session_expiry_secs = Some(300);
-    let mut connection = Connection::new(terms, now);
+    let mut request = connect(Version::V5);
+    request.properties.session_expiry_secs = Some(300);
+    let mut connection = Connection::new(limits, now);
     connection
-        .on_packet(Packet::Connect(Box::new(asked)), now)
+        .on_packet(Packet::Connect(Box::new(request)), now)
         .unwrap();
-    let admission = Admission {
+    let params = AcceptParams {
         assigned_client_id: Some(ClientId::parse("auto-1").unwrap()),
-        ..Admission::default()
+        ..AcceptParams::default()
     };
-    let Packet::Connack(connack) = connection.accept(admission, now) else {
+    let Packet::Connack(connack) = connection.accept(params, now) else {
         panic!()
     };
-    let said = &connack.properties;
-    assert_eq!(said.session_expiry_secs, Some(0), "clamped, so announced");
-    assert_eq!(said.maximum_qos, Some(QoS::AtLeastOnce));
-    assert_eq!(said.retain_available, Some(false));
-    assert_eq!(said.shared_subscription_available, Some(false));
+    let properties = &connack.properties;
     assert_eq!(
-        said.wildcard_subscription_available, None,
+        properties.session_expiry_secs,
+        Some(0),
+        "clamped, so announced"
+    );
+    assert_eq!(properties.maximum_qos, Some(QoS::AtLeastOnce));
+    assert_eq!(properties.retain_available, Some(false));
+    assert_eq!(properties.shared_subscription_available, Some(false));
+    assert_eq!(
+        properties.wildcard_subscription_available, None,
         "default values are omitted"
     );
-    assert_eq!(said.receive_maximum.map(|n| n.get()), Some(64));
-    assert_eq!(said.maximum_packet_bytes.map(|n| n.get()), Some(1_114_112));
-    assert_eq!(said.topic_alias_maximum, Some(16));
+    assert_eq!(properties.receive_maximum.map(|n| n.get()), Some(64));
     assert_eq!(
-        said.assigned_client_id.as_ref().map(ClientId::as_str),
+        properties.maximum_packet_bytes.map(|n| n.get()),
+        Some(1_114_112)
+    );
+    assert_eq!(properties.topic_alias_maximum, Some(16));
+    assert_eq!(
+        properties.assigned_client_id.as_ref().map(ClientId::as_str),
         Some("auto-1")
     );
 }
 
 #[test]
-fn mqtt_3_4_refusals_in_both_versions() {
-    let terms = Terms {
+fn invalid_connect_is_refused_in_both_versions() {
+    let limits = ServerLimits {
         max_qos: QoS::AtLeastOnce,
         retain_available: false,
-        ..Terms::default()
+        ..ServerLimits::default()
     };
     let will = |qos, retain, topic: &str| Will {
         topic: TopicName::parse(topic).unwrap(),
@@ -79,37 +86,40 @@ fn mqtt_3_4_refusals_in_both_versions() {
         ..connect(version)
     };
     for version in [Version::V311, Version::V5] {
-        let fine = with_will(version, will(QoS::AtLeastOnce, false, "w"));
-        assert_eq!(refusal(terms, fine), None);
+        let valid = with_will(version, will(QoS::AtLeastOnce, false, "w"));
+        assert_eq!(refusal(limits, valid), None);
         let qos = with_will(version, will(QoS::ExactlyOnce, false, "w"));
-        assert_eq!(refusal(terms, qos), Some(ReasonCode::QosNotSupported));
+        assert_eq!(refusal(limits, qos), Some(ReasonCode::QosNotSupported));
         let retain = with_will(version, will(QoS::AtMostOnce, true, "w"));
-        assert_eq!(refusal(terms, retain), Some(ReasonCode::RetainNotSupported));
+        assert_eq!(
+            refusal(limits, retain),
+            Some(ReasonCode::RetainNotSupported)
+        );
         let deep = with_will(version, will(QoS::AtMostOnce, false, &"/".repeat(40)));
-        assert_eq!(refusal(terms, deep), Some(ReasonCode::TopicNameInvalid));
+        assert_eq!(refusal(limits, deep), Some(ReasonCode::TopicNameInvalid));
     }
     let empty = |version, clean_start| Connect {
         clean_start,
         ..Connect::new(version, ClientId::default())
     };
-    assert_eq!(refusal(terms, empty(Version::V311, true)), None);
-    let code = refusal(terms, empty(Version::V311, false));
+    assert_eq!(refusal(limits, empty(Version::V311, true)), None);
+    let code = refusal(limits, empty(Version::V311, false));
     assert_eq!(code, Some(ReasonCode::ClientIdentifierNotValid));
     assert_eq!(
-        refusal(terms, empty(Version::V5, false)),
+        refusal(limits, empty(Version::V5, false)),
         None,
         "an id is assigned"
     );
     let mut method = connect(Version::V5);
     method.properties.authentication_method = Some(Utf8Bytes::from_static("GS2-KRB5"));
     assert_eq!(
-        refusal(terms, method),
+        refusal(limits, method),
         Some(ReasonCode::BadAuthenticationMethod)
     );
 }
 
 #[test]
-fn mqtt_3_4_a_refusal_is_told_in_the_clients_version() {
+fn refusal_is_encoded_in_the_clients_version() {
     let now = start();
     for (version, reason, wire) in [
         (
@@ -134,7 +144,7 @@ fn mqtt_3_4_a_refusal_is_told_in_the_clients_version() {
             Some(b"\x20\x03\x00\x87\x00"),
         ),
     ] {
-        let mut connection = Connection::new(Terms::default(), now);
+        let mut connection = Connection::new(ServerLimits::default(), now);
         let packet = Packet::Connect(Box::new(connect(version)));
         let mut input = BytesMut::new();
         weida_mqtt::codec::Encoder::new(version)
@@ -152,9 +162,9 @@ fn mqtt_3_4_a_refusal_is_told_in_the_clients_version() {
 }
 
 #[test]
-fn mqtt_3_1_other_levels_hear_the_form_they_read() {
+fn unsupported_levels_get_a_compatible_connack() {
     let now = start();
-    for (input, answer) in [
+    for (input, expected) in [
         (
             &b"\x10\x0f\x00\x06MQIsdp\x03\x02\x00\x3c\x00\x01a"[..],
             Some(&b"\x20\x02\x00\x01"[..]),
@@ -166,7 +176,7 @@ fn mqtt_3_1_other_levels_hear_the_form_they_read() {
         (b"\x10\x0d\x00\x04HTTP\x04\x02\x00\x3c\x00\x01a", None),
         (b"GET / HTTP/1.1\r\n\r\n", None),
     ] {
-        let mut connection = Connection::new(Terms::default(), now);
+        let mut connection = Connection::new(ServerLimits::default(), now);
         let violation = connection
             .receive(&mut BytesMut::from(input), now)
             .unwrap_err();
@@ -178,14 +188,14 @@ fn mqtt_3_1_other_levels_hear_the_form_they_read() {
                 .encode(packet, &mut output)
                 .unwrap();
         }
-        assert_eq!(last.map(|_| &output[..]), answer, "{input:?}");
+        assert_eq!(last.map(|_| &output[..]), expected, "{input:?}");
     }
 }
 
 #[test]
-fn pipelined_packets_wait_for_the_decision() {
+fn pipelined_packets_wait_for_authentication() {
     let now = start();
-    let mut connection = Connection::new(Terms::default(), now);
+    let mut connection = Connection::new(ServerLimits::default(), now);
     let mut input = BytesMut::from(&b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a\xc0\x00"[..]);
     assert!(matches!(
         connection.receive(&mut input, now),
@@ -193,16 +203,16 @@ fn pipelined_packets_wait_for_the_decision() {
     ));
     assert_eq!(connection.receive(&mut input, now), Ok(None));
     assert_eq!(&input[..], b"\xc0\x00", "still there");
-    connection.accept(Admission::default(), now);
+    connection.accept(AcceptParams::default(), now);
     assert_eq!(
         connection.receive(&mut input, now),
-        Ok(Some(Event::Answer(Packet::Pingresp)))
+        Ok(Some(Event::Reply(Packet::Pingresp)))
     );
 }
 
 #[test]
-fn mqtt_3_4_switched_off_subscriptions_have_their_own_codes() {
-    let code = |terms: Terms, filter: &str, id: Option<u32>| {
+fn disabled_subscription_features_have_specific_codes() {
+    let code = |limits: ServerLimits, filter: &str, id: Option<u32>| {
         let subscription = Subscription {
             filter: TopicFilter::from_text(Utf8Bytes::parse(filter).unwrap()),
             options: SubscribeOptions::default(),
@@ -211,13 +221,13 @@ fn mqtt_3_4_switched_off_subscriptions_have_their_own_codes() {
             subscription_id: id.and_then(SubscriptionId::new),
             ..SubscribeProperties::default()
         };
-        terms.refuse_subscription(&subscription, &properties)
+        limits.subscription_error(&subscription, &properties)
     };
-    let all = Terms::default();
+    let all = ServerLimits::default();
     for (filter, id) in [("a", None), ("a/#", Some(1)), ("$share/g/+", None)] {
         assert_eq!(code(all, filter, id), None, "{filter}");
     }
-    let none = Terms {
+    let none = ServerLimits {
         shared_subscriptions: false,
         subscription_ids: false,
         wildcard_subscriptions: false,

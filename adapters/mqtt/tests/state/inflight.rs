@@ -1,15 +1,15 @@
-//! Credit and identifiers. [mqtt 4.4] [mqtt 4.5] [mqtt 8.1]
+//! Flow control and packet identifiers.
 
 use std::num::NonZeroU16;
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, Version, Violation};
-use weida_mqtt::state::{Event, InboundQuota, OutboundWindow, Release, SendError, Terms};
+use weida_mqtt::state::{AckEffect, Event, InboundQuota, OutboundWindow, SendError, ServerLimits};
 
-use crate::kit::{connect, connected, connected_with, id, publish, read_as_client, start};
+use crate::helpers::{connect, connected, connected_with, id, publish, read_as_client, start};
 
 #[test]
-fn mqtt_4_4_identifiers_follow_the_sequence_and_are_never_0() {
+fn identifiers_follow_the_sequence_and_are_never_0() {
     assert_eq!(OutboundWindow::packet_id(0), id(1));
     assert_eq!(OutboundWindow::packet_id(65_534), id(65_535));
     assert_eq!(OutboundWindow::packet_id(65_535), id(1));
@@ -21,49 +21,53 @@ fn mqtt_4_4_identifiers_follow_the_sequence_and_are_never_0() {
 }
 
 #[test]
-fn mqtt_4_4_a_held_identifier_makes_its_successor_wait() {
+fn identifier_in_use_blocks_its_next_sequence_number() {
     let mut window = OutboundWindow::new(10);
     window.begin(5, QoS::AtLeastOnce).unwrap();
     assert!(window.begin(5 + 65_535, QoS::AtLeastOnce).is_err());
-    assert_eq!(window.on_puback(id(6)), Release::Finished);
+    assert_eq!(window.on_puback(id(6)), AckEffect::Finished);
     assert_eq!(window.begin(5 + 65_535, QoS::AtLeastOnce), Ok(id(6)));
 }
 
 #[test]
-fn mqtt_4_5_outbound_qos_2_walks_its_table() {
+fn outbound_qos2_state_transitions() {
     let mut window = OutboundWindow::new(2);
     let one = window.begin(0, QoS::ExactlyOnce).unwrap();
     let two = window.begin(1, QoS::ExactlyOnce).unwrap();
     assert!(window.is_full());
     assert_eq!(
         window.on_puback(one),
-        Release::Unknown,
+        AckEffect::Unknown,
         "PUBACK is not for QoS 2"
     );
-    assert_eq!(window.on_pubcomp(one), Release::Unknown, "not released yet");
     assert_eq!(
-        window.on_pubrec(one, ReasonCode::Success),
-        Release::SendPubrel
+        window.on_pubcomp(one),
+        AckEffect::Unknown,
+        "not released yet"
     );
     assert_eq!(
         window.on_pubrec(one, ReasonCode::Success),
-        Release::SendPubrel,
+        AckEffect::SendPubrel
+    );
+    assert_eq!(
+        window.on_pubrec(one, ReasonCode::Success),
+        AckEffect::SendPubrel,
         "repeated"
     );
-    assert_eq!(window.on_pubcomp(one), Release::Finished);
+    assert_eq!(window.on_pubcomp(one), AckEffect::Finished);
     assert_eq!(
         window.on_pubrec(two, ReasonCode::QuotaExceeded),
-        Release::Finished
+        AckEffect::Finished
     );
     assert_eq!(window.in_flight(), 0);
 }
 
 #[test]
-fn mqtt_8_1_never_more_in_flight_than_the_peer_allows() {
+fn never_more_in_flight_than_the_peer_allows() {
     let now = start();
-    let mut asked = connect(Version::V5);
-    asked.properties.receive_maximum = NonZeroU16::new(2);
-    let mut connection = connected_with(Terms::default(), asked, now);
+    let mut request = connect(Version::V5);
+    request.properties.receive_maximum = NonZeroU16::new(2);
+    let mut connection = connected_with(ServerLimits::default(), request, now);
     let mut wire = BytesMut::new();
     for _ in 0..2 {
         connection
@@ -100,7 +104,7 @@ fn mqtt_8_1_never_more_in_flight_than_the_peer_allows() {
 }
 
 #[test]
-fn mqtt_4_4_windows_without_a_word_from_the_peer() {
+fn default_send_windows_depend_on_the_version() {
     for (version, window) in [(Version::V311, 20), (Version::V5, 64)] {
         let mut connection = connected(version);
         let mut wire = BytesMut::new();
@@ -117,11 +121,11 @@ fn mqtt_4_4_windows_without_a_word_from_the_peer() {
 }
 
 #[test]
-fn mqtt_8_1_a_message_too_large_for_the_peer_takes_no_credit() {
+fn oversized_message_uses_no_send_quota() {
     let now = start();
-    let mut asked = connect(Version::V5);
-    asked.properties.maximum_packet_bytes = std::num::NonZeroU32::new(20);
-    let mut connection = connected_with(Terms::default(), asked, now);
+    let mut request = connect(Version::V5);
+    request.properties.maximum_packet_bytes = std::num::NonZeroU32::new(20);
+    let mut connection = connected_with(ServerLimits::default(), request, now);
     let mut wire = BytesMut::new();
     let mut large = publish("t", QoS::AtLeastOnce, None);
     large.payload = vec![0; 64].into();
@@ -138,7 +142,7 @@ fn mqtt_8_1_a_message_too_large_for_the_peer_takes_no_credit() {
 }
 
 #[test]
-fn mqtt_8_1_receive_maximum_is_enforced_exactly() {
+fn receive_maximum_is_enforced_exactly() {
     let now = start();
     let mut connection = connected(Version::V5);
     for n in 1..=64 {
@@ -166,12 +170,12 @@ fn mqtt_8_1_receive_maximum_is_enforced_exactly() {
 }
 
 #[test]
-fn mqtt_3_4_an_identifier_in_use_is_0x91_in_5_and_heard_again_in_3_1_1() {
+fn identifier_in_use_is_rejected_only_in_v5() {
     let now = start();
     let packet = || Packet::Publish(publish("t", QoS::AtLeastOnce, Some(9)));
     let mut connection = connected(Version::V5);
     connection.on_packet(packet(), now).unwrap();
-    let Ok(Event::PublishRefused {
+    let Ok(Event::PublishRejected {
         packet_id,
         violation,
         ..
@@ -192,7 +196,7 @@ fn mqtt_3_4_an_identifier_in_use_is_0x91_in_5_and_heard_again_in_3_1_1() {
 }
 
 #[test]
-fn mqtt_3_2_unknown_acknowledgements_never_close() {
+fn unknown_acknowledgements_never_close() {
     let now = start();
     for (version, code) in [
         (Version::V5, ReasonCode::PacketIdentifierNotFound),
@@ -209,13 +213,12 @@ fn mqtt_3_2_unknown_acknowledgements_never_close() {
         let pubcomp = connection.pubcomp(id(5), false);
         assert_eq!(pubcomp, Packet::PubComp(Ack::new(id(5), code)));
         let event = connection.on_packet(Packet::PubRec(ack()), now).unwrap();
-        assert_eq!(event, Event::Answer(Packet::PubRel(Ack::new(id(5), code))));
+        assert_eq!(event, Event::Reply(Packet::PubRel(Ack::new(id(5), code))));
     }
 }
 
-/// The id of a QoS 2 message stays on the quota until PUBREL, and its PUBLISH may come again. [mqtt 4.5]
 #[test]
-fn mqtt_4_5_a_qos_2_exchange_counts_until_it_is_released() {
+fn a_qos_2_exchange_counts_until_it_is_released() {
     let now = start();
     let mut connection = connected(Version::V5);
     let packet = |qos| Packet::Publish(publish("t", qos, Some(9)));
@@ -226,7 +229,7 @@ fn mqtt_4_5_a_qos_2_exchange_counts_until_it_is_released() {
         assert_eq!(connection.unacknowledged(), 1);
     }
     let event = connection.on_packet(packet(QoS::AtLeastOnce), now);
-    assert!(matches!(event, Ok(Event::PublishRefused { .. })), "0x91");
+    assert!(matches!(event, Ok(Event::PublishRejected { .. })), "0x91");
     connection.pubcomp(id(9), true);
     assert_eq!(connection.unacknowledged(), 0);
     connection.on_packet(packet(QoS::ExactlyOnce), now).unwrap();
@@ -238,17 +241,16 @@ fn mqtt_4_5_a_qos_2_exchange_counts_until_it_is_released() {
     );
 }
 
-/// What an earlier connection left in flight takes credit of the new one, with the identifiers it had. [mqtt 4.6]
 #[test]
-fn mqtt_4_6_resumed_messages_keep_their_identifiers_and_take_credit() {
-    let mut asked = connect(Version::V5);
-    asked.properties.receive_maximum = NonZeroU16::new(2);
-    let mut connection = connected_with(Terms::default(), asked, start());
+fn resumed_messages_keep_their_identifiers_and_use_send_quota() {
+    let mut request = connect(Version::V5);
+    request.properties.receive_maximum = NonZeroU16::new(2);
+    let mut connection = connected_with(ServerLimits::default(), request, start());
     let mut wire = BytesMut::new();
     connection.resume_released(id(7)).unwrap();
-    let again = publish("t", QoS::ExactlyOnce, Some(8));
+    let resent = publish("t", QoS::ExactlyOnce, Some(8));
     assert_eq!(
-        connection.publish(&again, &mut wire).unwrap().packet_id,
+        connection.publish(&resent, &mut wire).unwrap().packet_id,
         Some(id(8))
     );
     let third = connection.resume_released(id(9));

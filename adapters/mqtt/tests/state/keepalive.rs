@@ -1,14 +1,14 @@
-//! Keep-alive and the handshake deadline. [mqtt 8.3] [mqtt 3.1]
+//! Keep Alive and the handshake deadline.
 
 use std::time::Duration;
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{Connect, Packet, ReasonCode, Version, Violation};
-use weida_mqtt::state::{Admission, Connection, Event, KeepAlive, Terms, ZeroKeepAlive};
+use weida_mqtt::state::{AcceptParams, Connection, Event, KeepAlive, ServerLimits, ZeroKeepAlive};
 
-use crate::kit::{connect, connected_with, start};
+use crate::helpers::{connect, connected_with, start};
 
-fn asking(version: Version, keep_alive_secs: u16) -> Connect {
+fn connect_with_keep_alive(version: Version, keep_alive_secs: u16) -> Connect {
     Connect {
         keep_alive_secs,
         ..connect(version)
@@ -16,12 +16,12 @@ fn asking(version: Version, keep_alive_secs: u16) -> Connect {
 }
 
 #[test]
-fn mqtt_8_3_one_and_a_half_times_in_milliseconds() {
+fn keep_alive_expires_after_one_and_a_half_intervals() {
     let now = start();
-    let clock = KeepAlive::new(1, now);
-    assert_eq!(clock.deadline(), Some(now + Duration::from_millis(1500)));
-    assert!(!clock.is_expired(now + Duration::from_millis(1499)));
-    assert!(clock.is_expired(now + Duration::from_millis(1500)));
+    let timer = KeepAlive::new(1, now);
+    assert_eq!(timer.deadline(), Some(now + Duration::from_millis(1500)));
+    assert!(!timer.is_expired(now + Duration::from_millis(1499)));
+    assert!(timer.is_expired(now + Duration::from_millis(1500)));
     assert_eq!(KeepAlive::new(0, now).deadline(), None);
     assert_eq!(
         KeepAlive::new(u16::MAX, now).deadline(),
@@ -30,9 +30,13 @@ fn mqtt_8_3_one_and_a_half_times_in_milliseconds() {
 }
 
 #[test]
-fn mqtt_8_3_only_whole_packets_from_the_client_count() {
+fn only_complete_packets_reset_keep_alive() {
     let now = start();
-    let mut connection = connected_with(Terms::default(), asking(Version::V5, 10), now);
+    let mut connection = connected_with(
+        ServerLimits::default(),
+        connect_with_keep_alive(Version::V5, 10),
+        now,
+    );
     let late = now + Duration::from_secs(14);
     let mut half = BytesMut::from(&[0xc0][..]);
     assert_eq!(connection.receive(&mut half, late), Ok(None));
@@ -44,7 +48,7 @@ fn mqtt_8_3_only_whole_packets_from_the_client_count() {
     half.extend_from_slice(&[0]);
     assert_eq!(
         connection.receive(&mut half, late),
-        Ok(Some(Event::Answer(Packet::Pingresp)))
+        Ok(Some(Event::Reply(Packet::Pingresp)))
     );
     assert_eq!(
         connection.next_deadline(),
@@ -63,51 +67,61 @@ fn mqtt_8_3_only_whole_packets_from_the_client_count() {
 }
 
 #[test]
-fn mqtt_8_3_server_keep_alive_replaces_none_and_too_long() {
+fn server_keep_alive_overrides_zero_and_excessive_values() {
     let now = start();
-    let allow = Terms {
+    let allow = ServerLimits {
         keep_alive_zero: ZeroKeepAlive::Allow,
-        ..Terms::default()
+        ..ServerLimits::default()
     };
-    let short = Terms {
+    let short = ServerLimits {
         keep_alive_max_secs: 60,
-        ..Terms::default()
+        ..ServerLimits::default()
     };
-    for (terms, version, asked, announced, silence_secs) in [
-        (Terms::default(), Version::V5, 0, Some(1200), Some(1800)),
+    for (limits, version, requested, announced, timeout_secs) in [
+        (
+            ServerLimits::default(),
+            Version::V5,
+            0,
+            Some(1200),
+            Some(1800),
+        ),
         (allow, Version::V5, 0, None, None),
         (short, Version::V5, 120, Some(60), Some(90)),
         (short, Version::V5, 60, None, Some(90)),
         (short, Version::V311, 120, None, Some(180)),
-        // Cannot be told: the idle limit of one hour holds.
-        (Terms::default(), Version::V311, 0, None, Some(3600)),
+        // 3.1.1 has no Server Keep Alive, so the one-hour idle limit applies.
+        (ServerLimits::default(), Version::V311, 0, None, Some(3600)),
     ] {
-        let mut connection = Connection::new(terms, now);
-        let packet = Packet::Connect(Box::new(asking(version, asked)));
+        let mut connection = Connection::new(limits, now);
+        let packet = Packet::Connect(Box::new(connect_with_keep_alive(version, requested)));
         let mut wire = BytesMut::new();
         weida_mqtt::codec::Encoder::new(version)
             .encode(&packet, &mut wire)
             .unwrap();
         connection.receive(&mut wire, now).unwrap();
-        let Packet::Connack(connack) = connection.accept(Admission::default(), now) else {
+        let Packet::Connack(connack) = connection.accept(AcceptParams::default(), now) else {
             panic!()
         };
         assert_eq!(
             connack.properties.server_keep_alive_secs, announced,
-            "{version:?} {asked}"
+            "{version:?} {requested}"
         );
-        let deadline = silence_secs.map(|secs| now + Duration::from_secs(secs));
-        assert_eq!(connection.next_deadline(), deadline, "{version:?} {asked}");
+        let deadline = timeout_secs.map(|secs| now + Duration::from_secs(secs));
+        assert_eq!(
+            connection.next_deadline(),
+            deadline,
+            "{version:?} {requested}"
+        );
     }
 }
 
 #[test]
-fn mqtt_3_1_no_connect_in_time_is_a_close_without_a_word() {
+fn connect_timeout_closes_without_a_connack() {
     let now = start();
     let deadline = now + Duration::from_secs(5);
-    let mut connection = Connection::new(Terms::default(), deadline);
-    let mut drip = BytesMut::from(&[0x10][..]);
-    assert_eq!(connection.receive(&mut drip, now), Ok(None));
+    let mut connection = Connection::new(ServerLimits::default(), deadline);
+    let mut partial = BytesMut::from(&[0x10][..]);
+    assert_eq!(connection.receive(&mut partial, now), Ok(None));
     assert_eq!(
         connection.next_deadline(),
         Some(deadline),

@@ -1,12 +1,12 @@
-//! Floor 2, with the clock in the hand: the connection machine, credit, aliases, keep-alive.
+//! Tests of the connection state machines, without I/O or real time.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod aliases;
 mod bad_input;
 mod handshake;
+mod helpers;
 mod inflight;
 mod keepalive;
-mod kit;
 mod matrix;
 mod outbox;

@@ -1,4 +1,4 @@
-//! Every packet in every state, compared with a table that is checked in: a changed rule is a visible difference.
+//! Compares the result of every packet in every state with a checked-in table.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -8,14 +8,14 @@ use weida_mqtt::codec::{
     SubscribeOptions, SubscribeProperties, TopicFilter, Unsuback, Unsubscribe, UserProperties,
     Version,
 };
-use weida_mqtt::state::{Admission, Connection, Event, Terms};
+use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 
-use crate::kit::{connect, id, publish, start};
+use crate::helpers::{connect, id, publish, start};
 
 const TABLE: &str = include_str!("../vectors/connection.matrix");
 
 fn in_state(state: &str, version: Version, now: Instant) -> Connection {
-    let mut connection = Connection::new(Terms::default(), now + Duration::from_secs(5));
+    let mut connection = Connection::new(ServerLimits::default(), now + Duration::from_secs(5));
     if state == "await-connect" {
         return connection;
     }
@@ -23,7 +23,7 @@ fn in_state(state: &str, version: Version, now: Instant) -> Connection {
         .on_packet(Packet::Connect(Box::new(connect(version))), now)
         .unwrap();
     if state != "deciding" {
-        connection.accept(Admission::default(), now);
+        connection.accept(AcceptParams::default(), now);
     }
     if state == "closing" {
         connection.close(ReasonCode::Success);
@@ -72,7 +72,7 @@ fn packets(version: Version) -> Vec<Packet> {
 
 fn describe(event: &Event) -> String {
     match event {
-        Event::Answer(packet) => format!("answer {}", packet.packet_type()),
+        Event::Reply(packet) => format!("answer {}", packet.packet_type()),
         Event::Connect(_) => "connect".into(),
         Event::Publish(_) => "publish".into(),
         Event::Acknowledged { .. } => "acknowledged".into(),
@@ -87,7 +87,7 @@ fn describe(event: &Event) -> String {
 }
 
 #[test]
-fn every_packet_in_every_state_does_what_the_table_says() {
+fn state_transitions_match_the_table() {
     let now = start();
     let mut table = String::new();
     for state in ["await-connect", "deciding", "connected", "closing"] {
@@ -105,8 +105,8 @@ fn every_packet_in_every_state_does_what_the_table_says() {
                     )
                 }
             };
-            let then = connection.state();
-            writeln!(table, "{state:13} {name:11} -> {then:13} {result}").unwrap();
+            let next_state = connection.state();
+            writeln!(table, "{state:13} {name:11} -> {next_state:13} {result}").unwrap();
         }
         let far = now + Duration::from_secs(100_000);
         let mut connection = in_state(state, Version::V5, now);
@@ -119,16 +119,16 @@ fn every_packet_in_every_state_does_what_the_table_says() {
             || "nothing".into(),
             |packet| packet.packet_type().to_string(),
         );
-        let then = connection.state();
-        writeln!(table, "{state:13} {:11} -> {then:13} {last}", "close").unwrap();
+        let next_state = connection.state();
+        writeln!(table, "{state:13} {:11} -> {next_state:13} {last}", "close").unwrap();
         let mut connection = in_state(state, Version::V5, now);
-        let Packet::Connack(connack) = connection.accept(Admission::default(), now) else {
+        let Packet::Connack(connack) = connection.accept(AcceptParams::default(), now) else {
             panic!()
         };
-        let (then, code) = (connection.state(), connack.reason.code());
+        let (next_state, code) = (connection.state(), connack.reason.code());
         writeln!(
             table,
-            "{state:13} {:11} -> {then:13} CONNACK {code:#04x}",
+            "{state:13} {:11} -> {next_state:13} CONNACK {code:#04x}",
             "accept"
         )
         .unwrap();

@@ -1,4 +1,4 @@
-//! Rows of the MQTT tables, as another release will find them.
+//! Tests of the stored format of the MQTT tables.
 
 mod props;
 mod vectors;

@@ -1,4 +1,4 @@
-//! Laws of keys and rows.
+//! Property tests of keys and rows.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ use weida_bridge::store::MemoryStore;
 use weida_mqtt::codec::{
     MessageProperties, Publish, PublishProperties, QoS, TopicName, UserProperties, Utf8Bytes,
 };
-use weida_mqtt::store::keys::{self, Lane, StoredKey, Table};
+use weida_mqtt::store::keys::{self, QueueId, StoredKey, Table};
 use weida_mqtt::store::rows::{MessageRow, open, seal};
 
 fn text() -> impl Strategy<Value = Utf8Bytes> {
@@ -68,31 +68,28 @@ fn stored(name: &str) -> StoredKey {
 }
 
 proptest! {
-    /// What any client may publish comes back as it was.
     #[test]
-    fn messages_survive(publish in publish(), expires in prop::option::of(0u64..1 << 40)) {
+    fn message_rows_round_trip(publish in publish(), expires in prop::option::of(0u64..1 << 40)) {
         let expires_at = expires.map(|millis| UNIX_EPOCH + Duration::from_millis(millis));
         let record = seal(b"key", &MessageRow::new(&publish, expires_at));
         let row: MessageRow<'_> = open(b"key", &record).unwrap();
         prop_assert_eq!(row.into_publish(), Some((publish, expires_at)));
     }
 
-    /// The rows of one session are one range, in the order of their numbers, and nobody else's are in it.
     #[test]
-    fn a_queue_is_a_range(a in "[a-z]{1,4}", b in "[a-z]{1,4}", mut numbers in prop::collection::btree_set(any::<u64>(), 1..20)) {
+    fn queue_keys_form_one_ordered_range(a in "[a-z]{1,4}", b in "[a-z]{1,4}", mut numbers in prop::collection::btree_set(any::<u64>(), 1..20)) {
         let (a, b) = (stored(&a), stored(&b));
         let range = Table::Queue.of(a);
-        let keys: Vec<Bytes> = numbers.iter().map(|number| keys::queued(Lane::Session(a), *number)).collect();
+        let keys: Vec<Bytes> = numbers.iter().map(|number| keys::queued(QueueId::Session(a), *number)).collect();
         prop_assert!(keys.is_sorted());
         for key in &keys {
             prop_assert!(range.contains(key) && Table::Queue.all().contains(key));
             prop_assert_eq!(keys::number_of(key), numbers.pop_first());
         }
-        prop_assert_eq!(range.contains(&keys::queued(Lane::Session(b), 7)), a == b);
+        prop_assert_eq!(range.contains(&keys::queued(QueueId::Session(b), 7)), a == b);
         prop_assert!(!range.contains(&keys::session(a)));
     }
 
-    /// Topics of any length have keys of their own, in their group, that every engine takes.
     #[test]
     fn retained_keys_are_distinct_and_bounded(a in "[ab]{1,3}", b in "[ab]{1,3}", long in 0usize..3) {
         let long = ["", &"x".repeat(955), &"x".repeat(3000)][long].to_owned();

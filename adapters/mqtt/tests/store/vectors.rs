@@ -1,5 +1,5 @@
-//! Golden rows. They are ours, but were made by another encoder: 30 lines that follow RFC 8949 and the layout, with their
-//! own CRC32C. A changed byte here is a store that the next release cannot read.
+//! Golden rows, produced by an independent encoder from RFC 8949 and the row layout. If these bytes
+//! change, existing stores become unreadable.
 
 use std::borrow::Cow;
 use std::fmt::Debug;
@@ -8,9 +8,10 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weida_mqtt::codec::{PacketId, QoS, RetainHandling, SubscribeOptions, SubscriptionId};
-use weida_mqtt::store::keys::{self, Lane, StoredKey};
+use weida_mqtt::store::keys::{self, QueueId, StoredKey};
 use weida_mqtt::store::rows::{
-    Body, FilterRow, MessageRow, PublisherRow, QueueRow, SeenRow, SessionRow, WillRow, open, seal,
+    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
+    open, seal,
 };
 
 use super::session;
@@ -46,7 +47,7 @@ fn message(topic: &'static str, payload: &'static [u8], flags: u8) -> MessageRow
 }
 
 #[test]
-fn mqtt_12_1_a_session_has_these_bytes() {
+fn session_row_encoding_is_stable() {
     let row = SessionRow {
         group: "fleet".into(),
         principal: "user:ann".into(),
@@ -63,31 +64,31 @@ fn mqtt_12_1_a_session_has_these_bytes() {
         &row,
         "01a7616765666c656574617068757365723a616e6e617563616e6e61636873656e736f722d376178190e10616c1b0000019b76daa800616e19010261228882",
     );
-    let seen = SeenRow {
+    let heartbeat = HeartbeatRow {
         at: 1_767_225_600_000,
         wall: None,
         beat: 60_000,
     };
     check(
-        &keys::last_seen(),
+        &keys::listeners_heartbeat(),
         "4d6d7174742d6c6173742d7365656e",
-        &seen,
+        &heartbeat,
         "01a261741b0000019b76daa800616219ea6017f906fb",
     );
-    let seen = SeenRow {
+    let heartbeat = HeartbeatRow {
         wall: Some(7),
-        ..seen
+        ..heartbeat
     };
     check(
-        &keys::last_seen(),
+        &keys::listeners_heartbeat(),
         "4d6d7174742d6c6173742d7365656e",
-        &seen,
+        &heartbeat,
         "01a361741b0000019b76daa800617707616219ea6033cfb181",
     );
 }
 
 #[test]
-fn mqtt_12_1_a_subscription_has_these_bytes() {
+fn filter_row_encoding_is_stable() {
     let options = SubscribeOptions {
         max_qos: QoS::AtLeastOnce,
         no_local: true,
@@ -105,17 +106,17 @@ fn mqtt_12_1_a_subscription_has_these_bytes() {
 }
 
 #[test]
-fn mqtt_12_1_copies_have_these_bytes() {
-    let lane = Lane::Session(session());
+fn queue_row_encoding_is_stable() {
+    let queue_id = QueueId::Session(session());
     let own = QueueRow {
         qos: 1,
         retain: false,
         subscription_ids: Vec::new(),
         share: None,
-        body: Body::Own(Box::new(message("plant/7/temp", b"21.5", 2))),
+        body: QueueBody::Own(Box::new(message("plant/7/temp", b"21.5", 2))),
     };
     check(
-        &keys::queued(lane, 258),
+        &keys::queued(queue_id, 258),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000102",
         &own,
         "01a26171016162a1616da361746c706c616e742f372f74656d7061704432312e35616602e2083b41",
@@ -125,10 +126,10 @@ fn mqtt_12_1_copies_have_these_bytes() {
         retain: true,
         subscription_ids: vec![7, 300],
         share: None,
-        body: Body::Shared(9),
+        body: QueueBody::Shared(9),
     };
     check(
-        &keys::queued(lane, 259),
+        &keys::queued(queue_id, 259),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000103",
         &shared,
         "01a46171026172f56169820719012c6162a16173094951ab26",
@@ -138,10 +139,10 @@ fn mqtt_12_1_copies_have_these_bytes() {
         retain: false,
         subscription_ids: Vec::new(),
         share: None,
-        body: Body::Released,
+        body: QueueBody::Released,
     };
     check(
-        &keys::queued(lane, 260),
+        &keys::queued(queue_id, 260),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000104",
         &released,
         "01a261710261626172e93b7291",
@@ -150,18 +151,21 @@ fn mqtt_12_1_copies_have_these_bytes() {
         qos: 1,
         retain: false,
         share: Some(Bytes::from_static(&[7; 16])),
-        body: Body::Shared(9),
+        body: QueueBody::Shared(9),
         ..released
     };
     check(
-        &keys::queued(lane, 261),
+        &keys::queued(queue_id, 261),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000105",
         &from_a_share,
         "01a3617101616750070707070707070707070707070707076162a16173097db04f83",
     );
-    assert_eq!(keys::number_of(&keys::queued(lane, 260)), Some(260));
-    assert_eq!(keys::owner_of(&keys::queued(lane, 260)), Some(session()));
-    let workers = Lane::Shared(StoredKey::shared("fleet", b"$share/workers/jobs/#"));
+    assert_eq!(keys::number_of(&keys::queued(queue_id, 260)), Some(260));
+    assert_eq!(
+        keys::owner_of(&keys::queued(queue_id, 260)),
+        Some(session())
+    );
+    let workers = QueueId::Shared(StoredKey::shared("fleet", b"$share/workers/jobs/#"));
     assert_eq!(
         hex(&keys::queued(workers, 1)),
         "47003879cf19d1eadd9b404760f92599670000000000000001"
@@ -169,7 +173,7 @@ fn mqtt_12_1_copies_have_these_bytes() {
 }
 
 #[test]
-fn mqtt_12_1_a_body_has_these_bytes() {
+fn body_row_encoding_is_stable() {
     let row = MessageRow {
         expires_at: Some(1_767_225_600_000),
         payload_is_utf8: Some(false),
@@ -188,7 +192,7 @@ fn mqtt_12_1_a_body_has_these_bytes() {
 }
 
 #[test]
-fn mqtt_12_1_wills_retained_and_received_have_these_bytes() {
+fn will_retained_and_packet_id_row_encodings_are_stable() {
     let will = WillRow {
         delay_secs: 30,
         lifetime_secs: Some(60),

@@ -1,51 +1,51 @@
-//! Headers to metadata and back. [nats 5]
+//! Converts between NATS headers and envelope headers.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
-use weida_bridge::{Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
+use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::{Envelope, HeaderNames, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};
 
-use super::names::{PEER, VIA, is_forged};
-use crate::client::Incoming;
-use crate::codec::Headers;
-use crate::state::AckAddress;
+use super::names::{PEER, VIA, is_gateway_only};
+use crate::client::IncomingMessage;
+use crate::codec::HeaderList;
+use crate::state::AckSubject;
 
-/// By this a stream tells a repeated message.
+/// The ID by which a stream detects duplicates.
 pub(super) const MSG_ID: &str = "Nats-Msg-Id";
-/// How long a message lives.
+/// The time to live of a message.
 const TTL: &str = "Nats-TTL";
 const CONTENT_TYPE: &str = "Content-Type";
-/// What its publisher calls a message.
+/// The sender's own message ID.
 const MESSAGE_ID: &str = "message-id";
 /// The `Nats-Msg-Id` of a message that was read from NATS.
 const SOURCE_MSG_ID: &str = "nats.msg-id";
-/// By this name a peer says which value of a key it replaces, and hears which one it got.
+/// The header with which a peer names the expected revision of a key, and learns the current one.
 pub(super) const REVISION: &str = "revision";
 const EXPECTED_REVISION: &str = "Nats-Expected-Last-Subject-Sequence";
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
 const MAX_CONTENT_TYPE: usize = 256;
 
-/// What of a message crosses beside its payload and its name.
-pub(super) struct Crossing<'a> {
+/// The parts of a NATS message to map into an envelope, apart from topic and payload.
+pub(super) struct MappedProperties<'a> {
     pub(super) subject: &'a str,
     pub(super) has_reply: bool,
-    pub(super) headers: &'a Headers,
-    /// Where a consumer delivered it from.
-    pub(super) delivered: Option<&'a AckAddress>,
+    pub(super) headers: &'a HeaderList,
+    /// The acknowledgement subject, if a consumer delivered the message.
+    pub(super) delivered: Option<&'a AckSubject>,
     pub(super) queue: Option<&'a str>,
 }
 
-impl Crossing<'_> {
-    /// Fills the envelope; says how many headers with reserved names were removed.
+impl MappedProperties<'_> {
+    /// Fills the envelope, and returns the number of reserved headers that were removed.
     ///
     /// # Errors
     ///
-    /// More headers than cross a route.
-    pub(super) fn fill(&self, envelope: &mut Envelope) -> Result<u64, MetaError> {
+    /// Fails if the headers exceed the envelope's size limit.
+    pub(super) fn fill(&self, envelope: &mut Envelope) -> Result<u64, HeadersError> {
         let mut removed = 0;
         let (mut parent, mut state) = (None, None);
         for (name, value) in self.headers.iter() {
@@ -55,71 +55,74 @@ impl Crossing<'_> {
                 }
                 TRACESTATE => state = fit_tracestate(value).map(str::to_owned),
                 TRACEPARENT => {}
-                // What is no mark of any gateway suppresses nothing and does not cross; whether a mark lets the message
-                // pass is decided in the route.
+                // A malformed value is ignored. The route decides whether the markers indicate a
+                // loop.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
-                TTL => envelope.expires_at = self.ends(value, envelope.received_at),
+                TTL => envelope.expires_at = self.expiry(value, envelope.received_at),
                 _ if name.eq_ignore_ascii_case(CONTENT_TYPE) && value.len() <= MAX_CONTENT_TYPE => {
                     envelope.content_type = Some(value.into());
                 }
                 MSG_ID => {
                     if self.headers.get(MESSAGE_ID).is_none() {
-                        envelope.meta.push(MESSAGE_ID, value)?;
+                        envelope.headers.push(MESSAGE_ID, value)?;
                     }
-                    envelope.meta.push(SOURCE_MSG_ID, value)?;
+                    envelope.headers.push(SOURCE_MSG_ID, value)?;
                 }
-                _ if is_forged(name) => removed += 1,
-                // Its like were meant for the server, which obeyed them. (Named loss L12.)
+                _ if is_gateway_only(name) => removed += 1,
+                // Other `Nats-*` headers are commands to the server, which has already applied
+                // them.
                 _ if name.starts_with("Nats-") => {}
-                _ => envelope.meta.push(name, value)?,
+                _ => envelope.headers.push(name, value)?,
             }
         }
         envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
-        self.describe(&mut envelope.meta);
+        self.add_origin(&mut envelope.headers);
         Ok(removed)
     }
 
-    /// Where it comes from. It only informs: where the publisher's own headers take all the room it is left out.
-    fn describe(&self, meta: &mut Meta) {
-        let mut say = |name: &'static str, value: &str| {
-            let _: Result<(), MetaError> = meta.push(name, value);
+    /// Adds the `nats.*` headers that describe the origin. They are informational, and are omitted
+    /// if the publisher's own headers fill the limit.
+    fn add_origin(&self, headers: &mut Headers) {
+        let mut push = |name: &'static str, value: &str| {
+            let _: Result<(), HeadersError> = headers.push(name, value);
         };
-        say("nats.subject", self.subject);
+        push("nats.subject", self.subject);
         if let Some(queue) = self.queue {
-            say("nats.queue", queue);
+            push("nats.queue", queue);
         }
-        let Some(from) = self.delivered else {
+        let Some(address) = self.delivered else {
             if self.has_reply {
-                say("nats.has-reply", "1");
+                push("nats.has-reply", "1");
             }
             return;
         };
-        say("nats.stream", from.stream());
-        say("nats.consumer", from.consumer());
+        push("nats.stream", address.stream());
+        push("nats.consumer", address.consumer());
         for (name, value) in [
-            ("nats.stream-seq", from.stream_seq),
-            ("nats.consumer-seq", from.consumer_seq),
-            ("nats.delivered", from.delivered),
-            ("nats.pending", from.pending),
-            ("nats.timestamp", from.timestamp),
+            ("nats.stream-seq", address.stream_seq),
+            ("nats.consumer-seq", address.consumer_seq),
+            ("nats.delivered", address.delivered),
+            ("nats.pending", address.pending),
+            ("nats.timestamp", address.timestamp),
         ] {
-            say(name, itoa::Buffer::new().format(value));
+            push(name, itoa::Buffer::new().format(value));
         }
     }
 
-    /// When a message ends that lives for `ttl`, counted from the moment the stream took it.
-    fn ends(&self, ttl: &str, received_at: Instant) -> Option<Instant> {
-        let lives = lifetime(ttl)?;
+    /// Returns the expiry for `ttl`, counted from when the stream stored the message.
+    fn expiry(&self, ttl: &str, received_at: Instant) -> Option<Instant> {
+        let duration = parse_ttl(ttl)?;
         let stored = self
             .delivered
-            .and_then(|from| UNIX_EPOCH.checked_add(Duration::from_nanos(from.timestamp)));
+            .and_then(|address| UNIX_EPOCH.checked_add(Duration::from_nanos(address.timestamp)));
         let age = stored.and_then(|stored| SystemTime::now().duration_since(stored).ok());
-        received_at.checked_add(lives.saturating_sub(age.unwrap_or_default()))
+        received_at.checked_add(duration.saturating_sub(age.unwrap_or_default()))
     }
 }
 
-/// Seconds, or numbers with `h`, `m` and `s`; `never` and anything else is no end.
-fn lifetime(text: &str) -> Option<Duration> {
+/// Parses a TTL in seconds, or with the units `h`, `m` and `s`. Returns `None` for `never` and for
+/// invalid text.
+fn parse_ttl(text: &str) -> Option<Duration> {
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
     }
@@ -142,7 +145,7 @@ fn lifetime(text: &str) -> Option<Duration> {
     number
         .is_empty()
         .then_some(total)
-        .filter(|it| !it.is_zero())
+        .filter(|total| !total.is_zero())
 }
 
 /// The kind of destination, as far as it affects headers.
@@ -158,23 +161,23 @@ pub(super) enum Destination {
 pub(super) struct HeaderEncoder {
     destination: Destination,
     /// The `Nats-*` headers that senders may set.
-    allowed: MetaNames,
+    allowed: HeaderNames,
     /// The headers of the last message.
-    pub(super) headers: Headers,
-    /// The last metadata, and how many of `headers` came from it.
-    meta: Option<(Meta, usize)>,
-    /// The last loop mark and peer with their texts. They rarely change within a route.
+    pub(super) headers: HeaderList,
+    /// The last envelope headers, and how many of `headers` were derived from them.
+    cached: Option<(Headers, usize)>,
+    /// The last loop markers and peer with their texts. They rarely change within a route.
     via: (Via, String),
     peer: Option<(PeerIdentity, String)>,
 }
 
 impl HeaderEncoder {
-    pub(super) fn new(destination: Destination, allowed: MetaNames) -> Self {
+    pub(super) fn new(destination: Destination, allowed: HeaderNames) -> Self {
         Self {
             destination,
             allowed,
-            headers: Headers::new(),
-            meta: None,
+            headers: HeaderList::new(),
+            cached: None,
             via: Default::default(),
             peer: None,
         }
@@ -187,17 +190,17 @@ impl HeaderEncoder {
     /// Returns the reason if NATS cannot represent a header, or if a header commands the server and
     /// the route does not allow it. Leaving such a header out would change the message's meaning.
     pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(), String> {
-        let is_cacheable = !envelope.id.is_anew();
-        match &self.meta {
-            Some((meta, count)) if is_cacheable && *meta == envelope.meta => {
+        let is_cacheable = !envelope.id.is_replay();
+        match &self.cached {
+            Some((cached, count)) if is_cacheable && *cached == envelope.headers => {
                 self.headers.truncate(*count);
             }
             _ => {
-                self.meta = None;
+                self.cached = None;
                 self.headers.truncate(0);
-                self.encode_meta(envelope)?;
+                self.encode_envelope_headers(envelope)?;
                 let count = self.headers.iter().len();
-                self.meta = is_cacheable.then(|| (envelope.meta.clone(), count));
+                self.cached = is_cacheable.then(|| (envelope.headers.clone(), count));
             }
         }
         let headers = &mut self.headers;
@@ -223,15 +226,15 @@ impl HeaderEncoder {
             }
             push(headers, VIA, &self.via.1)?;
         }
-        if let Some(given_up) = &envelope.given_up {
-            push(headers, "Weida-Reason", given_up.reason.as_str())?;
-            push(headers, "Weida-Attempts", &given_up.attempts.to_string())?;
-            push(headers, "Weida-Route", given_up.route.as_str())?;
+        if let Some(dead_letter) = &envelope.dead_letter {
+            push(headers, "Weida-Reason", dead_letter.reason.as_str())?;
+            push(headers, "Weida-Attempts", &dead_letter.attempts.to_string())?;
+            push(headers, "Weida-Route", dead_letter.route.as_str())?;
             for (name, origin) in [
                 ("Nats-Stream", "nats.stream"),
                 ("Nats-Sequence", "nats.stream-seq"),
             ] {
-                if let Some(value) = envelope.meta.get(origin) {
+                if let Some(value) = envelope.headers.get(origin) {
                     push(headers, name, value)?;
                 }
             }
@@ -239,8 +242,8 @@ impl HeaderEncoder {
         Ok(())
     }
 
-    fn encode_meta(&mut self, envelope: &Envelope) -> Result<(), String> {
-        for (name, value) in envelope.meta.iter().filter(|(name, _)| is_header(name)) {
+    fn encode_envelope_headers(&mut self, envelope: &Envelope) -> Result<(), String> {
+        for (name, value) in envelope.headers.iter().filter(|(name, _)| is_header(name)) {
             let name = match name {
                 MESSAGE_ID => {
                     let id = self.sender_id(envelope, value);
@@ -253,12 +256,12 @@ impl HeaderEncoder {
                     name
                 }
                 REVISION if self.destination == Destination::Bucket => EXPECTED_REVISION,
-                _ if commands_server(name) && !self.allowed.contains(name) => {
+                _ if is_server_command(name) && !self.allowed.contains(name) => {
                     return Err(format!(
                         "header {name:?} is a command to the NATS server; add it to allow_nats_headers or remove it with set.drop_meta"
                     ));
                 }
-                MSG_ID if envelope.id.is_anew() => MESSAGE_ID,
+                MSG_ID if envelope.id.is_replay() => MESSAGE_ID,
                 _ => name,
             };
             push(&mut self.headers, name, value)?;
@@ -271,10 +274,10 @@ impl HeaderEncoder {
     /// A stream discards messages by that header, so the route has to allow it. Between two NATS
     /// subjects the header is only passed on.
     fn sender_id<'a>(&self, envelope: &'a Envelope, message_id: &'a str) -> Option<&'a str> {
-        if envelope.id.is_anew() || envelope.meta.get(MSG_ID).is_some() {
+        if envelope.id.is_replay() || envelope.headers.get(MSG_ID).is_some() {
             return None;
         }
-        let original = envelope.meta.get(SOURCE_MSG_ID);
+        let original = envelope.headers.get(SOURCE_MSG_ID);
         if self.allowed.contains(MSG_ID) {
             return original.or(Some(message_id));
         }
@@ -282,23 +285,23 @@ impl HeaderEncoder {
     }
 }
 
-pub(super) fn push(headers: &mut Headers, name: &str, value: &str) -> Result<(), String> {
+pub(super) fn push(headers: &mut HeaderList, name: &str, value: &str) -> Result<(), String> {
     let pushed = headers.push(name, value);
     pushed.map_err(|error| format!("NATS cannot carry header {name:?}: {error}"))
 }
 
-/// Returns whether a metadata entry is an application header.
+/// Returns whether an envelope header is an application header.
 fn is_header(name: &str) -> bool {
-    !is_of_one_protocol(name) && !is_reserved(name, Toward::Foreign)
+    !is_protocol_field(name) && !is_reserved(name, Toward::External)
 }
 
-fn commands_server(name: &str) -> bool {
+fn is_server_command(name: &str) -> bool {
     name.get(..5)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("nats-"))
 }
 
-/// The answer of a responder at the broker as weida sees it; headers past the bound stay out.
-pub(super) fn to_reply(message: &Incoming) -> Reply {
+/// Converts the reply of a NATS responder. Headers beyond the size limit are omitted.
+pub(super) fn to_reply(message: &IncomingMessage) -> Reply {
     let mut reply = Reply {
         payload: message.payload.clone(),
         ..Reply::default()
@@ -306,9 +309,9 @@ pub(super) fn to_reply(message: &Incoming) -> Reply {
     for (name, value) in message.headers.iter() {
         if name.eq_ignore_ascii_case(CONTENT_TYPE) && value.len() <= MAX_CONTENT_TYPE {
             reply.content_type = Some(value.into());
-        } else if !is_forged(name)
+        } else if !is_gateway_only(name)
             && !name.starts_with("Nats-")
-            && reply.meta.push(name, value).is_err()
+            && reply.headers.push(name, value).is_err()
         {
             break;
         }
@@ -316,14 +319,15 @@ pub(super) fn to_reply(message: &Incoming) -> Reply {
     reply
 }
 
-/// Headers of the answer to a requester at the broker. What cannot be spelled stays out: the answer is worth more.
-pub(super) fn from_reply(reply: &Reply) -> Headers {
-    let mut headers = Headers::new();
+/// Converts the headers of a reply for a NATS requester. Invalid headers are omitted rather than
+/// failing the reply.
+pub(super) fn from_reply(reply: &Reply) -> HeaderList {
+    let mut headers = HeaderList::new();
     let mut push = |name: &str, value: &str| {
-        let _: Result<(), _> = headers.push(name, value); // left out, as said above
+        let _: Result<(), _> = headers.push(name, value); // Invalid headers are omitted.
     };
-    for (name, value) in reply.meta.iter() {
-        if is_header(name) && !commands_server(name) {
+    for (name, value) in reply.headers.iter() {
+        if is_header(name) && !is_server_command(name) {
             push(name, value);
         }
     }

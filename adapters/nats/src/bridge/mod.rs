@@ -1,11 +1,12 @@
-//! Routes between existing servers and weida. Floor 5.
+//! Connects routes to NATS servers.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `names`, `headers` | the NATS name space; headers to metadata and back |
-//! | `settle` | outcomes of requests, both ways |
-//! | `source` | subjects, streams and buckets into routes |
-//! | `sink` | routes to subjects, streams, buckets and responders |
+//! | `names` | subject syntax and reserved names |
+//! | `headers` | conversion between NATS headers and envelope headers |
+//! | `settle` | conversion between outcomes and service errors |
+//! | `source` | route sources for subjects, streams and buckets |
+//! | `sink` | route sinks for subjects, streams, buckets and responders |
 
 mod headers;
 mod names;
@@ -24,19 +25,19 @@ pub(crate) use self::names::reserved_subjects;
 pub(crate) use self::sink::sink;
 use self::sink::{Publisher, Requester};
 pub(crate) use self::source::source;
-use self::source::{Consumer, Subscriber, Watch};
-use crate::client::{Role, Seat, Wire};
+use self::source::{BucketSource, StreamSource, SubjectSource};
+use crate::client::{ConnectionContext, ConnectionHandler, LibraryConnection};
 
-/// What one connection does.
-pub(crate) enum Work {
-    /// Shows that the broker is there.
-    Nothing(Idle),
+/// The handler of one connection.
+pub(crate) enum RouteHandler {
+    /// Only reports whether the broker is reachable.
+    Idle(IdleHandler),
     /// Reads a subject.
-    Subscribe(Box<Subscriber>),
+    Subscribe(Box<SubjectSource>),
     /// Reads a stream.
-    Consume(Box<Consumer>),
+    Consume(Box<StreamSource>),
     /// Reads a bucket.
-    Watch(Box<Watch>),
+    Watch(Box<BucketSource>),
     /// Publishes to subjects, a stream or a bucket.
     Publish(Box<Publisher>),
     /// Sends requests, or gets values from a bucket.
@@ -44,23 +45,27 @@ pub(crate) enum Work {
 }
 
 /// A connection without a route.
-pub(crate) struct Idle;
+pub(crate) struct IdleHandler;
 
-impl Role for Idle {
-    type Connection = Wire;
+impl ConnectionHandler for IdleHandler {
+    type Connection = LibraryConnection;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
-        let serves = seat.attend(&mut wire, seat.stop.cancelled());
-        serves
+    async fn serve(
+        &mut self,
+        mut connection: LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Disconnect {
+        let stopped = context.drive(&mut connection, context.stop.cancelled());
+        stopped
             .await
-            .map_or_else(|end| end, |()| Disconnect::SHUTDOWN)
+            .map_or_else(|disconnect| disconnect, |()| Disconnect::SHUTDOWN)
     }
 
     fn set_state(&self, _: ConnectionState) {}
 }
 
-/// Returns how a loop ended that only ends with an error.
-fn ended(result: Result<Infallible, Disconnect>) -> Disconnect {
-    let Err(end) = result;
-    end
+/// Returns the error of a loop that can only end with one.
+fn into_disconnect(result: Result<Infallible, Disconnect>) -> Disconnect {
+    let Err(disconnect) = result;
+    disconnect
 }

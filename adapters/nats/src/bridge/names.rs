@@ -1,14 +1,16 @@
-//! How NATS spells names, and which header names nobody may bring along. [nats 3] [gateway 8.3]
+//! NATS subject syntax, reserved subjects and reserved header names.
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{ReservedNames, Space};
+use weida_bridge::{ReservedNames, TopicSyntax};
 
 use crate::codec::Subject;
 use crate::config::Target;
 
-/// NATS subjects: tokens at `.`, wildcards `*` and final `>`, which wants one token at least; never empty.
+/// NATS subjects: non-empty, with tokens separated by `.`. The wildcard `*` matches one token, and
+/// a final `>` matches one or more.
 ///
-/// An empty token is spelled `%%`; a space or control character is spelled by its code, so no name can end a line.
+/// An empty token is escaped as `%%`. Spaces and control characters are percent-encoded, so that no
+/// name can end a protocol line.
 ///
 /// ```
 /// use weida_bridge::WEIDA;
@@ -18,13 +20,13 @@ use crate::config::Target;
 /// assert_eq!(NATS.name_to(&WEIDA, "a.%3E")?, "a.>");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const NATS: Space = weida_bridge::names::syntax::NATS;
+pub const NATS: TopicSyntax = weida_bridge::names::syntax::NATS;
 
 /// Returns the subjects that a route to `target` publishes to only if it names them: the server's
 /// APIs, inboxes, and the reply prefixes of service imports and superclusters.
 pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNames {
     match target {
-        Target::Subject | Target::Ask(_) | Target::Stream { .. } => {
+        Target::Subject | Target::Request(_) | Target::Stream { .. } => {
             ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_", "_GR_"])
                 .with_configured(inbox_prefix.as_str())
         }
@@ -33,13 +35,13 @@ pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> Rese
     }
 }
 
-/// The mark that is read on every input and may therefore stay.
+/// The loop-prevention marker, which is read from every incoming message.
 pub(super) const VIA: &str = "Weida-Via";
-/// The proved peer, as subscribers see it.
+/// The authenticated weida peer that sent a message.
 pub(super) const PEER: &str = "Weida-Peer";
 
-/// Whether nobody at a broker may send this name: subscribers trust whoever writes it.
-pub(super) fn is_forged(name: &str) -> bool {
+/// Returns whether only a gateway may set this header, because subscribers trust its value.
+pub(super) fn is_gateway_only(name: &str) -> bool {
     is_reserved(name, Toward::Weida)
 }
 
@@ -51,9 +53,8 @@ mod tests {
     use super::*;
     use crate::codec::is_literal;
 
-    /// The rows of the reconciled tables that have a NATS column, both ways. [reconciled 2]
     #[test]
-    fn reconciled_2_golden_subjects() {
+    fn subject_mapping_round_trips() {
         for (nats, weida) in [
             ("a.b.c", "a.b.c"),
             ("a.b*c", "a.b*c"),
@@ -84,15 +85,15 @@ mod tests {
         let keys = reserved_subjects(&Target::Put { bucket: "b".into() }, &inbox);
         for space in ["$JS", "$O", "_INBOX", "_INBOX_a", "_R_", "_GR_", "gw.in"] {
             let name = format!("{space}.x");
-            assert_eq!(subjects.space_of(&name), Some(space));
-            assert_eq!(keys.space_of(&name), None);
+            assert_eq!(subjects.namespace_of(&name), Some(space));
+            assert_eq!(keys.namespace_of(&name), None);
         }
     }
 
     proptest! {
-        /// [nats 3] [nats 14]: whatever a weida peer calls its topic, nothing raw reaches the wire, and it comes back.
+        /// Every weida topic maps to a literal subject, and back.
         #[test]
-        fn nats_14_no_topic_can_inject_an_operation(
+        fn no_topic_can_inject_an_operation(
             topic in proptest::collection::vec(
                 proptest::sample::select(vec!["a", ".", " ", "\r\n", "PUB x 0", "*", ">", "#", "%", "25", "\u{7f}", "\t", "\u{e4}"]),
                 0..12,
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_8_3_reserved_names_stay_out() {
+    fn reserved_header_names_are_recognized() {
         for name in [
             "Weida-Peer",
             "weida-via",
@@ -117,10 +118,10 @@ mod tests {
             "Gateway.x",
             "mqtt.retain",
         ] {
-            assert!(is_forged(name), "{name}");
+            assert!(is_gateway_only(name), "{name}");
         }
         for name in ["site", "Weida", "traceparent", "Nats-Msg-Id"] {
-            assert!(!is_forged(name), "{name}");
+            assert!(!is_gateway_only(name), "{name}");
         }
     }
 }

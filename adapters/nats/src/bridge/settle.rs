@@ -1,72 +1,73 @@
-//! The outcomes of requests: as service errors for NATS clients, and from NATS responders.
+//! Converts between request outcomes and NATS service errors.
 
-use weida_bridge::{DropCause, NoAnswer, Outcome, Refusal};
+use weida_bridge::{DropCause, Outcome, Refusal, RequestFailure};
 
-use crate::client::Unsent;
-use crate::codec::Headers;
+use crate::client::RequestError;
+use crate::codec::HeaderList;
 
-/// Why a requester at the broker gets no answer, as micro services of NATS say it.
+/// An error reply in the format of the NATS services framework.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ServiceError {
     pub(super) code: &'static str,
-    /// The words of every adapter. [reconciled R6]
-    pub(super) word: &'static str,
+    /// The error name that all adapters use.
+    pub(super) name: &'static str,
 }
 
 const ERROR: &str = "Nats-Service-Error";
 const ERROR_CODE: &str = "Nats-Service-Error-Code";
 
 impl ServiceError {
-    const fn new(code: &'static str, word: &'static str) -> Self {
-        Self { code, word }
+    const fn new(code: &'static str, name: &'static str) -> Self {
+        Self { code, name }
     }
 
-    pub(super) fn of(outcome: &Outcome) -> Self {
-        let why = NoAnswer::of(outcome);
+    pub(super) fn from_outcome(outcome: &Outcome) -> Self {
+        let failure = RequestFailure::of(outcome);
         let is_busy = matches!(
             outcome,
             Outcome::Refused(Refusal::QueueFull) | Outcome::Dropped(DropCause::QueueFull)
         );
-        let code = match why {
-            NoAnswer::Rejected if is_busy => "503",
-            NoAnswer::UnknownEndpoint => "503",
-            NoAnswer::Rejected => "400",
-            NoAnswer::TooLarge => "413",
-            NoAnswer::NoReply => "504",
-            NoAnswer::Indeterminate => "500",
+        let code = match failure {
+            RequestFailure::Rejected if is_busy => "503",
+            RequestFailure::UnknownEndpoint => "503",
+            RequestFailure::Rejected => "400",
+            RequestFailure::TooLarge => "413",
+            RequestFailure::NoReply => "504",
+            RequestFailure::Indeterminate => "500",
         };
-        Self::new(code, why.as_str())
+        Self::new(code, failure.as_str())
     }
 
-    pub(super) fn to_headers(self) -> Headers {
-        let mut headers = Headers::new();
-        for (name, value) in [(ERROR_CODE, self.code), (ERROR, self.word)] {
-            let _: Result<(), _> = headers.push(name, value); // constants, and two of them
+    pub(super) fn to_headers(self) -> HeaderList {
+        let mut headers = HeaderList::new();
+        for (name, value) in [(ERROR_CODE, self.code), (ERROR, self.name)] {
+            // Two constant headers cannot exceed the limit.
+            let _: Result<(), _> = headers.push(name, value);
         }
         headers
     }
 }
 
-/// An error that a responder at the broker answered with; none for an answer.
-pub(super) fn of_service_error(headers: &Headers) -> Option<Outcome> {
+/// Returns the outcome for a responder's service error, or `None` for a normal reply.
+pub(super) fn service_error_outcome(headers: &HeaderList) -> Option<Outcome> {
     let code = headers.get(ERROR_CODE)?;
     Some(match code {
         "404" | "503" => Outcome::Refused(Refusal::UnknownEndpoint),
         "413" => Outcome::Refused(Refusal::TooLarge),
         "429" => Outcome::Refused(Refusal::RateLimited),
-        // Whether it was acted on is not said.
+        // The responder may have acted on the request.
         _ if code.starts_with('5') => Outcome::Indeterminate,
         _ => Outcome::Refused(Refusal::Rejected),
     })
 }
 
-/// What it means to weida that a message was not written or not answered.
-pub(super) fn of_unsent(unsent: Unsent) -> Outcome {
-    match unsent {
-        Unsent::TooLarge => Outcome::Refused(Refusal::TooLarge),
-        Unsent::Denied => Outcome::Dropped(DropCause::NotAuthorized),
-        Unsent::NoResponders => Outcome::Dropped(DropCause::NoSubscriber),
-        Unsent::TimedOut | Unsent::Ended => Outcome::Indeterminate,
+/// Returns the outcome for a failed publish or request.
+pub(super) fn request_error_outcome(error: RequestError) -> Outcome {
+    match error {
+        RequestError::TooLarge => Outcome::Refused(Refusal::TooLarge),
+        RequestError::Denied => Outcome::Dropped(DropCause::NotAuthorized),
+        RequestError::NoResponders => Outcome::Dropped(DropCause::NoSubscriber),
+        RequestError::TimedOut | RequestError::Closed => Outcome::Indeterminate,
     }
 }
 
@@ -75,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reconciled_r6_errors_have_the_words_of_every_adapter() {
-        for (outcome, code, word) in [
+    fn outcomes_map_to_service_errors() {
+        for (outcome, code, name) in [
             (
                 Outcome::Dropped(DropCause::NoSubscriber),
                 "503",
@@ -87,9 +88,9 @@ mod tests {
             (Outcome::Dropped(DropCause::Expired), "504", "no-reply"),
             (Outcome::Indeterminate, "500", "indeterminate"),
         ] {
-            let error = ServiceError::of(&outcome);
-            assert_eq!((error.code, error.word), (code, word));
-            assert_eq!(error.to_headers().get("Nats-Service-Error"), Some(word));
+            let error = ServiceError::from_outcome(&outcome);
+            assert_eq!((error.code, error.name), (code, name));
+            assert_eq!(error.to_headers().get("Nats-Service-Error"), Some(name));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What all connections to one broker share.
+//! State shared by all connections to one broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use weida_bridge::adapter::{ComponentError, Instance};
 use weida_bridge::config::ClientTlsConfig;
 use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
 
+use super::handler::Connect;
 use super::login::Login;
-use super::role::Connect;
 use crate::NatsAdapter;
 use crate::config::{NatsOptions, URLS};
 use crate::metrics::BrokerMetrics;
@@ -53,7 +53,7 @@ impl Broker {
     ) -> Result<C, Disconnect> {
         let connection = with_timeout(self.connect_timeout, C::open(self, url, metrics)).await?;
         if self.nats.discover {
-            let announced = connection.facts().others.iter();
+            let announced = connection.server_info().cluster_urls.iter();
             let parse = |server: &String| URLS.parse_authority(server, url.tls).ok();
             self.pool.discover(announced.filter_map(parse));
         }

@@ -20,8 +20,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use weida_net::{Disconnect, DisconnectKind, Stream};
 
 use super::Broker;
-use super::notice::Notice;
-use super::wire::{Facts, Unsent};
+use super::library::{RequestError, ServerDetails};
+use super::notice::ServerNotice;
 use crate::client::reason;
 use crate::codec::{ClientOp, ControlOp, MessageRef, PublishRef, QueueGroup, Subject, Violation};
 use crate::metrics::BrokerMetrics;
@@ -33,15 +33,15 @@ const MAX_READ: usize = 64 << 10;
 const MAX_WRITE: usize = 128 << 10;
 /// A buffer that a large message has grown beyond this is freed once it is empty.
 const MAX_IDLE_BUFFER: usize = 512 << 10;
-/// Ping intervals without a sign of life after which the connection is closed.
+/// Number of ping intervals without activity after which the connection is closed.
 const MAX_SILENT_INTERVALS: u32 = 2;
 
 /// An authenticated connection.
 pub(crate) struct Connection {
     stream: Stream,
-    facts: Facts,
+    server_info: ServerDetails,
     pub(crate) max_payload: usize,
-    pub(crate) answer_timeout: Duration,
+    pub(crate) response_timeout: Duration,
     metrics: Arc<BrokerMetrics>,
     read: Vec<u8>,
     /// The number of bytes of `read` that have been returned as events.
@@ -62,13 +62,13 @@ pub(crate) struct Connection {
     last_error: Option<Box<str>>,
 }
 
-/// Something that the server sent.
+/// An event received from the server.
 #[derive(Debug)]
 pub(crate) enum Event<'a> {
     Message(MessageRef<'a>),
-    /// The answer to the [`ping`](Connection::ping) with this number.
+    /// The response to the [`ping`](Connection::ping) with this number.
     Pong(u64),
-    Notice(Notice),
+    Notice(ServerNotice),
 }
 
 impl Connection {
@@ -82,8 +82,8 @@ impl Connection {
         Self {
             stream,
             max_payload: info.max_payload,
-            facts: Facts::new(info),
-            answer_timeout: broker.nats.answer_timeout.get(),
+            server_info: ServerDetails::new(info),
+            response_timeout: broker.nats.answer_timeout.get(),
             metrics,
             read: Vec::new(),
             parsed: 0,
@@ -102,9 +102,9 @@ impl Connection {
     }
 
     /// Queues a publish, unless it exceeds the server's `max_payload`.
-    pub(crate) fn publish(&mut self, publish: PublishRef<'_>) -> Result<(), Unsent> {
+    pub(crate) fn publish(&mut self, publish: PublishRef<'_>) -> Result<(), RequestError> {
         if publish.size() > self.max_payload {
-            return Err(Unsent::TooLarge);
+            return Err(RequestError::TooLarge);
         }
         publish.encode(&mut self.write);
         Ok(())
@@ -142,7 +142,7 @@ impl Connection {
         self.write.len()
     }
 
-    /// Returns whether the write buffer has room for another publish.
+    /// Returns whether the write buffer has space for another publish.
     pub(crate) fn is_writable(&self) -> bool {
         self.write.len() < MAX_WRITE
     }
@@ -168,7 +168,7 @@ impl Connection {
             true => Poll::Pending,
             false => self.poll_flush(cx),
         };
-        // Data that has arrived comes before a write error: it may contain the reason.
+        // Report received data before a write error, because it may contain the reason.
         let result = match self.poll_read(cx) {
             Poll::Ready(read) => read,
             Poll::Pending => ready!(flushed),
@@ -226,7 +226,7 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the next event in the read buffer, and answers the server's pings.
+    /// Returns the next event in the read buffer, and responds to the server's pings.
     pub(crate) fn next_event(&mut self) -> Result<Option<Event<'_>>, Disconnect> {
         loop {
             let unparsed = &self.read[self.parsed..];
@@ -252,8 +252,8 @@ impl Connection {
                     return Ok(Some(Event::Pong(self.pongs)));
                 }
                 ControlOp::Error(text) => {
-                    let notice = Notice::of_error(&text);
-                    if matches!(notice, Notice::Other(_)) {
+                    let notice = ServerNotice::from_error(&text);
+                    if matches!(notice, ServerNotice::Other(_)) {
                         self.last_error = Some(text);
                     }
                     return Ok(Some(Event::Notice(notice)));
@@ -267,7 +267,7 @@ impl Connection {
                         self.max_payload = info.max_payload;
                     }
                     if info.lame_duck_mode {
-                        return Ok(Some(Event::Notice(Notice::LameDuck)));
+                        return Ok(Some(Event::Notice(ServerNotice::LameDuck)));
                     }
                 }
                 ControlOp::Pong | ControlOp::Ok => {}

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_net::{BrokerUrl, Connector, Disconnect, DisconnectKind, Link, keep_connected};
+use weida_net::{BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, keep_connected};
 
 use super::broker::Broker;
-use super::role::{Connect, Role, Seat};
+use super::handler::{Connect, ConnectionContext, ConnectionHandler};
 use crate::metrics::BrokerMetrics;
 
 /// A connection that lasted this long is replaced without delay.
-const STABLE: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Connects one route to its broker.
 pub(crate) struct RouteConnector {
     broker: Arc<Broker>,
     /// Names the broker and the subject, stream or bucket, for the route's status.
     target: String,
-    seat: Seat,
+    context: ConnectionContext,
 }
 
 impl RouteConnector {
@@ -30,72 +30,81 @@ impl RouteConnector {
         drain: Duration,
         stop: CancellationToken,
     ) -> Self {
-        let seat = Seat {
+        let context = ConnectionContext {
             metrics: Arc::new(metrics),
             stop,
             drain,
-            alone: true,
+            is_only_server: true,
         };
         Self {
             broker,
             target,
-            seat,
+            context,
         }
     }
 
-    /// Keeps `role` connected until shutdown, or until its route is closed.
-    pub(crate) async fn run(self, role: impl Role) {
-        let (pool, stop) = (self.broker.pool.clone(), self.seat.stop.clone());
-        let status = self.seat.metrics.status.connection();
-        keep_connected(&mut Running { route: self, role }, &pool, status, &stop).await;
+    /// Keeps `handler` connected until shutdown, or until its route is closed.
+    pub(crate) async fn run(self, handler: impl ConnectionHandler) {
+        let (pool, stop) = (self.broker.pool.clone(), self.context.stop.clone());
+        let status = self.context.metrics.status.connection();
+        keep_connected(
+            &mut HandlerConnector {
+                route: self,
+                handler,
+            },
+            &pool,
+            status,
+            &stop,
+        )
+        .await;
     }
 }
 
-struct Running<R> {
+struct HandlerConnector<R> {
     route: RouteConnector,
-    role: R,
+    handler: R,
 }
 
-impl<R: Role> Connector for Running<R> {
+impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
     type Connection = R::Connection;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<R::Connection, Disconnect> {
         tokio::select! {
             biased;
-            connected = self.route.broker.connect(url, &self.route.seat.metrics) => connected,
-            never = self.role.idle() => match never {},
+            connected = self.route.broker.connect(url, &self.route.context.metrics) => connected,
+            never = self.handler.idle() => match never {},
         }
     }
 
-    async fn serve(&mut self, connection: R::Connection, link: Link<'_>) -> Disconnect {
+    async fn serve(&mut self, connection: R::Connection, link: OpenConnection<'_>) -> Disconnect {
         let opened = Instant::now();
-        self.route.seat.alone = !self.route.broker.pool.has_alternative(link.url);
+        self.route.context.is_only_server = !self.route.broker.pool.has_alternative(link.url);
         let disconnect = tokio::select! {
             biased;
             () = link.status.reconnect_requested() => Disconnect::REQUESTED,
-            disconnect = self.role.serve(connection, &self.route.seat) => disconnect,
+            disconnect = self.handler.serve(connection, &self.route.context) => disconnect,
         };
         if disconnect.kind != DisconnectKind::Shutdown {
             // Before the messages in flight are completed, so that the route does not resend yet.
             self.disconnected(link.url, &disconnect);
         }
-        self.role.disconnected(&disconnect, &self.route.seat);
+        self.handler.disconnected(&disconnect, &self.route.context);
         if disconnect.kind == DisconnectKind::LameDuck {
             self.route.broker.pool.avoid(link.url);
         }
-        disconnect.with_progress(opened.elapsed() >= STABLE)
+        disconnect.with_progress(opened.elapsed() >= STABLE_AFTER)
     }
 
     fn disconnected(&mut self, _url: &BrokerUrl, disconnect: &Disconnect) {
-        self.role
+        self.handler
             .set_state(disconnect.route_state(&self.route.target));
     }
 
     fn version(&self, connection: &R::Connection) -> Option<String> {
-        Some(connection.facts().version.to_string())
+        Some(connection.server_info().version.to_string())
     }
 
     async fn idle(&mut self) {
-        match self.role.idle().await {}
+        match self.handler.idle().await {}
     }
 }

@@ -91,8 +91,8 @@ fn read_private(path: &Path) -> io::Result<Secret> {
 pub(super) fn warn_if_expiring(broker: &str, credentials: &str) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |since| since.as_secs());
-    let left = expiry(credentials).map(|expiry| expiry.saturating_sub(now));
-    if let Some(left_secs) = left.filter(|left| *left < EXPIRY_WARNING_SECONDS) {
+    let remaining = expiry(credentials).map(|expiry| expiry.saturating_sub(now));
+    if let Some(left_secs) = remaining.filter(|remaining| *remaining < EXPIRY_WARNING_SECONDS) {
         warn!(
             broker,
             left_secs, "user JWT in the credentials file expires soon"

@@ -1,35 +1,35 @@
-//! What a server says beside messages, read from its words: there are no codes. [nats 8]
+//! Parses the errors and announcements of a server. They have no codes, only text.
 
 use std::borrow::Cow;
 
-/// Something a server refused or announced.
+/// An error or announcement from the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Notice {
-    /// We may not publish to this subject. The connection stays.
-    MayNotPublish(Box<str>),
-    /// We may not subscribe to this. The connection stays, and the subscription is silent.
-    MayNotSubscribe {
+pub(crate) enum ServerNotice {
+    /// A publish to this subject was denied. The connection stays open.
+    PublishDenied(Box<str>),
+    /// A subscription was denied. The connection stays open, and the subscription receives nothing.
+    SubscribeDenied {
         subject: Box<str>,
         queue: Option<Box<str>>,
     },
-    /// It will close soon: time to go elsewhere.
+    /// The server is in lame duck mode and will close the connection soon.
     LameDuck,
     /// Anything else.
     Other(Box<str>),
 }
 
-impl Notice {
-    /// Reads the text of `-ERR`. The same words in 2.9 and in 2.15.
-    pub(super) fn of_error(text: &str) -> Self {
+impl ServerNotice {
+    /// Parses the text of `-ERR`. The wording is the same from 2.9 to 2.15.
+    pub(super) fn from_error(text: &str) -> Self {
         let Some(denied) = text.strip_prefix("Permissions Violation for ") else {
             return Self::Other(text.into());
         };
-        let read = if let Some(rest) = denied.strip_prefix("Publish to ") {
-            quoted(rest).map(|(subject, _)| Self::MayNotPublish(subject.into()))
+        let parsed = if let Some(rest) = denied.strip_prefix("Publish to ") {
+            quoted(rest).map(|(subject, _)| Self::PublishDenied(subject.into()))
         } else if let Some(rest) = denied.strip_prefix("Subscription to ") {
             quoted(rest).map(|(subject, rest)| {
                 let queue = rest.trim_start().strip_prefix("using queue ");
-                Self::MayNotSubscribe {
+                Self::SubscribeDenied {
                     subject: subject.into(),
                     queue: queue.and_then(quoted).map(|(queue, _)| queue.into()),
                 }
@@ -37,18 +37,18 @@ impl Notice {
         } else {
             None
         };
-        read.unwrap_or_else(|| Self::Other(text.into()))
+        parsed.unwrap_or_else(|| Self::Other(text.into()))
     }
 }
 
-/// The text between the first two quotes, and what follows. Servers write a backslash before quotes and backslashes.
+/// Splits off a leading quoted string. Servers escape quotes and backslashes with a backslash.
 fn quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     let inner = text.strip_prefix('"')?;
     let mut escaped = false;
-    for (at, char) in inner.char_indices() {
+    for (index, char) in inner.char_indices() {
         match char {
             '"' if !escaped => {
-                let (word, rest) = (&inner[..at], &inner[at + 1..]);
+                let (word, rest) = (&inner[..index], &inner[index + 1..]);
                 let word = match word.contains('\\') {
                     true => Cow::Owned(unescape(word)),
                     false => Cow::Borrowed(word),
@@ -87,15 +87,15 @@ mod tests {
 
     /// Captured from nats-server 2.9.10 and 2.15.1.
     #[test]
-    fn nats_8_a_denied_subject_is_read_from_the_servers_words() {
-        let subscribe = |subject: &str, queue: Option<&str>| Notice::MayNotSubscribe {
+    fn permission_violations_are_parsed() {
+        let subscribe = |subject: &str, queue: Option<&str>| ServerNotice::SubscribeDenied {
             subject: subject.into(),
             queue: queue.map(Into::into),
         };
         for (text, notice) in [
             (
                 r#"Permissions Violation for Publish to "a.b""#,
-                Notice::MayNotPublish("a.b".into()),
+                ServerNotice::PublishDenied("a.b".into()),
             ),
             (
                 r#"Permissions Violation for Subscription to "a.>""#,
@@ -107,19 +107,19 @@ mod tests {
             ),
             (
                 r#"Permissions Violation for Publish to "a\"\\b""#,
-                Notice::MayNotPublish(r#"a"\b"#.into()),
+                ServerNotice::PublishDenied(r#"a"\b"#.into()),
             ),
             (
                 r#"Permissions Violation for Publish to "a\u00a0b""#,
-                Notice::MayNotPublish("a\u{a0}b".into()),
+                ServerNotice::PublishDenied("a\u{a0}b".into()),
             ),
-            ("Slow Consumer", Notice::Other("Slow Consumer".into())),
+            ("Slow Consumer", ServerNotice::Other("Slow Consumer".into())),
             (
                 "Permissions Violation for Publish to a",
-                Notice::Other("Permissions Violation for Publish to a".into()),
+                ServerNotice::Other("Permissions Violation for Publish to a".into()),
             ),
         ] {
-            assert_eq!(Notice::of_error(text), notice);
+            assert_eq!(ServerNotice::from_error(text), notice);
         }
     }
 }

@@ -12,28 +12,28 @@ use weida_bridge::status::BrokerStatus;
 use weida_bridge::{GatewayId, Route};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::jetstream::{Api, ApiError, StreamOrigin, code};
-use super::role::Seat;
-use super::wire::{Facts, Unsent, Wire};
+use super::handler::ConnectionContext;
+use super::jetstream::{ApiError, ConsumerSpec, JetStreamApi, code};
+use super::library::{LibraryConnection, RequestError, ServerDetails};
 use super::{Broker, reason};
 use crate::codec::{Subject, overlap};
 use crate::config::{SinkConfig, SourceConfig, Target};
 use crate::metrics::BrokerMetrics;
 use crate::{NATS, NatsAdapter};
 
-type Finding = Result<String, ComponentError>;
+type CheckResult = Result<String, ComponentError>;
 
 /// Returns the result for the connection, followed by those of the routes.
 pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult> {
     let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
-    let seat = Seat {
+    let context = ConnectionContext {
         metrics: Arc::new(metrics),
         stop: CancellationToken::new(),
         drain: Duration::ZERO,
-        alone: true,
+        is_only_server: true,
     };
     let route = None;
-    let (mut wire, found) = match connect(spec, &seat).await {
+    let (mut connection, found) = match connect(spec, &context).await {
         Ok(connected) => connected,
         Err(error) => {
             return vec![ProbeResult {
@@ -47,21 +47,29 @@ pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
         result: Ok(found),
     }];
     let domain = spec.instance().options.nats.jetstream_domain.as_deref();
-    let server = Server {
-        api: Api::new(wire.line.clone(), domain),
-        facts: wire.facts.clone(),
+    let server = ServerChecker {
+        api: JetStreamApi::new(connection.client.clone(), domain),
+        server_info: connection.server_info.clone(),
     };
-    let mut report = |route: &RouteSpec, found: Result<Option<Finding>, Disconnect>| {
+    let mut report = |route: &RouteSpec, found: Result<Option<CheckResult>, Disconnect>| {
         let found = found.unwrap_or_else(|disconnect| Some(Err(disconnect.into())));
         let route = Some(route.route.id.clone());
         results.extend(found.map(|result| ProbeResult { route, result }));
     };
-    for end in &spec.sources {
-        report(&end.spec, seat.attend(&mut wire, server.source(end)).await);
+    for endpoint in &spec.sources {
+        report(
+            &endpoint.spec,
+            context
+                .drive(&mut connection, server.source(endpoint))
+                .await,
+        );
     }
-    for end in &spec.sinks {
-        report(&end.spec, seat.attend(&mut wire, server.sink(end)).await);
-        report(&end.spec, Ok(server.payload_limit(&end.spec)));
+    for endpoint in &spec.sinks {
+        report(
+            &endpoint.spec,
+            context.drive(&mut connection, server.sink(endpoint)).await,
+        );
+        report(&endpoint.spec, Ok(server.payload_limit(&endpoint.spec)));
     }
     results
 }
@@ -69,15 +77,18 @@ pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
 /// Tries the configured servers in order, until one accepts or rejects the login.
 async fn connect(
     spec: &ComponentSpec<NatsAdapter>,
-    seat: &Seat,
-) -> Result<(Wire, String), ComponentError> {
+    context: &ConnectionContext,
+) -> Result<(LibraryConnection, String), ComponentError> {
     let broker = Broker::new(spec.instance())?;
     let mut failure = ComponentError::from(reason::UNREACHABLE);
     for url in &broker.urls {
-        let disconnect = match broker.connect::<Wire>(url, &seat.metrics).await {
-            Ok(wire) => {
-                let found = format!("connected, NATS {}", wire.facts.version);
-                return Ok((wire, found));
+        let disconnect = match broker
+            .connect::<LibraryConnection>(url, &context.metrics)
+            .await
+        {
+            Ok(connection) => {
+                let found = format!("connected, NATS {}", connection.server_info.version);
+                return Ok((connection, found));
             }
             Err(disconnect) => disconnect,
         };
@@ -101,49 +112,53 @@ async fn connect(
 }
 
 /// A connected server.
-struct Server {
-    api: Api,
-    facts: Facts,
+struct ServerChecker {
+    api: JetStreamApi,
+    server_info: ServerDetails,
 }
 
-impl Server {
-    async fn source(&self, end: &RouteEndSpec<SourceConfig>) -> Option<Finding> {
-        if let Some(bucket) = &end.config.bucket {
+impl ServerChecker {
+    async fn source(&self, endpoint: &RouteEndSpec<SourceConfig>) -> Option<CheckResult> {
+        if let Some(bucket) = &endpoint.config.bucket {
             return Some(self.bucket(bucket).await.unwrap_or_else(api_failure));
         }
         // The ID only names a default consumer, which is not looked up.
-        let origin = StreamOrigin::new(end, GatewayId::default())?;
-        Some(self.consumer(&origin).await.unwrap_or_else(api_failure))
+        let spec = ConsumerSpec::new(endpoint, GatewayId::default())?;
+        Some(self.consumer(&spec).await.unwrap_or_else(api_failure))
     }
 
-    async fn sink(&self, end: &RouteEndSpec<SinkConfig>) -> Option<Finding> {
-        let (object, found) = match end.config.target(end.spec.route.is_request) {
-            Target::Subject | Target::Ask(_) => return None,
+    async fn sink(&self, endpoint: &RouteEndSpec<SinkConfig>) -> Option<CheckResult> {
+        let (object, found) = match endpoint.config.target(endpoint.spec.route.is_request) {
+            Target::Subject | Target::Request(_) => return None,
             Target::Get { bucket } => {
                 return Some(self.bucket(&bucket).await.unwrap_or_else(api_failure));
             }
             Target::Put { bucket } => (format!("bucket `{bucket}`"), self.bucket(&bucket).await),
             Target::Stream { stream, .. } => {
-                let found = self.destination(&stream, &end.spec.route).await;
+                let found = self.destination(&stream, &endpoint.spec.route).await;
                 (format!("stream `{stream}`"), found)
             }
         };
         Some(match found {
             // Publishing does not need this permission.
-            Err(ApiError::Unsent(Unsent::Denied)) if self.facts.inbox => Ok(format!(
-                "{object} was not verified, because the user may not use the JetStream API"
-            )),
+            Err(ApiError::Request(RequestError::Denied)) if self.server_info.has_inbox => {
+                Ok(format!(
+                    "{object} was not verified, because the user may not use the JetStream API"
+                ))
+            }
             found => found.unwrap_or_else(api_failure),
         })
     }
 
     /// Reports a route that is configured for larger messages than the server accepts.
-    fn payload_limit(&self, route: &RouteSpec) -> Option<Finding> {
-        let (needed, limit) = (route.route.max_message_bytes, self.facts.max_payload);
+    fn payload_limit(&self, route: &RouteSpec) -> Option<CheckResult> {
+        let (needed, limit) = (route.route.max_message_bytes, self.server_info.max_payload);
         (route.sets_max_message_bytes && needed > limit).then(|| {
-            let (wanted, limit) = (format_size(needed as u64), format_size(limit as u64));
+            let (configured, limit) = (format_size(needed as u64), format_size(limit as u64));
             problem(
-                format!("the route allows messages of {wanted}, but the server accepts {limit}"),
+                format!(
+                    "the route allows messages of {configured}, but the server accepts {limit}"
+                ),
                 format!(
                     "set `max_message_bytes = \"{limit}\"` in the route, or \
                      `max_payload: {needed}` in the server's configuration"
@@ -154,10 +169,10 @@ impl Server {
 
     /// Returns the configuration of a stream or consumer, or `None` after the error `missing`.
     async fn config(&self, request: String, missing: u64) -> Result<Option<Value>, ApiError> {
-        if !self.facts.inbox {
-            return Err(Unsent::Denied.into());
+        if !self.server_info.has_inbox {
+            return Err(RequestError::Denied.into());
         }
-        match self.api.ask(&request, &json!({})).await {
+        match self.api.request(&request, &json!({})).await {
             Ok(info) => Ok(Some(info["config"].clone())),
             Err(error) if error.is(missing) => Ok(None),
             Err(error) => Err(error),
@@ -169,7 +184,7 @@ impl Server {
             .await
     }
 
-    async fn bucket(&self, name: &str) -> Result<Finding, ApiError> {
+    async fn bucket(&self, name: &str) -> Result<CheckResult, ApiError> {
         Ok(match self.stream(&format!("KV_{name}")).await? {
             Some(_) => Ok(format!("bucket `{name}` exists")),
             None => problem(
@@ -179,7 +194,7 @@ impl Server {
         })
     }
 
-    async fn destination(&self, name: &str, route: &Route) -> Result<Finding, ApiError> {
+    async fn destination(&self, name: &str, route: &Route) -> Result<CheckResult, ApiError> {
         let published = published_subjects(route);
         let Some(stream) = self.stream(name).await? else {
             let help = match published.iter().all(|subject| has_prefix(subject)) {
@@ -206,16 +221,16 @@ impl Server {
         })
     }
 
-    async fn consumer(&self, origin: &StreamOrigin) -> Result<Finding, ApiError> {
-        let (name, config) = (&origin.stream, &origin.config);
+    async fn consumer(&self, spec: &ConsumerSpec) -> Result<CheckResult, ApiError> {
+        let (name, config) = (&spec.stream, &spec.config);
         let texts = |subjects: &[Subject]| subjects.iter().map(Subject::to_string).collect();
         let (filters, declared): (Vec<_>, Vec<_>) =
-            (texts(&origin.filters), texts(&config.stream_subjects));
-        if filters.len() > 1 && !self.facts.is_at_least(2, 10) {
+            (texts(&spec.filters), texts(&config.stream_subjects));
+        if filters.len() > 1 && !self.server_info.is_at_least(2, 10) {
             return Ok(problem(
                 format!(
                     "NATS {} allows one subject per consumer",
-                    self.facts.version
+                    self.server_info.version
                 ),
                 "upgrade the server to 2.10, or write one route per subject".to_owned(),
             ));
@@ -269,7 +284,7 @@ impl Server {
                 ),
             });
         };
-        let Some(difference) = origin.difference(&found) else {
+        let Some(difference) = spec.difference(&found) else {
             return Ok(Ok(format!("{object} exists")));
         };
         let can_update = found["ack_policy"] == "explicit" && found["deliver_subject"].is_null();
@@ -288,13 +303,13 @@ impl Server {
     }
 }
 
-fn problem(message: String, help: String) -> Finding {
+fn problem(message: String, help: String) -> CheckResult {
     Err(ComponentError::new(message).with_help(help))
 }
 
-fn api_failure(error: ApiError) -> Finding {
+fn api_failure(error: ApiError) -> CheckResult {
     let help = match error {
-        ApiError::Unsent(Unsent::Denied) => {
+        ApiError::Request(RequestError::Denied) => {
             "allow the user to publish to `$JS.API.>` and `$JS.ACK.>`, and to subscribe below \
              `nats.inbox_prefix` (by default `_INBOX.>`)"
         }
@@ -349,7 +364,7 @@ fn published_subject(route: &Route, filter: &str) -> String {
     let source = route.source_syntax;
     let [one, rest] = source.wildcards();
     let is_mapped = route.topic_mapping != weida_bridge::TopicMapping::default();
-    // `Space::filter_to` would widen `plant/#` to `>`, because it also matches `plant`.
+    // `TopicSyntax::filter_to` would widen `plant/#` to `>`, because it also matches `plant`.
     let translate = |level: &str| match Some(level) {
         wildcard if wildcard == rest || filter.is_empty() => ">".to_owned(),
         // The `nats-server` mapping turns a dot or an empty level into other tokens.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use weida_net::DisconnectKind::{Handshake, LameDuck, Lost, Refused, Requested, Silent};
-use weida_net::DisconnectKind::{Tls, Unfit, Unreachable};
+use weida_net::DisconnectKind::{Handshake, LameDuck, Lost, PingTimeout, Refused, Requested};
+use weida_net::DisconnectKind::{Tls, Unreachable, Unsupported};
 use weida_net::{Disconnect, Retry};
 
 /// The delay between attempts while a route waits for an operator.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+const MISCONFIGURED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub(crate) const LOST: Disconnect = Disconnect::new(Lost, "the connection to the server was lost");
 pub(crate) const SILENT: Disconnect = silent("the server did not respond in time");
@@ -26,7 +26,7 @@ pub(crate) const NO_INBOX: Disconnect = misconfigured(
     "no permission to subscribe to the reply inbox; allow it on the server or change \
      nats.inbox_prefix",
 );
-pub(crate) const WORN: Disconnect = Disconnect::new(
+pub(crate) const TOO_MANY_TIMEOUTS: Disconnect = Disconnect::new(
     Requested,
     "too many requests on the connection had no reply",
 );
@@ -36,18 +36,18 @@ pub(crate) const LAME_DUCK: Disconnect =
 
 /// The server lacks something that the route needs, but may have it soon.
 pub(crate) const fn unavailable(reason: &'static str) -> Disconnect {
-    Disconnect::new(Unfit, reason)
+    Disconnect::new(Unsupported, reason)
 }
 
 /// The route cannot work until an operator changes the server or the configuration.
 pub(crate) const fn misconfigured(reason: &'static str) -> Disconnect {
-    let retry = Retry::After(REPAIR_INTERVAL);
+    let retry = Retry::After(MISCONFIGURED_RETRY_DELAY);
     unavailable(reason).broken().with_retry(retry)
 }
 
 /// The server stopped responding.
 pub(crate) const fn silent(reason: &'static str) -> Disconnect {
-    Disconnect::new(Silent, reason)
+    Disconnect::new(PingTimeout, reason)
 }
 
 const fn refused(reason: &'static str) -> Disconnect {

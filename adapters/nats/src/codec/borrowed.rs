@@ -2,11 +2,11 @@
 
 use bytes::BytesMut;
 
-use super::END;
+use super::CRLF;
 use super::error::Violation;
-use super::headers::Headers;
+use super::headers::HeaderList;
 use super::limits::{MAX_LINE_BYTES, MAX_PAYLOAD_BYTES};
-use super::words::Subject;
+use super::names::Subject;
 
 /// A `MSG` or `HMSG` operation that borrows from the read buffer.
 ///
@@ -54,7 +54,7 @@ impl<'a> MessageRef<'a> {
             return Ok(None);
         };
         let (line, body) = src.split_at(line_end.saturating_add(1));
-        let line = line.strip_suffix(END).ok_or(Violation::Arguments)?;
+        let line = line.strip_suffix(CRLF).ok_or(Violation::Arguments)?;
         let words = line.split(|byte| *byte == b' ');
         let mut words = words.filter(|word| !word.is_empty());
         let has_headers = match words.next() {
@@ -78,10 +78,10 @@ impl<'a> MessageRef<'a> {
                 max_bytes: MAX_PAYLOAD_BYTES,
             });
         }
-        let Some((body, rest)) = body.split_at_checked(total.saturating_add(END.len())) else {
+        let Some((body, rest)) = body.split_at_checked(total.saturating_add(CRLF.len())) else {
             return Ok(None);
         };
-        let body = body.strip_suffix(END).ok_or(Violation::PayloadEnd)?;
+        let body = body.strip_suffix(CRLF).ok_or(Violation::PayloadEnd)?;
         let (headers, payload) = body
             .split_at_checked(header_bytes)
             .ok_or(Violation::HeaderPastEnd)?;
@@ -114,7 +114,7 @@ pub struct PublishRef<'a> {
     /// An inbox and a number. The reply subject is `INBOX.NUMBER`.
     pub reply: Option<(&'a Subject, u64)>,
     /// The headers. Without any, the operation is `PUB`.
-    pub headers: &'a Headers,
+    pub headers: &'a HeaderList,
     /// The payload.
     pub payload: &'a [u8],
 }
@@ -144,12 +144,12 @@ impl PublishRef<'_> {
             out.extend_from_slice(b" ");
         }
         out.extend_from_slice(digits.format(self.size()).as_bytes());
-        out.extend_from_slice(END);
+        out.extend_from_slice(CRLF);
         if has_headers {
             self.headers.encode(out);
         }
         out.extend_from_slice(self.payload);
-        out.extend_from_slice(END);
+        out.extend_from_slice(CRLF);
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn publish_uses_hpub_only_with_headers() {
         let (subject, inbox) = ("a.b".parse().unwrap(), "in".parse().unwrap());
-        let (mut headers, mut out) = (Headers::new(), BytesMut::new());
+        let (mut headers, mut out) = (HeaderList::new(), BytesMut::new());
         for reply in [None, Some((&inbox, 7))] {
             let publish = PublishRef {
                 subject: &subject,

@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 
-use super::END;
+use super::CRLF;
 use super::error::Violation;
 use super::limits::MAX_INFO_BYTES;
-use super::words::{QueueGroup, Subject};
+use super::names::{QueueGroup, Subject};
 
 /// An operation of the client, other than a [publish](super::PublishRef).
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ impl ClientOp<'_> {
         for word in words {
             out.extend_from_slice(word.as_bytes());
         }
-        out.extend_from_slice(END);
+        out.extend_from_slice(CRLF);
     }
 }
 

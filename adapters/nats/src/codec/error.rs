@@ -1,48 +1,48 @@
-//! What can be wrong with bytes of a peer, as facts with numbers.
+//! Errors of the codec.
 
-/// Bytes that end a connection.
+/// A protocol violation that ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Violation {
-    /// A control line past its bound.
+    /// A control line exceeds its limit.
     #[error("control line exceeds {max_bytes} bytes")]
     LineTooLong {
-        /// The bound.
+        /// The limit.
         max_bytes: usize,
     },
-    /// An operation that nobody knows, or that this side never says.
+    /// An unknown operation, or one that a server never sends.
     #[error("unknown or unexpected protocol operation")]
     UnknownOperation,
-    /// Too many or too few words, or a number that is none.
+    /// The wrong number of arguments, or an invalid number.
     #[error("invalid arguments for the operation")]
     Arguments,
-    /// More payload than is taken.
+    /// A message exceeds the size limit.
     #[error("message of {got_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     PayloadTooLarge {
-        /// What was announced.
+        /// The declared size.
         got_bytes: usize,
-        /// The bound.
+        /// The limit.
         max_bytes: usize,
     },
     /// The header block is longer than the whole message.
     #[error("header length exceeds the total message length")]
     HeaderPastEnd,
-    /// No line end behind a payload: the two sides have lost each other.
+    /// A payload is not followed by CRLF, so the framing is lost.
     #[error("missing CRLF after the payload")]
     PayloadEnd,
 }
 
-/// A header block that cannot be used. It costs its message and nothing more.
+/// An invalid header block. It affects only its own message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BadHeaders {
-    /// Not `NATS/1.0`, or a status that is none.
+pub enum HeaderError {
+    /// The version is not `NATS/1.0`, or the status is invalid.
     #[error("the version line is malformed")]
     Version,
-    /// A line without an end, or the block without its empty line.
+    /// A line has no CRLF, or the block has no final empty line.
     #[error("the header block is not terminated")]
     Unterminated,
-    /// A line without a colon, or with a name that no header has.
+    /// A line has no colon, or an empty name.
     #[error("malformed header line")]
     Line,
     /// A name with bytes outside ASCII 33 to 126, or with a colon.
@@ -51,33 +51,33 @@ pub enum BadHeaders {
         /// The byte.
         byte: u8,
     },
-    /// A value with a line end, which would begin a header of its own.
+    /// A value contains a line break, which would inject another header.
     #[error("header value contains a line break")]
     Value,
-    /// A longer block than is taken.
+    /// The block exceeds the size limit.
     #[error("header block exceeds {max_bytes} bytes")]
     TooLong {
-        /// The bound.
+        /// The limit.
         max_bytes: usize,
     },
 }
 
-/// Text that cannot stand in a control line.
+/// The reason why a text is not a valid subject or queue group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BadWord {
-    /// No text at all.
+pub enum NameError {
+    /// The text is empty.
     #[error("the value is empty")]
     Empty,
-    /// It would not leave room for the rest of the line.
+    /// The text would not fit into a control line.
     #[error("the value is {got_bytes} bytes long, the limit is {max_bytes}")]
     TooLong {
-        /// What it has.
+        /// The length of the text.
         got_bytes: usize,
-        /// The bound.
+        /// The limit.
         max_bytes: usize,
     },
-    /// A space or control character, which would end the word or the line.
+    /// A space or control character, which would end the argument or the line.
     #[error("byte {byte:#04x} is not allowed in a control line")]
     Byte {
         /// The byte.

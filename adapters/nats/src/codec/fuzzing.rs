@@ -18,13 +18,13 @@ pub fn nats_server_ops(mut data: &[u8]) {
     }
 }
 
-/// Any bytes as a header block: whatever is read is written and read the same again.
+/// Parses `data` as a header block. The headers of a valid block must round-trip.
 pub fn nats_headers(data: &[u8]) {
-    let Ok(read) = HeaderBlock::parse(data) else {
+    let Ok(parsed) = HeaderBlock::parse(data) else {
         return;
     };
-    let again =
-        HeaderBlock::parse(&read.headers.to_block()).expect("parsed headers can be encoded");
-    assert_eq!(again.headers, read.headers, "headers round-trip");
-    assert_eq!((again.unreadable, again.status), (0, None));
+    let reparsed =
+        HeaderBlock::parse(&parsed.headers.to_block()).expect("parsed headers can be encoded");
+    assert_eq!(reparsed.headers, parsed.headers, "headers round-trip");
+    assert_eq!((reparsed.skipped, reparsed.status), (0, None));
 }

@@ -1,4 +1,4 @@
-//! The header block in front of a payload.
+//! The header block of a message.
 //!
 //! ```text
 //! NATS/1.0[ STATUS[ DESCRIPTION]]\r\n  (NAME:[ ]VALUE\r\n)*  \r\n
@@ -6,24 +6,24 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::error::BadHeaders;
+use super::error::HeaderError;
 use super::limits::MAX_HEADER_BYTES;
 
 const VERSION: &[u8] = b"NATS/1.0";
-/// Room that is made with the first header.
-const USUAL_BYTES: usize = 256;
+/// Capacity reserved with the first header.
+const INITIAL_CAPACITY: usize = 256;
 
-/// Headers in order, repeats kept. What is in here can be written.
+/// An ordered list of validated NATS headers. Names may repeat.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Headers {
-    /// The lines of the block, as they are written.
+pub struct HeaderList {
+    /// The encoded header lines.
     lines: String,
-    /// How long each name is, and its value.
+    /// The lengths of each name and value.
     entries: Vec<(usize, usize)>,
 }
 
-impl Headers {
-    /// No headers.
+impl HeaderList {
+    /// Creates an empty list.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -32,26 +32,26 @@ impl Headers {
         }
     }
 
-    /// Appends a header; an equal name before it stays.
+    /// Appends a header, keeping earlier ones of the same name.
     ///
     /// # Errors
     ///
-    /// [`BadHeaders`] for a name or value that would become something else on the wire, and past 256 KiB. The
-    /// headers are unchanged then.
-    pub fn push(&mut self, name: &str, value: &str) -> Result<(), BadHeaders> {
+    /// Fails if the name or value is invalid, or the block would exceed 256 KiB. The headers are
+    /// then unchanged.
+    pub fn push(&mut self, name: &str, value: &str) -> Result<(), HeaderError> {
         check_name(name.as_bytes())?;
         if memchr::memchr2(b'\r', b'\n', value.as_bytes()).is_some() {
-            return Err(BadHeaders::Value);
+            return Err(HeaderError::Value);
         }
         let line = name.len().saturating_add(value.len()).saturating_add(4);
         let bytes = self.lines.len().saturating_add(line);
         if bytes > MAX_HEADER_BYTES.saturating_sub(FRAME_BYTES) {
-            return Err(BadHeaders::TooLong {
+            return Err(HeaderError::TooLong {
                 max_bytes: MAX_HEADER_BYTES,
             });
         }
         if self.is_empty() {
-            self.lines.reserve(USUAL_BYTES);
+            self.lines.reserve(INITIAL_CAPACITY);
         }
         self.lines.extend([name, ": ", value, "\r\n"]);
         self.entries.push((name.len(), value.len()));
@@ -65,36 +65,36 @@ impl Headers {
         self.lines.truncate(self.entries.iter().map(line).sum());
     }
 
-    /// The first value of exactly this name.
+    /// Returns the first value with this name, which is case-sensitive.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         let mut entries = self.iter();
         entries
-            .find(|(have, _)| *have == name)
+            .find(|(candidate, _)| *candidate == name)
             .map(|(_, value)| value)
     }
 
-    /// Every header in order.
+    /// Returns the headers in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
         let mut rest = self.lines.as_str();
-        // Two bytes stand behind a name, and two behind a value.
+        // Each name and each value is followed by two separator bytes.
         let mut next = move |bytes| {
-            let (word, behind) = rest.split_at(bytes);
-            rest = behind.get(2..).unwrap_or_default();
-            word
+            let (field, tail) = rest.split_at(bytes);
+            rest = tail.get(2..).unwrap_or_default();
+            field
         };
         self.entries
             .iter()
             .map(move |&(name, value)| (next(name), next(value)))
     }
 
-    /// True without headers.
+    /// Returns whether there are no headers.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// How long the block is that these headers make; nothing without any.
+    /// Returns the size of the encoded block, or 0 if there are no headers.
     #[must_use]
     pub const fn wire_bytes(&self) -> usize {
         match self.entries.is_empty() {
@@ -103,7 +103,7 @@ impl Headers {
         }
     }
 
-    /// The block.
+    /// Returns the encoded block.
     #[must_use]
     pub fn to_block(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.lines.len().saturating_add(FRAME_BYTES));
@@ -118,77 +118,77 @@ impl Headers {
     }
 }
 
-/// Version line and empty line, with their ends.
+/// The size of the version line and the final empty line.
 const FRAME_BYTES: usize = VERSION.len() + 4;
 
-/// What a header block says.
+/// A parsed header block.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HeaderBlock {
-    /// Set by servers in place of a message.
+    /// The status, if this is a status message from the server.
     pub status: Option<Status>,
-    /// The headers that can be read.
-    pub headers: Headers,
-    /// Headers left out because their value is no text.
-    pub unreadable: usize,
+    /// The valid headers.
+    pub headers: HeaderList,
+    /// The number of headers that were skipped because their value is not UTF-8.
+    pub skipped: usize,
 }
 
-/// What a server says in place of a message.
+/// The status of a control message from the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Three digits: 503 when nobody subscribes.
+    /// The three-digit code, such as 503 for "no responders".
     pub code: u16,
-    /// In words; may be empty.
+    /// The description, which may be empty.
     pub description: Box<str>,
 }
 
 impl HeaderBlock {
-    /// Reads a block.
+    /// Parses a header block.
     ///
     /// # Errors
     ///
-    /// [`BadHeaders`]: the message that has it cannot be understood.
-    pub fn parse(block: &[u8]) -> Result<Self, BadHeaders> {
+    /// Fails if the block is malformed or too large.
+    pub fn parse(block: &[u8]) -> Result<Self, HeaderError> {
         if block.len() > MAX_HEADER_BYTES {
-            return Err(BadHeaders::TooLong {
+            return Err(HeaderError::TooLong {
                 max_bytes: MAX_HEADER_BYTES,
             });
         }
-        let (first, mut rest) = line(block)?;
-        let mut read = Self {
-            status: status(first.strip_prefix(VERSION).ok_or(BadHeaders::Version)?)?,
+        let (first, mut rest) = split_line(block)?;
+        let mut parsed = Self {
+            status: status(first.strip_prefix(VERSION).ok_or(HeaderError::Version)?)?,
             ..Self::default()
         };
         loop {
-            let (header, after) = line(rest)?;
+            let (header, after) = split_line(rest)?;
             rest = after;
             if header.is_empty() {
-                return Ok(read);
+                return Ok(parsed);
             }
-            let colon = memchr::memchr(b':', header).ok_or(BadHeaders::Line)?;
+            let colon = memchr::memchr(b':', header).ok_or(HeaderError::Line)?;
             let (name, value) = header.split_at(colon);
             check_name(name)?;
             let value = value.strip_prefix(b":").unwrap_or(value).trim_ascii();
             match (std::str::from_utf8(name), std::str::from_utf8(value)) {
-                (Ok(name), Ok(value)) => read.headers.push(name, value)?,
-                _ => read.unreadable = read.unreadable.saturating_add(1),
+                (Ok(name), Ok(value)) => parsed.headers.push(name, value)?,
+                _ => parsed.skipped = parsed.skipped.saturating_add(1),
             }
         }
     }
 }
 
-/// Cuts the first line off; without an end it is none.
-fn line(bytes: &[u8]) -> Result<(&[u8], &[u8]), BadHeaders> {
-    let end = memchr::memmem::find(bytes, b"\r\n").ok_or(BadHeaders::Unterminated)?;
+/// Splits off the first line, which must end with CRLF.
+fn split_line(bytes: &[u8]) -> Result<(&[u8], &[u8]), HeaderError> {
+    let end = memchr::memmem::find(bytes, b"\r\n").ok_or(HeaderError::Unterminated)?;
     let (line, rest) = bytes.split_at(end);
     Ok((line, rest.strip_prefix(b"\r\n").unwrap_or(rest)))
 }
 
-fn status(text: &[u8]) -> Result<Option<Status>, BadHeaders> {
-    let text = std::str::from_utf8(text).map_err(|_| BadHeaders::Version)?;
+fn status(text: &[u8]) -> Result<Option<Status>, HeaderError> {
+    let text = std::str::from_utf8(text).map_err(|_| HeaderError::Version)?;
     let Some(text) = text.strip_prefix(' ') else {
         return match text.is_empty() {
             true => Ok(None),
-            false => Err(BadHeaders::Version),
+            false => Err(HeaderError::Version),
         };
     };
     let text = text.trim();
@@ -196,21 +196,21 @@ fn status(text: &[u8]) -> Result<Option<Status>, BadHeaders> {
         return Ok(None);
     }
     let (code, description) = text.split_once(' ').unwrap_or((text, ""));
-    let three = code.len() == 3 && code.bytes().all(|byte| byte.is_ascii_digit());
-    let code = code.parse().ok().filter(|_| three);
+    let is_three_digits = code.len() == 3 && code.bytes().all(|byte| byte.is_ascii_digit());
+    let code = code.parse().ok().filter(|_| is_three_digits);
     Ok(Some(Status {
-        code: code.ok_or(BadHeaders::Version)?,
+        code: code.ok_or(HeaderError::Version)?,
         description: description.trim().into(),
     }))
 }
 
-fn check_name(name: &[u8]) -> Result<(), BadHeaders> {
+fn check_name(name: &[u8]) -> Result<(), HeaderError> {
     if name.is_empty() {
-        return Err(BadHeaders::Line);
+        return Err(HeaderError::Line);
     }
     let bad = |byte: &&u8| !matches!(**byte, 33..=126) || **byte == b':';
     match name.iter().find(bad) {
-        Some(byte) => Err(BadHeaders::Name { byte: *byte }),
+        Some(byte) => Err(HeaderError::Name { byte: *byte }),
         None => Ok(()),
     }
 }
@@ -220,8 +220,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nats_5_headers_keep_order_and_repeats() {
-        let mut headers = Headers::new();
+    fn headers_keep_order_and_repeats() {
+        let mut headers = HeaderList::new();
         for (name, value) in [("site", "1"), ("X-a", "two words"), ("site", "")] {
             headers.push(name, value).unwrap();
         }
@@ -231,17 +231,16 @@ mod tests {
             b"NATS/1.0\r\nsite: 1\r\nX-a: two words\r\nsite: \r\n\r\n"
         );
         assert_eq!(block.len(), headers.wire_bytes());
-        let read = HeaderBlock::parse(&block).unwrap();
+        let parsed = HeaderBlock::parse(&block).unwrap();
         assert_eq!(
-            (read.headers, read.status, read.unreadable),
+            (parsed.headers, parsed.status, parsed.skipped),
             (headers, None, 0)
         );
     }
 
-    /// [nats 14]: what would begin a header of its own, or another operation.
     #[test]
-    fn nats_14_no_header_is_injected() {
-        let mut headers = Headers::new();
+    fn header_injection_is_rejected() {
+        let mut headers = HeaderList::new();
         for (name, value) in [
             ("a:b", "v"),
             ("a b", "v"),
@@ -258,39 +257,39 @@ mod tests {
     }
 
     #[test]
-    fn nats_14_a_malformed_block_is_refused_whole() {
-        for (block, why) in [
-            (&b"NATS/2.0\r\n\r\n"[..], BadHeaders::Version),
-            (b"NATS/1.0x\r\n\r\n", BadHeaders::Version),
-            (b"NATS/1.0 50\r\n\r\n", BadHeaders::Version),
-            (b"NATS/1.0\r\na: b\r\n", BadHeaders::Unterminated),
-            (b"NATS/1.0\r\na: b", BadHeaders::Unterminated),
-            (b"NATS/1.0\r\nab\r\n\r\n", BadHeaders::Line),
+    fn malformed_block_is_rejected() {
+        for (block, error) in [
+            (&b"NATS/2.0\r\n\r\n"[..], HeaderError::Version),
+            (b"NATS/1.0x\r\n\r\n", HeaderError::Version),
+            (b"NATS/1.0 50\r\n\r\n", HeaderError::Version),
+            (b"NATS/1.0\r\na: b\r\n", HeaderError::Unterminated),
+            (b"NATS/1.0\r\na: b", HeaderError::Unterminated),
+            (b"NATS/1.0\r\nab\r\n\r\n", HeaderError::Line),
             (
                 b"NATS/1.0\r\na b: c\r\n\r\n",
-                BadHeaders::Name { byte: b' ' },
+                HeaderError::Name { byte: b' ' },
             ),
-            (b"", BadHeaders::Unterminated),
+            (b"", HeaderError::Unterminated),
         ] {
-            assert_eq!(HeaderBlock::parse(block), Err(why), "{block:?}");
+            assert_eq!(HeaderBlock::parse(block), Err(error), "{block:?}");
         }
         let many = "a: b\r\n".repeat(50_000);
         let block = format!("NATS/1.0\r\n{many}\r\n");
         assert!(matches!(
             HeaderBlock::parse(block.as_bytes()),
-            Err(BadHeaders::TooLong { .. })
+            Err(HeaderError::TooLong { .. })
         ));
     }
 
     #[test]
-    fn nats_5_a_value_that_is_no_text_is_left_out_alone() {
-        let read = HeaderBlock::parse(b"NATS/1.0\r\na: \xe4\r\nb:c\r\n\r\n").unwrap();
-        assert_eq!(read.unreadable, 1);
-        assert_eq!(read.headers.iter().collect::<Vec<_>>(), [("b", "c")]);
+    fn non_utf8_value_is_skipped() {
+        let parsed = HeaderBlock::parse(b"NATS/1.0\r\na: \xe4\r\nb:c\r\n\r\n").unwrap();
+        assert_eq!(parsed.skipped, 1);
+        assert_eq!(parsed.headers.iter().collect::<Vec<_>>(), [("b", "c")]);
     }
 
     #[test]
-    fn a_server_speaks_in_place_of_a_message() {
+    fn status_line_is_parsed() {
         let status = |block: &[u8]| HeaderBlock::parse(block).unwrap().status.unwrap();
         assert_eq!(status(b"NATS/1.0 503\r\n\r\n").code, 503);
         let idle = status(b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\r\n");

@@ -1,4 +1,4 @@
-//! The most that the client reads for one operation.
+//! Size limits of the codec.
 
 /// The longest line of a message.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 10;
@@ -9,4 +9,4 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = 65 << 20;
 /// The largest header block that is read or written.
 pub(super) const MAX_HEADER_BYTES: usize = 256 << 10;
 /// The longest subject or queue group. A server's control line of 4 KiB must hold it.
-pub(super) const MAX_WORD_BYTES: usize = (4 << 10) - 64;
+pub(super) const MAX_NAME_BYTES: usize = (4 << 10) - 64;

@@ -1,15 +1,15 @@
-//! The client's side of the NATS protocol, without I/O.
+//! The client side of the NATS protocol, without I/O.
 //!
-//! | File | Contents |
+//! | Module | Contents |
 //! | --- | --- |
 //! | `borrowed` | [`MessageRef`] and [`PublishRef`]: messages without allocation |
 //! | `control` | [`ClientOp`] and [`ControlOp`]: the operations without a payload |
-//! | `words` | [`Subject`] and [`QueueGroup`]: text that cannot break a line |
+//! | `names` | [`Subject`] and [`QueueGroup`]: text that is safe in a control line |
 //! | `subject` | wildcard matching |
-//! | `headers` | [`Headers`], the block in front of a payload |
+//! | `headers` | [`HeaderList`]: the header block of a message |
 //!
-//! A header block is parsed separately from its message, so a malformed block costs one message and
-//! not the connection.
+//! A header block is parsed separately from its message, so a malformed block affects one message
+//! and not the connection.
 
 #![warn(
     clippy::indexing_slicing,
@@ -24,15 +24,15 @@ mod error;
 pub mod fuzzing;
 mod headers;
 mod limits;
+mod names;
 mod subject;
-mod words;
 
 pub use self::borrowed::{MessageRef, PublishRef};
 pub use self::control::{ClientOp, ControlOp};
-pub use self::error::{BadHeaders, BadWord, Violation};
-pub use self::headers::{HeaderBlock, Headers, Status};
+pub use self::error::{HeaderError, NameError, Violation};
+pub use self::headers::{HeaderBlock, HeaderList, Status};
+pub use self::names::{QueueGroup, Subject};
 pub use self::subject::{covers, is_filter, is_literal, matches, overlap};
-pub use self::words::{QueueGroup, Subject};
 
-/// The end of a line or a payload.
-const END: &[u8] = b"\r\n";
+/// The terminator of a line or a payload.
+const CRLF: &[u8] = b"\r\n";

@@ -1,6 +1,6 @@
-//! Wildcards of subjects: `*` is one token, a last `>` is one or more.
+//! Subject wildcards: `*` matches one token, and a final `>` matches one or more.
 
-/// Whether a publisher may write this: no empty token and no token that is a wildcard.
+/// Returns whether `subject` can be published to: it has no empty token and no wildcard.
 ///
 /// ```
 /// use weida_nats::codec::is_literal;
@@ -15,7 +15,7 @@ pub fn is_literal(subject: &str) -> bool {
         .all(|token| !matches!(token, "" | "*" | ">"))
 }
 
-/// Whether a subscriber may ask for this: no empty token, and `>` only as the last one.
+/// Returns whether `subject` can be subscribed to: it has no empty token, and `>` only at the end.
 #[must_use]
 pub fn is_filter(subject: &str) -> bool {
     let mut tokens = subject.split('.').peekable();
@@ -27,7 +27,7 @@ pub fn is_filter(subject: &str) -> bool {
     true
 }
 
-/// Whether a subscription to `filter` gets what is published to `subject`.
+/// Returns whether `filter` matches `subject`.
 ///
 /// ```
 /// use weida_nats::codec::matches;
@@ -41,7 +41,7 @@ pub fn matches(filter: &str, subject: &str) -> bool {
     loop {
         match (filter.next(), subject.next()) {
             (Some(">"), Some(_)) | (None, None) => return true,
-            (Some(wanted), Some(token)) if wanted == "*" || wanted == token => {}
+            (Some(pattern), Some(token)) if pattern == "*" || pattern == token => {}
             _ => return false,
         }
     }
@@ -60,7 +60,7 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     }
 }
 
-/// Whether some subject is matched by both.
+/// Returns whether some subject matches both filters.
 #[must_use]
 pub fn overlap(one: &str, other: &str) -> bool {
     let (mut one, mut other) = (one.split('.'), other.split('.'));
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nats_3_what_may_be_written_and_what_may_be_asked_for() {
+    fn literals_and_filters_are_validated() {
         for (subject, literal, filter) in [
             ("a.b", true, true),
             ("a.b*c.x>", true, true),
@@ -123,7 +123,6 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever matches both filters is in what they share.
         #[test]
         fn a_common_subject_is_an_overlap(
             one in tokens(&["a", "b", "*", ">"]),

@@ -27,7 +27,7 @@ pub struct SinkConfig {
     /// Which replies a request waits for. The default on a route that carries requests is `first`,
     /// or `none` for a stream or bucket.
     pub reply: Option<ReplyMode>,
-    /// With `reply = "many"`: the most replies to collect.
+    /// With `reply = "many"`: the maximum number of replies to collect.
     #[default(Count::new(16))]
     pub max_replies: Count<1, 4096>,
     /// With `reply = "many"`: how long to collect replies.
@@ -41,7 +41,7 @@ pub struct SinkConfig {
     pub allow_nats_headers: Vec<String>,
 }
 
-/// What a route does with a key of a bucket.
+/// The operation on a key of a bucket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum KvOperation {
@@ -70,7 +70,7 @@ pub(crate) enum Target {
     /// A core publish.
     Subject,
     /// A request.
-    Ask(Answers),
+    Request(ReplyPolicy),
     /// A publish that the stream acknowledges.
     Stream { stream: String, dedup: bool },
     /// A write to a bucket.
@@ -81,7 +81,7 @@ pub(crate) enum Target {
 
 /// The replies that a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answers {
+pub(crate) enum ReplyPolicy {
     First,
     Many {
         max_replies: usize,
@@ -100,12 +100,12 @@ impl SinkConfig {
                 stream,
                 dedup: self.dedup,
             },
-            (None, None, Some(ReplyMode::Many)) => Target::Ask(Answers::Many {
+            (None, None, Some(ReplyMode::Many)) => Target::Request(ReplyPolicy::Many {
                 max_replies: self.max_replies.get(),
                 window: self.window.get(),
             }),
             (None, None, None | Some(ReplyMode::First)) if is_request => {
-                Target::Ask(Answers::First)
+                Target::Request(ReplyPolicy::First)
             }
             (None, None, _) => Target::Subject,
         }
@@ -118,7 +118,7 @@ impl SinkConfig {
             section.reject(&["max_replies", "window"], subject, out);
         }
         match target {
-            Target::Subject | Target::Ask(_) => {
+            Target::Subject | Target::Request(_) => {
                 section.reject(&["dedup"], "a destination without `expect_stream`", out);
                 return section.reject(&["kv"], "a destination without `bucket`", out);
             }

@@ -11,7 +11,7 @@ use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
 use weida_bridge::config::{Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR};
 use weida_bridge::report;
 
-use super::subject::{list_help, translate_foreign_wildcards, widen_partial_wildcards};
+use super::subject::{list_help, translate_other_wildcards, widen_partial_wildcards};
 use super::{check_bucket, check_name};
 use crate::NatsAdapter;
 use crate::codec::{QueueGroup, Subject, covers, overlap};
@@ -106,21 +106,24 @@ pub enum Start {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct StreamReader {
     pub(crate) route: Box<str>,
-    /// A digest of the route's destination. It only tells renamed routes apart, so it may change
-    /// with a release.
+    /// A digest of the route's destination. It only helps to recognize renamed routes, so it may
+    /// change with a release.
     pub(crate) destination: Box<str>,
     /// The filter subjects, sorted. Empty for the whole stream.
     pub(crate) filters: Vec<Subject>,
 }
 
 impl StreamReader {
-    pub(crate) fn new(end: &RouteEndSpec<SourceConfig>) -> Self {
-        let digest = Sha256::digest(format!("{} {}", end.instance, end.spec.destination));
+    pub(crate) fn new(endpoint: &RouteEndSpec<SourceConfig>) -> Self {
+        let digest = Sha256::digest(format!(
+            "{} {}",
+            endpoint.instance, endpoint.spec.destination
+        ));
         let digest = u32::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());
         Self {
-            route: end.spec.route.id.as_str().into(),
+            route: endpoint.spec.route.id.as_str().into(),
             destination: format!("{digest:08x}").into(),
-            filters: end.config.distinct_subjects(),
+            filters: endpoint.config.distinct_subjects(),
         }
     }
 }
@@ -256,8 +259,9 @@ impl SourceConfig {
                         help: "{help}");
                     continue;
                 }
-                let (corrected, mistake) = if let Some(meant) = translate_foreign_wildcards(text) {
-                    (meant, "uses the wildcard syntax of another protocol")
+                let (corrected, mistake) = if let Some(translated) = translate_other_wildcards(text)
+                {
+                    (translated, "uses the wildcard syntax of another protocol")
                 } else if let Some(widened) = widen_partial_wildcards(text) {
                     (widened, "has a wildcard inside a token")
                 } else {
@@ -276,8 +280,8 @@ impl SourceConfig {
 
 /// Checks the sources of one broker against each other and against their routes.
 pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Diagnostics) {
-    for (index, end) in sources.iter().enumerate() {
-        let config = &end.config;
+    for (index, endpoint) in sources.iter().enumerate() {
+        let config = &endpoint.config;
         let shares_consumer = |other: &&RouteEndSpec<SourceConfig>| {
             let other = &other.config;
             (&other.stream, &other.consumer) == (&config.stream, &config.consumer)
@@ -286,37 +290,38 @@ pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Di
         if let Some(consumer) = &config.consumer
             && let Some(other) = sources[..index].iter().find(shares_consumer)
         {
-            report!(out, error "E056" at end.section.value("consumer"),
+            report!(out, error "E056" at endpoint.section.value("consumer"),
                 "route `{}` reads consumer `{consumer}` with other subjects", other.spec.route.id;
                 help: "name another consumer here, or remove `consumer` and `provision`");
         }
-        if config.stream.is_some() && end.spec.max_in_flight > MAX_UNACKNOWLEDGED {
-            report!(out, error "E056" at end.spec.section.value("max_in_flight"),
+        if config.stream.is_some() && endpoint.spec.max_in_flight > MAX_UNACKNOWLEDGED {
+            report!(out, error "E056" at endpoint.spec.section.value("max_in_flight"),
                 "a consumer has at most {MAX_UNACKNOWLEDGED} messages in flight";
                 help: "set `max_in_flight = {MAX_UNACKNOWLEDGED}`");
         }
     }
 }
 
-/// Tells each route with a default consumer about all such routes on its stream. This includes
-/// disabled routes, and those of other brokers, because two brokers may be the same server.
+/// Gives each route with a default consumer the list of all such routes on its stream. This
+/// includes disabled routes, and those of other brokers, because two brokers may be the same
+/// server.
 pub(crate) fn assign_default_consumers(specs: &mut [ComponentSpec<NatsAdapter>]) {
     let default_stream =
         |config: &SourceConfig| config.stream.clone().filter(|_| config.consumer.is_none());
     let mut readers: HashMap<_, Vec<_>> = HashMap::new();
     for spec in &*specs {
-        for end in spec.sources.iter().chain(&spec.disabled_sources) {
-            if let Some(stream) = default_stream(&end.config) {
-                let reader = StreamReader::new(end);
+        for endpoint in spec.sources.iter().chain(&spec.disabled_sources) {
+            if let Some(stream) = default_stream(&endpoint.config) {
+                let reader = StreamReader::new(endpoint);
                 readers.entry(stream).or_default().push(reader);
             }
         }
     }
     let share = |(stream, readers)| (stream, Arc::from(readers));
     let readers: HashMap<_, Arc<[StreamReader]>> = readers.into_iter().map(share).collect();
-    for end in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
-        if let Some(stream) = default_stream(&end.config) {
-            end.config.stream_readers = Arc::clone(&readers[&stream]);
+    for endpoint in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
+        if let Some(stream) = default_stream(&endpoint.config) {
+            endpoint.config.stream_readers = Arc::clone(&readers[&stream]);
         }
     }
 }

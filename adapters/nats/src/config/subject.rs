@@ -68,10 +68,11 @@ pub(super) fn widen_partial_wildcards(subject: &str) -> Option<String> {
 
 /// Translates a filter that uses the wildcards of MQTT or AMQP, or slashes between wildcards.
 /// Returns `None` for any other subject.
-pub(super) fn translate_foreign_wildcards(subject: &str) -> Option<String> {
+pub(super) fn translate_other_wildcards(subject: &str) -> Option<String> {
     let is_wildcard = |level: &str| matches!(level, "#" | "+" | "*" | ">");
-    let is_foreign = |token: &str| !matches!(token, "*" | ">") && token.split('/').any(is_wildcard);
-    if !subject.split('.').any(is_foreign) {
+    let is_other_syntax =
+        |token: &str| !matches!(token, "*" | ">") && token.split('/').any(is_wildcard);
+    if !subject.split('.').any(is_other_syntax) {
         return None;
     }
     let mut tokens = Vec::new();
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_wildcards_are_translated() {
+    fn wildcards_of_other_protocols_are_translated() {
         for (written, corrected) in [
             ("plant/#", Some("plant.>")),
             ("plant.#", Some("plant.>")),
@@ -105,7 +106,7 @@ mod tests {
             ("plant.*.>", None),
             ("plant/7.c++.#1", None),
         ] {
-            let translated = translate_foreign_wildcards(written);
+            let translated = translate_other_wildcards(written);
             assert_eq!(translated.as_deref(), corrected, "{written}");
         }
     }

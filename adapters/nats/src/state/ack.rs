@@ -1,4 +1,5 @@
-//! The reply subject of a message that a consumer delivered: where it is acknowledged, and what it says. [nats 5] [nats 14]
+//! Parses the reply subject of a JetStream delivery, which carries its metadata and receives its
+//! acknowledgement.
 //!
 //! ```text
 //! $JS.ACK.                  STREAM.CONSUMER.DELIVERED.STREAM_SEQ.CONSUMER_SEQ.TIMESTAMP.PENDING
@@ -9,47 +10,47 @@ use bytes::Bytes;
 
 use crate::codec::Subject;
 
-/// Where one delivery is acknowledged. It means the same on every connection.
+/// The acknowledgement subject of one delivery. It is valid on any connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AckAddress {
+pub(crate) struct AckSubject {
     pub(crate) subject: Subject,
-    /// Which word of it is the stream.
-    stream_at: usize,
-    /// How often it was delivered, this time included.
+    /// Index of the token that names the stream.
+    stream_index: usize,
+    /// The delivery count, including this delivery.
     pub(crate) delivered: u64,
-    /// Its place in the stream: the same at every delivery.
+    /// The stream sequence, which is the same for every delivery.
     pub(crate) stream_seq: u64,
     pub(crate) consumer_seq: u64,
-    /// When the stream took it, in nanoseconds since 1970.
+    /// When the stream stored the message, in nanoseconds since the Unix epoch.
     pub(crate) timestamp: u64,
-    /// How many wait behind it.
+    /// The number of messages that the consumer has yet to deliver.
     pub(crate) pending: u64,
 }
 
-/// A reply subject that is no such address: the message cannot be acknowledged.
+/// A reply subject that is not an acknowledgement subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the reply subject is not a valid JetStream acknowledgement subject")]
-pub(crate) struct BadAckAddress;
+pub(crate) struct InvalidAckSubject;
 
-impl AckAddress {
-    pub(crate) fn parse(reply: &str) -> Result<Self, BadAckAddress> {
-        let rest = reply.strip_prefix("$JS.ACK.").ok_or(BadAckAddress)?;
-        // Two words of a domain, where there is one. The last one of ten says nothing and may be missing.
+impl AckSubject {
+    pub(crate) fn parse(reply: &str) -> Result<Self, InvalidAckSubject> {
+        let rest = reply.strip_prefix("$JS.ACK.").ok_or(InvalidAckSubject)?;
+        // The long form starts with a domain and an account hash, and may end with a random token.
         let domain = match rest.split('.').count() {
             7 => 0,
             9 | 10 => 2,
-            _ => return Err(BadAckAddress),
+            _ => return Err(InvalidAckSubject),
         };
-        let mut words = rest.split('.').skip(domain);
-        let mut next = || words.next().ok_or(BadAckAddress);
+        let mut tokens = rest.split('.').skip(domain);
+        let mut next = || tokens.next().ok_or(InvalidAckSubject);
         if next()?.is_empty() || next()?.is_empty() {
-            return Err(BadAckAddress);
+            return Err(InvalidAckSubject);
         }
-        let mut number = || next()?.parse::<u64>().map_err(|_| BadAckAddress);
+        let mut number = || next()?.parse::<u64>().map_err(|_| InvalidAckSubject);
         Ok(Self {
-            subject: Subject::parse(reply).map_err(|_| BadAckAddress)?,
-            // Behind `$JS.ACK`.
-            stream_at: 2 + domain,
+            subject: Subject::parse(reply).map_err(|_| InvalidAckSubject)?,
+            // After `$JS.ACK`.
+            stream_index: 2 + domain,
             delivered: number()?,
             stream_seq: number()?,
             consumer_seq: number()?,
@@ -58,19 +59,19 @@ impl AckAddress {
         })
     }
 
-    /// The stream that it is of.
+    /// Returns the stream's name.
     pub(crate) fn stream(&self) -> &str {
-        self.word(self.stream_at)
+        self.token(self.stream_index)
     }
 
-    /// The consumer that delivered it.
+    /// Returns the consumer's name.
     pub(crate) fn consumer(&self) -> &str {
-        self.word(self.stream_at + 1)
+        self.token(self.stream_index + 1)
     }
 
-    fn word(&self, at: usize) -> &str {
-        let mut words = self.subject.as_str().split('.');
-        words.nth(at).unwrap_or_default()
+    fn token(&self, index: usize) -> &str {
+        let mut tokens = self.subject.as_str().split('.');
+        tokens.nth(index).unwrap_or_default()
     }
 }
 
@@ -104,28 +105,28 @@ mod tests {
 
     /// Captured from nats-server 2.9.10, and from a server with domains.
     #[test]
-    fn nats_18_19_addresses_with_and_without_a_domain_are_read() {
+    fn subjects_with_and_without_a_domain_are_parsed() {
         for reply in [
             "$JS.ACK.ORDERS.weida.3.17.21.1700000000000000001.4",
             "$JS.ACK.hub.Xy7.ORDERS.weida.3.17.21.1700000000000000001.4",
             "$JS.ACK._.Xy7.ORDERS.weida.3.17.21.1700000000000000001.4.r4nd0m",
         ] {
-            let read = AckAddress::parse(reply).unwrap();
-            assert_eq!((read.stream(), read.consumer()), ("ORDERS", "weida"));
+            let parsed = AckSubject::parse(reply).unwrap();
+            assert_eq!((parsed.stream(), parsed.consumer()), ("ORDERS", "weida"));
             let numbers = [
-                read.delivered,
-                read.stream_seq,
-                read.consumer_seq,
-                read.pending,
+                parsed.delivered,
+                parsed.stream_seq,
+                parsed.consumer_seq,
+                parsed.pending,
             ];
             assert_eq!(numbers, [3, 17, 21, 4]);
-            assert_eq!(read.timestamp, 1_700_000_000_000_000_001);
-            assert_eq!(read.subject.as_str(), reply);
+            assert_eq!(parsed.timestamp, 1_700_000_000_000_000_001);
+            assert_eq!(parsed.subject.as_str(), reply);
         }
     }
 
     #[test]
-    fn nats_14_what_is_no_address_is_refused() {
+    fn invalid_subjects_are_rejected() {
         for reply in [
             "",
             "_INBOX.x",
@@ -137,7 +138,7 @@ mod tests {
             "$JS.ACK..C.1.2.3.4.5",
             "$JS.ACK.a.b.c.d.e.f.g.h.i.j.k.l",
         ] {
-            assert_eq!(AckAddress::parse(reply), Err(BadAckAddress), "{reply}");
+            assert_eq!(AckSubject::parse(reply), Err(InvalidAckSubject), "{reply}");
         }
     }
 }

@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use tokio::time::Instant;
 
-use super::ack::{AckAddress, AckKind};
+use super::ack::{AckKind, AckSubject};
 use crate::codec::Subject;
 
 /// How often an unconfirmed acknowledgement is sent.
-const ACK_TRIES: u32 = 3;
+const MAX_ACK_ATTEMPTS: u32 = 3;
 /// How many confirmed acknowledgements are remembered.
 const MAX_CONFIRMED: usize = 1024;
 
@@ -38,9 +38,10 @@ pub(crate) struct PendingAcks {
 
 #[derive(Debug)]
 struct Entry {
-    address: AckAddress,
+    address: AckSubject,
     state: State,
-    /// The server has forgotten this delivery, and takes no acknowledgement until it repeats it.
+    /// Whether the server has lost this delivery. It accepts no acknowledgement until it delivers
+    /// the message again.
     is_forgotten: bool,
 }
 
@@ -66,13 +67,13 @@ impl PendingAcks {
     }
 
     /// Returns how many more messages fit below `limit`.
-    pub(crate) fn room(&self, limit: u32) -> u32 {
+    pub(crate) fn capacity(&self, limit: u32) -> u32 {
         limit.saturating_sub(u32::try_from(self.entries.len()).unwrap_or(u32::MAX))
     }
 
     /// Returns whether a different message is held under this sequence, which means that the stream
     /// was deleted and created again.
-    pub(crate) fn conflicts_with(&self, address: &AckAddress) -> bool {
+    pub(crate) fn conflicts_with(&self, address: &AckSubject) -> bool {
         self.entries.get(&address.stream_seq).is_some_and(|entry| {
             let (old, new) = (entry.address.timestamp, address.timestamp);
             old != new && old != 0 && new != 0
@@ -81,10 +82,10 @@ impl PendingAcks {
 
     /// Records a delivery. Returns `false` for the redelivery of a message that is already held or
     /// was recently acknowledged.
-    pub(crate) fn insert(&mut self, address: AckAddress) -> bool {
+    pub(crate) fn insert(&mut self, address: AckSubject) -> bool {
         let seq = address.stream_seq;
-        let known = self.entries.get(&seq).map(|entry| entry.state);
-        let known = known.or_else(|| {
+        let existing = self.entries.get(&seq).map(|entry| entry.state);
+        let existing = existing.or_else(|| {
             // A first delivery comes from a consumer that was reset in order to replay the stream.
             if address.delivered == 1 {
                 return None;
@@ -93,7 +94,7 @@ impl PendingAcks {
             let &(.., kind) = confirmed.rfind(|old| (old.0, old.1) == (seq, address.timestamp))?;
             Some(State::Acking { kind, tries: 0 })
         });
-        let state = known.unwrap_or(State::Routed);
+        let state = existing.unwrap_or(State::Routed);
         if matches!(state, State::Acking { .. }) {
             self.unsent.push_back(seq);
         }
@@ -103,12 +104,12 @@ impl PendingAcks {
             is_forgotten: false,
         };
         self.entries.insert(seq, entry);
-        known.is_none()
+        existing.is_none()
     }
 
     /// Returns the messages that the server has delivered and that are not acknowledged, in stream
     /// order.
-    pub(crate) fn held(&self) -> impl Iterator<Item = &AckAddress> {
+    pub(crate) fn held(&self) -> impl Iterator<Item = &AckSubject> {
         self.entries.values().filter_map(|entry| match entry.state {
             State::Routed | State::Returned => (!entry.is_forgotten).then_some(&entry.address),
             State::Acking { .. } => None,
@@ -150,7 +151,7 @@ impl PendingAcks {
     }
 
     /// Removes the messages that are to be returned, in stream order.
-    pub(crate) fn take_returned(&mut self) -> Vec<AckAddress> {
+    pub(crate) fn take_returned(&mut self) -> Vec<AckSubject> {
         self.returned = 0;
         let returned = self
             .entries
@@ -202,7 +203,7 @@ impl PendingAcks {
 
     /// Queues overdue acknowledgements again. Returns the messages for which it gave up.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<u64> {
-        let mut given_up = Vec::new();
+        let mut abandoned = Vec::new();
         while let Some(&(deadline, seq, tries)) = self.unconfirmed.front()
             && deadline <= now
         {
@@ -210,14 +211,14 @@ impl PendingAcks {
             if !self.is_at_try(seq, tries) {
                 continue;
             }
-            if tries < ACK_TRIES {
+            if tries < MAX_ACK_ATTEMPTS {
                 self.unsent.push_back(seq);
             } else {
                 self.entries.remove(&seq);
-                given_up.push(seq);
+                abandoned.push(seq);
             }
         }
-        given_up
+        abandoned
     }
 
     /// Queues all unconfirmed acknowledgements for a new connection.
@@ -246,8 +247,8 @@ mod tests {
 
     use super::*;
 
-    fn address(seq: u64, delivered: u64, timestamp: u64) -> AckAddress {
-        AckAddress::parse(&format!(
+    fn address(seq: u64, delivered: u64, timestamp: u64) -> AckSubject {
+        AckSubject::parse(&format!(
             "$JS.ACK.S.C.{delivered}.{seq}.{seq}.{timestamp}.0"
         ))
         .unwrap()
@@ -265,14 +266,17 @@ mod tests {
     fn acknowledgement_is_repeated_until_confirmed() {
         let (mut pending, now) = pending(2);
         pending.acknowledge(1, AckKind::Ack);
-        for round in 1..=ACK_TRIES {
+        for round in 1..=MAX_ACK_ATTEMPTS {
             let deadline = now + Duration::from_secs(round.into());
             assert_eq!(pending.next_ack(deadline).map(|ack| ack.0), Some(1));
             assert_eq!(pending.next_ack(deadline), None);
             assert_eq!(pending.next_deadline(), Some(deadline));
-            assert_eq!(pending.expire(deadline).is_empty(), round < ACK_TRIES);
+            assert_eq!(
+                pending.expire(deadline).is_empty(),
+                round < MAX_ACK_ATTEMPTS
+            );
         }
-        assert_eq!((pending.room(5), pending.confirm(2)), (4, None));
+        assert_eq!((pending.capacity(5), pending.confirm(2)), (4, None));
         pending.acknowledge(2, AckKind::Term);
         pending.next_ack(now);
         assert_eq!(pending.confirm(2), Some(AckKind::Term));
@@ -334,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn recreated_stream_is_told_from_a_redelivery() {
+    fn recreated_stream_is_distinguished_from_a_redelivery() {
         let (pending, _) = pending(1);
         assert!(!pending.conflicts_with(&address(1, 2, 7)));
         assert!(pending.conflicts_with(&address(1, 1, 8)));

@@ -1,33 +1,35 @@
-//! How many messages are asked of a consumer. Never more than there is room for: the rest stays in the stream. [nats 9]
+//! Sizes the pull requests to a consumer, so that no more messages are requested than the route has
+//! capacity for.
 //!
 //! ```text
-//!            next_ask: room for n
-//!   nothing ─────────────────────> asked(n) ──message──> asked(n - 1) ──> nothing
-//!      ^                             │  │
-//!      └──── "no more for now" ──────┘  └── silence for two heartbeats: is_silent
+//!         next_request(n)
+//!   idle ─────────────────> waiting(n) ──message──> waiting(n - 1) ──> ... ──> idle
+//!     ^                        │  │
+//!     └──── status 404/408 ────┘  └── two missed heartbeats: is_silent
 //! ```
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Requests that may be open at once: the next one is there before the last one is used up.
-const OPEN_ASKS: usize = 2;
-/// For words that wait to be read: after a pause of this whole process its clock is ahead of its ears. [nats 18.18]
-const GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of open requests. With two, the next one is ready before the first is used up.
+const MAX_OPEN_REQUESTS: usize = 2;
+/// Extra time to read buffered messages before reporting silence. After the process was suspended,
+/// the clock is ahead of the input.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How a consumer is asked.
+/// The options of a pull request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PullTerms {
-    /// Most messages of one request.
+pub(crate) struct PullOptions {
+    /// Maximum number of messages per request.
     pub(crate) batch: u32,
     /// How long the server keeps a request.
     pub(crate) expires: Duration,
-    /// How often it says something while it has nothing.
+    /// The interval of idle heartbeats.
     pub(crate) heartbeat: Duration,
 }
 
-impl PullTerms {
+impl PullOptions {
     pub(crate) const fn new(batch: u32) -> Self {
         Self {
             batch,
@@ -37,217 +39,224 @@ impl PullTerms {
     }
 }
 
-/// One request for messages.
+/// One pull request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ask {
-    /// Its number, which the server says again when it ends the request.
+pub(crate) struct PullRequest {
+    /// The last token of its reply subject, which identifies its status messages.
     pub(crate) id: u32,
     pub(crate) messages: u32,
 }
 
-/// What the end of a request means.
+/// The action to take after a status message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// Ask again.
-    GoOn,
-    /// The consumer is not there any more, or not just now: look for it.
+pub(crate) enum StatusAction {
+    /// Continue pulling.
+    Continue,
+    /// The consumer is gone or unavailable, so look it up again.
     Rebind(&'static str),
-    /// Asking again would end the same way.
-    Broken(&'static str),
+    /// Further requests would fail in the same way.
+    Fail(&'static str),
 }
 
-/// The requests of one consumer on one connection.
+/// The open pull requests to one consumer on one connection.
 #[derive(Debug)]
-pub(crate) struct Pull {
-    terms: PullTerms,
-    open: Vec<Open>,
+pub(crate) struct PullTracker {
+    options: PullOptions,
+    open: Vec<OpenRequest>,
     next_id: u32,
-    heard_at: Instant,
-    /// It seemed silent, and has until then.
+    last_activity: Instant,
+    /// The end of the grace period, once the heartbeats are overdue.
     grace: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenRequest {
     id: u32,
-    left: u32,
-    /// The server has forgotten it by then, whatever we heard.
-    until: Instant,
+    remaining: u32,
+    /// When the server will have expired the request, even if no status arrives.
+    expires_at: Instant,
 }
 
-impl Pull {
-    pub(crate) const fn new(terms: PullTerms, now: Instant) -> Self {
+impl PullTracker {
+    pub(crate) const fn new(options: PullOptions, now: Instant) -> Self {
         Self {
-            terms,
+            options,
             open: Vec::new(),
             next_id: 0,
-            heard_at: now,
+            last_activity: now,
             grace: None,
         }
     }
 
-    /// Messages that were asked for and have not come.
-    pub(crate) fn awaited(&self) -> u32 {
-        self.open.iter().map(|ask| ask.left).sum()
+    /// Returns the number of requested messages that have not arrived.
+    pub(crate) fn requested(&self) -> u32 {
+        self.open.iter().map(|request| request.remaining).sum()
     }
 
-    /// The next request when there is room for so many messages, those that were asked for included.
-    pub(crate) fn next_ask(&mut self, room: u32, now: Instant) -> Option<Ask> {
-        self.open.retain(|ask| ask.until > now);
-        let awaited = self.awaited();
-        let messages = room.saturating_sub(awaited).min(self.terms.batch);
-        // Not in dribbles: a request costs as much for one message as for many.
-        let worth_it = awaited == 0 || messages >= self.terms.batch.div_ceil(2);
-        if messages == 0 || !worth_it || self.open.len() >= OPEN_ASKS {
+    /// Returns the next request to send. `capacity` includes the messages that are already
+    /// requested.
+    pub(crate) fn next_request(&mut self, capacity: u32, now: Instant) -> Option<PullRequest> {
+        self.open.retain(|request| request.expires_at > now);
+        let requested = self.requested();
+        let messages = capacity.saturating_sub(requested).min(self.options.batch);
+        // Avoid small requests, which cost as much as large ones.
+        let is_large_enough = requested == 0 || messages >= self.options.batch.div_ceil(2);
+        if messages == 0 || !is_large_enough || self.open.len() >= MAX_OPEN_REQUESTS {
             return None;
         }
         if self.open.is_empty() {
-            self.heard(now);
+            self.record_activity(now);
         }
         let id = self.next_id;
         self.next_id = self.next_id.wrapping_add(1);
-        self.open.push(Open {
+        self.open.push(OpenRequest {
             id,
-            left: messages,
-            until: now + self.terms.expires + self.terms.heartbeat * 2,
+            remaining: messages,
+            expires_at: now + self.options.expires + self.options.heartbeat * 2,
         });
-        Some(Ask { id, messages })
+        Some(PullRequest { id, messages })
     }
 
-    /// A message came. The server serves its requests in turn, so only their sum is known for sure.
+    /// Records a message. It does not identify its request, so only the total is exact.
     pub(crate) fn on_message(&mut self, now: Instant) {
-        self.heard(now);
-        self.forget(1, None);
+        self.record_activity(now);
+        self.subtract(1, None);
     }
 
-    /// The server says something in place of a message; `id` is the request it means, `unsent` what it will not send.
+    /// Handles a status message for request `id`. `remaining` is its `Nats-Pending-Publisher`
+    /// header.
     pub(crate) fn on_status(
         &mut self,
         id: Option<u32>,
         code: u16,
         text: &str,
-        unsent: Option<u32>,
+        remaining: Option<u32>,
         now: Instant,
-    ) -> Verdict {
-        self.heard(now);
+    ) -> StatusAction {
+        self.record_activity(now);
         if code == 100 {
-            return Verdict::GoOn;
+            return StatusAction::Continue;
         }
-        let left = self.open.iter().find(|ask| Some(ask.id) == id);
-        let left = left.map_or(0, |ask| ask.left);
-        self.forget(unsent.unwrap_or(left), id);
-        self.open.retain(|ask| Some(ask.id) != id);
+        let outstanding = self.open.iter().find(|request| Some(request.id) == id);
+        let outstanding = outstanding.map_or(0, |request| request.remaining);
+        self.subtract(remaining.unwrap_or(outstanding), id);
+        self.open.retain(|request| Some(request.id) != id);
         match code {
-            404 | 408 => Verdict::GoOn,
-            409 if has(text, "consumer deleted") => Verdict::Rebind("the consumer was deleted"),
-            409 if has(text, "push based") => Verdict::Broken(
+            404 | 408 => StatusAction::Continue,
+            409 if contains_ignore_case(text, "consumer deleted") => {
+                StatusAction::Rebind("the consumer was deleted")
+            }
+            409 if contains_ignore_case(text, "push based") => StatusAction::Fail(
                 "the consumer is a push consumer, but the route needs a pull consumer",
             ),
-            409 if has(text, "exceeded max") => {
-                // More requests than it takes at once: some of them are another gateway's.
-                match has(text, "waiting") {
-                    true => Verdict::Rebind(
+            409 if contains_ignore_case(text, "exceeded max") => {
+                // Other clients have used up the consumer's `max_waiting`.
+                match contains_ignore_case(text, "waiting") {
+                    true => StatusAction::Rebind(
                         "the consumer has too many waiting pull requests (max_waiting)",
                     ),
-                    false => Verdict::Broken(
+                    false => StatusAction::Fail(
                         "the pull request exceeds the consumer's max_batch, max_bytes or max_expires",
                     ),
                 }
             }
-            409 => Verdict::GoOn,
-            503 => Verdict::Rebind("the consumer is unavailable (no responders)"),
-            _ => Verdict::Broken("the consumer rejected the pull request"),
+            409 => StatusAction::Continue,
+            503 => StatusAction::Rebind("the consumer is unavailable (no responders)"),
+            _ => StatusAction::Fail("the consumer rejected the pull request"),
         }
     }
 
-    /// Takes messages off the requests, first off the one that is meant.
-    fn forget(&mut self, mut messages: u32, first: Option<u32>) {
-        self.open.sort_by_key(|ask| Some(ask.id) != first);
-        for ask in &mut self.open {
-            let taken = messages.min(ask.left);
-            ask.left -= taken;
-            messages -= taken;
+    /// Subtracts messages from the open requests, starting with the request `first`.
+    fn subtract(&mut self, mut messages: u32, first: Option<u32>) {
+        self.open.sort_by_key(|request| Some(request.id) != first);
+        for request in &mut self.open {
+            let count = messages.min(request.remaining);
+            request.remaining -= count;
+            messages -= count;
         }
-        self.open.retain(|ask| ask.left > 0);
+        self.open.retain(|request| request.remaining > 0);
     }
 
-    const fn heard(&mut self, now: Instant) {
-        (self.heard_at, self.grace) = (now, None);
+    const fn record_activity(&mut self, now: Instant) {
+        (self.last_activity, self.grace) = (now, None);
     }
 
-    /// When [`is_silent`](Self::is_silent) has to be asked again; none while nothing is awaited.
+    /// Returns when to call [`is_silent`](Self::is_silent), or `None` if no request is open.
     pub(crate) fn watchdog(&self) -> Option<Instant> {
-        let silence = self.terms.heartbeat * 2 + self.terms.heartbeat / 2;
-        let due = self.grace.unwrap_or(self.heard_at + silence);
+        let silence = self.options.heartbeat * 2 + self.options.heartbeat / 2;
+        let due = self.grace.unwrap_or(self.last_activity + silence);
         (!self.open.is_empty()).then_some(due)
     }
 
-    /// Whether the server owes a sign of life: connected, and nothing is pulled. [nats 18.6]
+    /// Returns whether the server has missed its heartbeats while a request is open.
     pub(crate) fn is_silent(&mut self, now: Instant) -> bool {
         let is_due = self.watchdog().is_some_and(|at| at <= now);
         if is_due && self.grace.is_none() {
-            self.grace = Some(now + GRACE);
+            self.grace = Some(now + GRACE_PERIOD);
             return false;
         }
         is_due
     }
 }
 
-fn has(text: &str, words: &str) -> bool {
-    text.to_ascii_lowercase().contains(words)
+fn contains_ignore_case(text: &str, needle: &str) -> bool {
+    text.to_ascii_lowercase().contains(needle)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn pull() -> (Pull, Instant) {
+    fn pull() -> (PullTracker, Instant) {
         let now = Instant::now();
-        (Pull::new(PullTerms::new(10), now), now)
+        (PullTracker::new(PullOptions::new(10), now), now)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nats_9_no_more_is_asked_for_than_there_is_room() {
+    async fn requests_do_not_exceed_the_capacity() {
         let (mut pull, now) = pull();
-        let ask = |id, messages| Some(Ask { id, messages });
-        assert_eq!(pull.next_ask(14, now), ask(0, 10));
+        let request = |id, messages| Some(PullRequest { id, messages });
+        assert_eq!(pull.next_request(14, now), request(0, 10));
         assert_eq!(
-            pull.next_ask(14, now),
+            pull.next_request(14, now),
             None,
             "a request for four is too small"
         );
         for _ in 0..9 {
             pull.on_message(now);
         }
-        assert_eq!(pull.next_ask(14, now), ask(1, 10));
-        assert_eq!(pull.next_ask(100, now), None, "two at once");
-        assert_eq!(pull.awaited(), 11);
+        assert_eq!(pull.next_request(14, now), request(1, 10));
+        assert_eq!(pull.next_request(100, now), None, "two at once");
+        assert_eq!(pull.requested(), 11);
         for _ in 0..11 {
             pull.on_message(now);
         }
-        assert_eq!(pull.next_ask(3, now), ask(2, 3), "nothing else is open");
-        assert_eq!(pull.next_ask(0, now), None);
+        assert_eq!(
+            pull.next_request(3, now),
+            request(2, 3),
+            "nothing else is open"
+        );
+        assert_eq!(pull.next_request(0, now), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_ends_gives_its_room_back() {
+    async fn expired_request_frees_its_capacity() {
         let (mut pull, now) = pull();
-        pull.next_ask(20, now);
-        pull.next_ask(20, now);
+        pull.next_request(20, now);
+        pull.next_request(20, now);
         pull.on_message(now);
-        // Messages were taken off the first one, and the server served the second.
-        let verdict = pull.on_status(Some(0), 408, "Request Timeout", Some(10), now);
-        assert_eq!((verdict, pull.awaited()), (Verdict::GoOn, 9));
-        let verdict = pull.on_status(Some(1), 408, "Request Timeout", None, now);
-        assert_eq!((verdict, pull.awaited()), (Verdict::GoOn, 0));
+        // The message was subtracted from the first request, but the server had served the second.
+        let action = pull.on_status(Some(0), 408, "Request Timeout", Some(10), now);
+        assert_eq!((action, pull.requested()), (StatusAction::Continue, 9));
+        let action = pull.on_status(Some(1), 408, "Request Timeout", None, now);
+        assert_eq!((action, pull.requested()), (StatusAction::Continue, 0));
         assert_eq!(pull.watchdog(), None);
     }
 
-    /// What waits to be read is a sign of life too.
     #[tokio::test(start_paused = true)]
-    async fn nats_18_18_a_clock_that_is_ahead_of_the_messages_is_no_silence() {
+    async fn clock_jump_gets_a_grace_period() {
         let (mut pull, now) = pull();
-        pull.next_ask(10, now);
+        pull.next_request(10, now);
         let later = now + Duration::from_secs(600);
         assert!(!pull.is_silent(later));
         pull.on_message(later);
@@ -255,46 +264,48 @@ mod tests {
         assert!(!pull.is_silent(later + Duration::from_secs(13)));
         assert_eq!(
             pull.watchdog(),
-            Some(later + Duration::from_secs(13) + GRACE)
+            Some(later + Duration::from_secs(13) + GRACE_PERIOD)
         );
         assert!(pull.is_silent(later + Duration::from_secs(14)));
     }
 
-    /// [nats 18.6] [nats 18.17]
     #[tokio::test(start_paused = true)]
-    async fn nats_18_6_silence_is_noticed_and_a_heartbeat_is_no_silence() {
+    async fn missed_heartbeats_are_detected() {
         let (mut pull, mut now) = pull();
-        pull.next_ask(10, now);
+        pull.next_request(10, now);
         for _ in 0..4 {
             now += Duration::from_secs(12);
             assert!(!pull.is_silent(now));
             assert_eq!(
                 pull.on_status(None, 100, "Idle Heartbeat", None, now),
-                Verdict::GoOn
+                StatusAction::Continue
             );
         }
         assert!(!pull.is_silent(now + Duration::from_secs(13)));
         assert!(pull.is_silent(now + Duration::from_secs(14)));
-        assert!(pull.next_ask(10, now).is_some(), "the old one has expired");
+        assert!(
+            pull.next_request(10, now).is_some(),
+            "the old one has expired"
+        );
     }
 
     #[test]
-    fn nats_18_17_a_refused_request_is_not_sent_again_and_again() {
+    fn error_statuses_map_to_actions() {
         let now = Instant::now();
-        let verdict = |code, text| {
-            let mut pull = Pull::new(PullTerms::new(10), now);
-            pull.next_ask(10, now);
+        let action = |code, text| {
+            let mut pull = PullTracker::new(PullOptions::new(10), now);
+            pull.next_request(10, now);
             pull.on_status(Some(0), code, text, None, now)
         };
-        let broken = |verdict| matches!(verdict, Verdict::Broken(_));
-        let rebind = |verdict| matches!(verdict, Verdict::Rebind(_));
-        assert!(broken(verdict(409, "Exceeded MaxRequestBatch of 5")));
-        assert!(broken(verdict(409, "Consumer is push based")));
-        assert!(broken(verdict(400, "Bad Request")));
-        assert!(rebind(verdict(409, "Exceeded MaxWaiting")));
-        assert!(rebind(verdict(409, "Consumer Deleted")));
-        assert!(rebind(verdict(503, "")));
-        assert_eq!(verdict(409, "Leadership Change"), Verdict::GoOn);
-        assert_eq!(verdict(409, "Server Shutdown"), Verdict::GoOn);
+        let is_fail = |action| matches!(action, StatusAction::Fail(_));
+        let is_rebind = |action| matches!(action, StatusAction::Rebind(_));
+        assert!(is_fail(action(409, "Exceeded MaxRequestBatch of 5")));
+        assert!(is_fail(action(409, "Consumer is push based")));
+        assert!(is_fail(action(400, "Bad Request")));
+        assert!(is_rebind(action(409, "Exceeded MaxWaiting")));
+        assert!(is_rebind(action(409, "Consumer Deleted")));
+        assert!(is_rebind(action(503, "")));
+        assert_eq!(action(409, "Leadership Change"), StatusAction::Continue);
+        assert_eq!(action(409, "Server Shutdown"), StatusAction::Continue);
     }
 }

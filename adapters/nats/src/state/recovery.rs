@@ -3,7 +3,7 @@
 //! After a kill or a lost connection, the server would send new messages at once and the missing
 //! ones only after `ack_wait`. During a recovery the source buffers what it receives, and passes it
 //! on in stream order once nothing is missing. If another client holds the missing messages, the
-//! recovery ends when the source has asked for them in vain after their `ack_wait`.
+//! recovery ends when the source has pulled without receiving them after their `ack_wait`.
 
 #[cfg(test)]
 mod simulation;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::PendingAcks;
 
-/// The most messages that are buffered in addition to the route's `in_flight`.
+/// Maximum number of messages buffered in addition to the route's `in_flight`.
 const MAX_BUFFERED: u32 = 8192;
 /// Allows for the server's timer.
 const MARGIN: Duration = Duration::from_millis(500);
@@ -100,12 +100,12 @@ impl Recovery {
             return 0;
         }
         self.has_pulled |= now >= self.expired_at;
-        // Buffered messages do not take the room of the missing ones.
+        // Buffered messages do not count against the capacity for the missing ones.
         self.missing
-            .min(pending.room(in_flight.saturating_add(MAX_BUFFERED)))
+            .min(pending.capacity(in_flight.saturating_add(MAX_BUFFERED)))
     }
 
-    /// Returns whether the recovery is over, and schedules the next check if not.
+    /// Returns whether the recovery has finished, and schedules the next check if not.
     pub(crate) fn check(
         &mut self,
         state: &ConsumerState,

@@ -1,13 +1,13 @@
 //! Decides when publishes to a stream can be pipelined without risking their order.
 //!
-//! A stream that refuses or loses one message can store the next, which would then overtake the
-//! resent one. Messages of one key are therefore pipelined only while the stream has room and
-//! answers. Otherwise each key has one message in flight.
+//! A stream that rejects or loses one message can store the next, which would then overtake the
+//! resent one. Messages of one key are therefore pipelined only while the stream has capacity and
+//! acknowledges. Otherwise each key has one message in flight.
 //!
 //! ```text
 //! Flowing ──no progress──> Pinged ──PONG──> Waiting ──timeout──> (resend) Flowing
 //!    ^                        │                │
-//!    └─── the oldest publish is answered ──────┘
+//!    └─ the oldest publish is acknowledged ────┘
 //! ```
 
 use std::time::Duration;
@@ -19,12 +19,12 @@ const INFO_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A number of messages and bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct Capacity {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
 }
 
-impl Room {
+impl Capacity {
     pub(crate) const NONE: Self = Self {
         messages: 0,
         bytes: 0,
@@ -42,12 +42,12 @@ impl Room {
     }
 }
 
-/// What to do about publishes that have not been answered.
+/// The action for publishes that have not been acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stall {
+pub(crate) enum StallAction {
     /// Send the next `PING`, to learn whether the server has read them.
     Ping,
-    /// The server read the publishes below this token and did not answer. Resend them.
+    /// The server has read the publishes below this token without acknowledging them. Resend them.
     Resend { below: u64 },
 }
 
@@ -62,22 +62,23 @@ enum Progress {
 #[derive(Debug)]
 pub(crate) struct PublishWindow {
     timeout: Duration,
-    /// What the stream is known to accept.
-    room: Room,
+    /// The capacity that the stream is known to have.
+    capacity: Capacity,
     /// The stream's state was requested, and no publish has failed since.
     info_requested: bool,
     next_info_at: Instant,
     progress: Progress,
-    /// The token of the oldest unanswered publish at the last tick.
+    /// The token of the oldest unacknowledged publish at the last tick.
     oldest: Option<u64>,
 }
 
 impl PublishWindow {
-    /// Creates a window without room. The server has `timeout` to answer a publish that it has read.
+    /// Creates a window with no capacity. The server has `timeout` to acknowledge a publish that it
+    /// has read.
     pub(crate) const fn new(timeout: Duration, now: Instant) -> Self {
         Self {
             timeout,
-            room: Room::NONE,
+            capacity: Capacity::NONE,
             info_requested: false,
             next_info_at: now,
             progress: Progress::Flowing,
@@ -85,16 +86,16 @@ impl PublishWindow {
         }
     }
 
-    /// Returns whether a message of this size may follow unanswered ones of its key, and takes its
-    /// room if so.
+    /// Returns whether a message of this size may follow unacknowledged ones of its key, and
+    /// reserves its capacity if so.
     pub(crate) fn pipeline(&mut self, bytes: u64) -> bool {
-        let left = self.room.checked_sub(Room { messages: 1, bytes });
-        self.room = left.unwrap_or(Room::NONE);
-        left.is_some() && matches!(self.progress, Progress::Flowing)
+        let remaining = self.capacity.checked_sub(Capacity { messages: 1, bytes });
+        self.capacity = remaining.unwrap_or(Capacity::NONE);
+        remaining.is_some() && matches!(self.progress, Progress::Flowing)
     }
 
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.room == Room::NONE
+        self.capacity == Capacity::NONE
     }
 
     /// Returns whether to request the stream's state now.
@@ -107,21 +108,21 @@ impl PublishWindow {
     }
 
     /// Records how much more the stream accepts, not counting what is `in_flight`.
-    pub(crate) fn on_info(&mut self, free: Room, in_flight: Room, now: Instant) {
+    pub(crate) fn on_info(&mut self, free: Capacity, in_flight: Capacity, now: Instant) {
         self.next_info_at = now + INFO_INTERVAL;
         if std::mem::take(&mut self.info_requested) {
             // Leave half to the stream's other publishers.
-            let share = Room {
+            let share = Capacity {
                 messages: free.messages / 2,
                 bytes: free.bytes / 2,
             };
-            self.room = share.checked_sub(in_flight).unwrap_or(Room::NONE);
+            self.capacity = share.checked_sub(in_flight).unwrap_or(Capacity::NONE);
         }
     }
 
     /// Records that the stream was unavailable for a message.
     pub(crate) const fn on_unavailable(&mut self) {
-        (self.room, self.info_requested) = (Room::NONE, false);
+        (self.capacity, self.info_requested) = (Capacity::NONE, false);
     }
 
     pub(crate) fn on_pong(&mut self, pong: u64, now: Instant) {
@@ -133,19 +134,19 @@ impl PublishWindow {
         }
     }
 
-    /// Records that the oldest publish was answered.
+    /// Records that the oldest publish was acknowledged.
     pub(crate) const fn on_progress(&mut self) {
         (self.progress, self.oldest) = (Progress::Flowing, None);
     }
 
-    /// Checks for a stall. Call it periodically while publishes are unanswered.
+    /// Checks for a stall. Call it periodically while publishes are unacknowledged.
     pub(crate) fn on_tick(
         &mut self,
         oldest: u64,
         next_token: u64,
         next_ping: u64,
         now: Instant,
-    ) -> Option<Stall> {
+    ) -> Option<StallAction> {
         if self.oldest.replace(oldest) != Some(oldest) {
             self.progress = Progress::Flowing;
             return None;
@@ -156,11 +157,11 @@ impl PublishWindow {
                     ping: next_ping,
                     below: next_token,
                 };
-                Some(Stall::Ping)
+                Some(StallAction::Ping)
             }
             Progress::Waiting { until, below } if until <= now => {
                 self.on_progress();
-                Some(Stall::Resend { below })
+                Some(StallAction::Resend { below })
             }
             // A server that does not read is left to the connection's keepalive.
             Progress::Pinged { .. } | Progress::Waiting { .. } => None,
@@ -174,7 +175,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    fn window(free: Room, in_flight: Room) -> (PublishWindow, Instant) {
+    fn window(free: Capacity, in_flight: Capacity) -> (PublishWindow, Instant) {
         let now = Instant::now();
         let mut window = PublishWindow::new(TIMEOUT, now);
         assert!(!window.pipeline(1) && window.request_info(now));
@@ -184,13 +185,13 @@ mod tests {
 
     #[test]
     fn pipelining_stops_before_the_stream_is_full() {
-        let free = Room {
+        let free = Capacity {
             messages: 8,
             bytes: 1000,
         };
         let (mut by_count, _) = window(
             free,
-            Room {
+            Capacity {
                 messages: 2,
                 bytes: 0,
             },
@@ -199,7 +200,7 @@ mod tests {
             [1; 3].map(|size| by_count.pipeline(size)),
             [true, true, false]
         );
-        let (mut by_size, _) = window(free, Room::NONE);
+        let (mut by_size, _) = window(free, Capacity::NONE);
         assert_eq!(
             [400, 200, 1].map(|size| by_size.pipeline(size)),
             [true, false, false]
@@ -207,20 +208,20 @@ mod tests {
     }
 
     #[test]
-    fn state_requested_before_a_refusal_opens_no_room() {
-        let (mut window, now) = window(Room::NONE, Room::NONE);
+    fn state_requested_before_a_rejection_adds_no_capacity() {
+        let (mut window, now) = window(Capacity::NONE, Capacity::NONE);
         assert!(!window.request_info(now) && window.request_info(now + INFO_INTERVAL));
         window.on_unavailable();
-        window.on_info(Room::UNLIMITED, Room::NONE, now);
+        window.on_info(Capacity::UNLIMITED, Capacity::NONE, now);
         assert!(!window.pipeline(1));
     }
 
     #[test]
     fn publish_is_resent_only_after_the_server_has_read_it() {
-        let (mut window, now) = window(Room::UNLIMITED, Room::NONE);
+        let (mut window, now) = window(Capacity::UNLIMITED, Capacity::NONE);
         assert_eq!(window.on_tick(1, 4, 9, now), None);
         assert!(window.pipeline(1));
-        assert_eq!(window.on_tick(1, 5, 9, now), Some(Stall::Ping));
+        assert_eq!(window.on_tick(1, 5, 9, now), Some(StallAction::Ping));
         assert!(!window.pipeline(1));
         let later = now + TIMEOUT * 100;
         window.on_pong(8, now);
@@ -228,6 +229,6 @@ mod tests {
         window.on_pong(9, later);
         assert_eq!(window.on_tick(1, 6, 10, later), None);
         let resend = window.on_tick(1, 6, 10, later + TIMEOUT);
-        assert_eq!(resend, Some(Stall::Resend { below: 5 }));
+        assert_eq!(resend, Some(StallAction::Resend { below: 5 }));
     }
 }

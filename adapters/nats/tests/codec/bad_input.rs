@@ -1,4 +1,4 @@
-//! Bytes that end a connection, and how much of them is read. [nats 14]
+//! Tests that malformed and oversized input is rejected.
 
 use bytes::BytesMut;
 use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Limits, ServerOp, Violation};
@@ -6,7 +6,7 @@ use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Limits, ServerOp, Vio
 #[test]
 fn malformed_client_lines_are_rejected() {
     use Violation as V;
-    for (wire, why) in [
+    for (wire, violation) in [
         ("GET / HTTP/1.1\r\n", V::UnknownOperation),
         ("MSG a 1 0\r\n\r\n", V::UnknownOperation),
         ("PUB\r\n", V::Arguments),
@@ -17,7 +17,7 @@ fn malformed_client_lines_are_rejected() {
         ("PUB a 99999999999999999999\r\n", V::Arguments),
         ("PUB a 1\r\nxy\r\n", V::PayloadEnd),
         ("HPUB a 9 3\r\n", V::HeaderPastEnd),
-        ("PUB a\x01b 1\r\n", V::BadWord),
+        ("PUB a\x01b 1\r\n", V::InvalidToken),
         ("SUB a\r\n", V::Arguments),
         ("PING x\r\n", V::Arguments),
         ("CONNECT true\r\n", V::Arguments),
@@ -25,20 +25,19 @@ fn malformed_client_lines_are_rejected() {
     ] {
         assert_eq!(
             super::decode::<ClientOp>(wire.as_bytes()),
-            Err(why),
+            Err(violation),
             "{wire:?}"
         );
     }
     assert_eq!(
         super::decode::<ClientOp>(b"PUB \xff 1\r\n"),
-        Err(V::BadWord),
+        Err(V::InvalidToken),
         "not UTF-8"
     );
 }
 
-/// What is too much is refused by its announcement, before it is held.
 #[test]
-fn nats_14_lengths_are_bounded_before_they_are_read() {
+fn oversized_input_is_rejected_before_it_is_buffered() {
     let line = |bytes: usize| format!("PUB {}", "a".repeat(bytes - 4));
     let too_long = Err(Violation::LineTooLong { max_bytes: 4096 });
     assert_eq!(super::decode::<ClientOp>(line(4098).as_bytes()), too_long);
@@ -56,7 +55,7 @@ fn nats_14_lengths_are_bounded_before_they_are_read() {
         super::decode::<ClientOp>(b"PUB a 1048576\r\n"),
         Ok(Decoded::NeedMore((1 << 20) + 2))
     );
-    // INFO lists a cluster and may be longer, but not for ever.
+    // INFO lists a cluster and has a higher limit.
     let info = format!("INFO {{{}", "x".repeat(60_000));
     assert!(super::decode::<ServerOp>(info.as_bytes()).is_ok());
     let info = format!("INFO {{{}", "x".repeat(1 << 20));

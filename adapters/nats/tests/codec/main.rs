@@ -1,4 +1,4 @@
-//! The codec from outside: golden vectors, hostile bytes, and how reads happen to split.
+//! Codec tests: golden vectors, malformed input and property tests.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 

@@ -1,4 +1,4 @@
-//! Laws of the codec.
+//! Property tests of the codec.
 
 use std::fmt::Debug;
 
@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use weida_nats::codec::{ControlOp, Headers, MessageRef, fuzzing};
+use weida_nats::codec::{ControlOp, HeaderList, MessageRef, fuzzing};
 use weida_testkit::nats_wire::{
     ClientOp, Decoded, Decoder, Limits, Message, Op, Publish, ServerOp, assert_round_trips,
 };
@@ -22,7 +22,7 @@ fn sid() -> impl Strategy<Value = String> {
 fn headers() -> impl Strategy<Value = Option<Bytes>> {
     let entries = vec(("[!-9;-~]{1,12}", "[ -~]{0,20}"), 0..5);
     option::of(entries.prop_map(|entries| {
-        let mut headers = Headers::new();
+        let mut headers = HeaderList::new();
         for (name, value) in entries {
             headers.push(&name, &value).unwrap();
         }
@@ -83,14 +83,14 @@ fn server_op() -> impl Strategy<Value = ServerOp> {
     ]
 }
 
-/// Decodes what arrives in pieces.
-fn read_in_pieces<O: Op + Debug>(wire: &[u8], cuts: &[usize]) -> Vec<O> {
+/// Decodes `wire`, split into chunks of the given sizes.
+fn decode_in_chunks<O: Op + Debug>(wire: &[u8], sizes: &[usize]) -> Vec<O> {
     let mut decoder = Decoder::new(Limits::default());
     let (mut buffer, mut seen, mut rest) = (BytesMut::new(), Vec::new(), wire);
-    let mut cuts = cuts.iter().cycle();
+    let mut sizes = sizes.iter().cycle();
     while !rest.is_empty() {
-        let (piece, after) = rest.split_at((*cuts.next().unwrap()).clamp(1, rest.len()));
-        buffer.extend_from_slice(piece);
+        let (chunk, after) = rest.split_at((*sizes.next().unwrap()).clamp(1, rest.len()));
+        buffer.extend_from_slice(chunk);
         rest = after;
         while let Decoded::Op(op) = decoder.decode(&mut buffer).unwrap() {
             seen.push(op);
@@ -109,15 +109,14 @@ fn encode_all<O: Op>(ops: &[O]) -> BytesMut {
 }
 
 proptest! {
-    /// Where reads happen to split is invisible to whoever reads operations.
     #[test]
-    fn chunking_is_invisible(
+    fn decoding_does_not_depend_on_read_boundaries(
         ops in vec(client_op(), 1..20),
-        answers in vec(server_op(), 1..20),
-        cuts in vec(1usize..64, 1..40),
+        server_ops in vec(server_op(), 1..20),
+        sizes in vec(1usize..64, 1..40),
     ) {
-        prop_assert_eq!(read_in_pieces::<ClientOp>(&encode_all(&ops), &cuts), ops);
-        prop_assert_eq!(read_in_pieces::<ServerOp>(&encode_all(&answers), &cuts), answers);
+        prop_assert_eq!(decode_in_chunks::<ClientOp>(&encode_all(&ops), &sizes), ops);
+        prop_assert_eq!(decode_in_chunks::<ServerOp>(&encode_all(&server_ops), &sizes), server_ops);
     }
 
     #[test]
@@ -144,9 +143,9 @@ proptest! {
         prop_assert_eq!(ControlOp::parse(&wire), Ok(Some((expected, wire.len()))));
     }
 
-    /// The laws that the fuzz targets check, on bytes near the protocol.
+    /// Runs the checks of the fuzz targets on input that resembles the protocol.
     #[test]
-    fn any_bytes_are_survived(
+    fn arbitrary_bytes_do_not_panic(
         data in vec(prop_oneof![
             Just(b"PUB a 1\r\n".to_vec()), Just(b"HPUB a 14 14\r\n".to_vec()),
             Just(b"HMSG a 1 14 14\r\n".to_vec()), Just(b"MSG a 1 1\r\n".to_vec()),

@@ -1,4 +1,5 @@
-//! Golden vectors. Their origin: sessions of nats-server 2.9.10 and 2.15.1 with the protocol's own description beside them.
+//! Golden vectors, captured from nats-server 2.9.10 and 2.15.1 and checked against the protocol
+//! documentation.
 
 use std::fmt::Debug;
 
@@ -7,7 +8,8 @@ use weida_testkit::nats_wire::{
     ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp,
 };
 
-/// Decodes, encodes, every shorter prefix wants more, and what follows stays.
+/// Checks that `wire` and `op` round-trip, that every prefix is incomplete, and that trailing bytes
+/// are not consumed.
 #[track_caller]
 fn check_golden<O: Op + Clone + PartialEq + Debug>(wire: &str, op: &O) {
     let wire = wire.as_bytes();
@@ -105,15 +107,15 @@ fn nats_msg_and_hmsg() {
     };
     check_golden("MSG a.b 7 0\r\n\r\n", &message(None, None));
     check_golden("MSG a.b 7 r.1 0\r\n\r\n", &message(Some("r.1"), None));
-    // Nobody subscribes to what was asked: the answer of a server.
-    let nobody = "NATS/1.0 503\r\n\r\n";
+    // The server's "no responders" status.
+    let no_responders = "NATS/1.0 503\r\n\r\n";
     check_golden(
-        &format!("HMSG a.b 7 16 16\r\n{nobody}\r\n"),
-        &message(None, Some(nobody)),
+        &format!("HMSG a.b 7 16 16\r\n{no_responders}\r\n"),
+        &message(None, Some(no_responders)),
     );
     check_golden(
-        &format!("HMSG a.b 7 r.1 16 16\r\n{nobody}\r\n"),
-        &message(Some("r.1"), Some(nobody)),
+        &format!("HMSG a.b 7 r.1 16 16\r\n{no_responders}\r\n"),
+        &message(Some("r.1"), Some(no_responders)),
     );
 }
 
@@ -155,9 +157,8 @@ fn adapter_encodes_the_operations_of_a_client() {
     );
 }
 
-/// Servers read operations in any case, with any blanks between the words.
 #[test]
-fn what_servers_are_lenient_about_is_read_too() {
+fn case_and_whitespace_variations_are_accepted() {
     for wire in [
         "pub\ta.b\t5\r\nhello\r\n",
         "Pub  a.b   5 \r\nhello\r\n",

@@ -1,4 +1,4 @@
-//! The connector against a server that does exactly what a test says. [nats 14] [nats 19: N-25]
+//! Tests of the adapter against a scripted server.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_bridge::metrics::BROKER_DISCONNECTS;
 use weida_bridge::{
-    AckOn, DeliveryClass, DropCause, Envelope, MemoryFabric, Outcome, Pattern, Route, RouteId,
+    AckOn, DeliveryClass, DropCause, Envelope, MemoryRouteTable, Outcome, Pattern, Route, RouteId,
     Template, Topic, WEIDA,
 };
 use weida_nats::NATS;
@@ -21,11 +21,11 @@ use weida_nats::metrics::{LAME_DUCK, NO_REPLY_SUBJECT, SERVER_ERRORS, SLOW_CONSU
 use weida_testkit::eventually;
 use weida_testkit::nats_wire::{ClientOp, Json, ServerOp};
 
-use server::{INFO, PATIENCE, Server};
-use support::{RouteEnd, Running, Table, spec};
+use server::{INFO, ScriptedServer, TIMEOUT};
+use support::{RouteEnd, RunningAdapter, Table, spec};
 
 fn route(id: &str, pattern: Pattern) -> Route {
-    let space = match pattern {
+    let syntax = match pattern {
         Pattern::Push | Pattern::Publish | Pattern::Request => WEIDA,
         _ => NATS,
     };
@@ -37,11 +37,11 @@ fn route(id: &str, pattern: Pattern) -> Route {
             _ => AckOn::Receipt,
         },
         timeout: Some(Duration::from_secs(60)),
-        ..Route::new(RouteId::new(id), Template::identity(&space))
+        ..Route::new(RouteId::new(id), Template::identity(&syntax))
     }
 }
 
-fn reads(id: &str, pattern: Pattern) -> RouteEnd {
+fn subject_source(id: &str, pattern: Pattern) -> RouteEnd {
     RouteEnd::new(route(id, pattern), Table::new("subject = 'a.>'"))
 }
 
@@ -50,32 +50,32 @@ fn envelope(topic: &str) -> Envelope {
     Envelope::new(topic, Bytes::from("x"), Instant::now())
 }
 
-fn broker_of(server: &Server) -> Table {
+fn broker_of(server: &ScriptedServer) -> Table {
     Table::new(&format!("url = '{}'", server.url()))
 }
 
 fn start(
-    server: &Server,
-    fabric: &MemoryFabric,
+    server: &ScriptedServer,
+    route_table: &MemoryRouteTable,
     sources: Vec<RouteEnd>,
     sinks: Vec<RouteEnd>,
-) -> Running {
+) -> RunningAdapter {
     let broker = broker_of(server).with("nats.answer_timeout = '30s'");
-    Running::start(
+    RunningAdapter::start(
         &spec(&broker, sources, sinks, Duration::from_secs(1)),
-        fabric,
+        route_table,
     )
 }
 
 /// The server delivers a message once for each subscription that matches it.
 #[tokio::test]
-async fn message_that_matches_two_subjects_crosses_once() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+async fn message_matching_two_subjects_is_forwarded_once() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let from = Table::new("subject = ['a.*.c', 'a.b.*', 'a.b.c']");
     let source = RouteEnd::new(route("in", Pattern::Push), from);
-    let world = start(&server, &fabric, vec![source], Vec::new());
+    let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let ClientOp::Subscribe { sid: first, .. } = peer.next().await else {
         panic!("expected a subscription");
@@ -84,24 +84,23 @@ async fn message_that_matches_two_subjects_crosses_once() {
     for (subject, sid) in [("a.b.c", &second), ("a.b.c", &first), ("a.b.d", &second)] {
         peer.write(&server::message(subject, sid, None, b"x")).await;
     }
-    let _serves = peer.serve_in_background();
+    let _server_task = peer.serve_in_background();
     for subject in ["a.b.c", "a.b.d"] {
-        let received = timeout(PATIENCE, probe.next()).await.unwrap();
+        let received = timeout(TIMEOUT, probe.next()).await.unwrap();
         assert_eq!(received.topic.as_str(), subject);
     }
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// A message that comes in pieces, one whose INFO lists the world, and words of the server in between.
 #[tokio::test]
-async fn nats_19_n25_whatever_a_server_says_messages_go_on() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let world = start(
+async fn large_info_unknown_errors_and_split_messages_are_tolerated() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let fixture = start(
         &server,
-        &fabric,
-        vec![reads("in", Pattern::Push)],
+        &route_table,
+        vec![subject_source("in", Pattern::Push)],
         Vec::new(),
     );
     let urls: Vec<_> = (0..50_000)
@@ -113,90 +112,88 @@ async fn nats_19_n25_whatever_a_server_says_messages_go_on() {
     );
     let mut peer = server.accept(&info).await;
     let sid = peer.subscribed("a.>").await;
-    peer.say(&ServerOp::Error("Something New".into())).await;
+    peer.send(&ServerOp::Error("Something New".into())).await;
     let info = Json::new(INFO.replace('}', r#","ldm":true}"#)).unwrap();
-    // It says that it will close. There are others in its list, and the route would rather go there.
+    // The message arrives in small chunks.
     let message = server::message("a.b", &sid, None, b"hello");
-    for piece in message.chunks(3) {
-        peer.write(piece).await;
+    for chunk in message.chunks(3) {
+        peer.write(chunk).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(
-        timeout(PATIENCE, probe.next()).await.unwrap().payload,
+        timeout(TIMEOUT, probe.next()).await.unwrap().payload,
         "hello"
     );
-    assert!(eventually(|| world.count(&SERVER_ERRORS) == 1, PATIENCE).await);
-    peer.say(&ServerOp::Info(info)).await;
-    assert!(eventually(|| world.count(&LAME_DUCK) == 1, PATIENCE).await);
-    world.stop().await;
+    assert!(eventually(|| fixture.count(&SERVER_ERRORS) == 1, TIMEOUT).await);
+    peer.send(&ServerOp::Info(info)).await;
+    assert!(eventually(|| fixture.count(&LAME_DUCK) == 1, TIMEOUT).await);
+    fixture.stop().await;
 }
 
-/// Every message that a full route drops is counted.
 #[tokio::test]
-async fn nats_19_n02_a_burst_is_accounted_for_to_the_last_message() {
+async fn every_dropped_message_of_a_burst_is_counted() {
     const MESSAGES: u64 = 100_000;
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.stall();
-    let source = reads("in", Pattern::Push);
-    let world = start(&server, &fabric, vec![source], Vec::new());
+    let source = subject_source("in", Pattern::Push);
+    let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let sid = peer.subscribed("a.>").await;
     let one = server::message("a.b", &sid, None, b"x");
     peer.write_at_once(&one.repeat(MESSAGES as usize));
-    let _serves = peer.serve_in_background();
+    let _server_task = peer.serve_in_background();
     let lost = || probe.route().counters().dropped.of(DropCause::QueueFull);
     assert!(
-        eventually(|| lost() == MESSAGES - 8192, PATIENCE).await,
+        eventually(|| lost() == MESSAGES - 8192, TIMEOUT).await,
         "{}",
         lost()
     );
     probe.resume();
-    assert!(eventually(|| probe.seen() == 8192, PATIENCE).await);
-    assert_eq!(world.count(&SLOW_CONSUMER), lost());
-    world.stop().await;
+    assert!(eventually(|| probe.seen() == 8192, TIMEOUT).await);
+    assert_eq!(fixture.count(&SLOW_CONSUMER), lost());
+    fixture.stop().await;
 }
 
-/// There is nowhere to go: the route works until the server closes, and comes back then. [nats 10]
 #[tokio::test]
-async fn nats_10_a_single_server_is_used_to_its_end() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let world = start(
+async fn only_server_is_used_until_it_closes_in_lame_duck_mode() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let fixture = start(
         &server,
-        &fabric,
-        vec![reads("in", Pattern::Push)],
+        &route_table,
+        vec![subject_source("in", Pattern::Push)],
         Vec::new(),
     );
     let mut peer = server.accept(INFO).await;
     let sid = peer.subscribed("a.>").await;
     let info = Json::new(INFO.replace('}', r#","ldm":true}"#)).unwrap();
-    peer.say(&ServerOp::Info(info)).await;
-    assert!(eventually(|| world.count(&LAME_DUCK) == 1, PATIENCE).await);
+    peer.send(&ServerOp::Info(info)).await;
+    assert!(eventually(|| fixture.count(&LAME_DUCK) == 1, TIMEOUT).await);
     peer.write(&server::message("a.b", &sid, None, b"still"))
         .await;
     assert_eq!(
-        timeout(PATIENCE, probe.next()).await.unwrap().payload,
+        timeout(TIMEOUT, probe.next()).await.unwrap().payload,
         "still"
     );
     drop(peer);
     let mut peer = server.accept(INFO).await;
     peer.subscribed("a.>").await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// An answer to the address under which a stream awaits an acknowledgement would be one. [nats 14] [nats 18.2]
+/// A reply to a JetStream acknowledgement subject would acknowledge another client's message.
 #[tokio::test]
-async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Refused(weida_bridge::Refusal::Rejected));
-    let world = start(
+async fn system_reply_subjects_get_no_reply() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Refused(weida_bridge::Refusal::Rejected));
+    let fixture = start(
         &server,
-        &fabric,
-        vec![reads("in", Pattern::Request)],
+        &route_table,
+        vec![subject_source("in", Pattern::Request)],
         Vec::new(),
     );
     let mut peer = server.accept(INFO).await;
@@ -208,132 +205,134 @@ async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
     }
     peer.write(&server::message("a.b", &sid, Some("_INBOX.x"), b"ask"))
         .await;
-    let ClientOp::Publish(answer) = peer.next().await else {
+    let ClientOp::Publish(reply) = peer.next().await else {
         panic!("expected a reply")
     };
     assert_eq!(
-        answer.subject.as_str(),
+        reply.subject.as_str(),
         "_INBOX.x",
         "the first publish is the reply to the valid request"
     );
-    assert_eq!((probe.seen(), world.count(&NO_REPLY_SUBJECT)), (1, 3));
-    world.stop().await;
+    assert_eq!((probe.seen(), fixture.count(&NO_REPLY_SUBJECT)), (1, 3));
+    fixture.stop().await;
 }
 
-/// The requester is still there, and so is its inbox.
+/// The requester's inbox is still valid.
 #[tokio::test]
-async fn nats_13_an_answer_that_comes_during_a_cut_is_given_after_it() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
+async fn reply_is_sent_after_a_reconnect() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     probe.hold();
-    let world = start(
+    let fixture = start(
         &server,
-        &fabric,
-        vec![reads("in", Pattern::Request)],
+        &route_table,
+        vec![subject_source("in", Pattern::Request)],
         Vec::new(),
     );
     let mut peer = server.accept(INFO).await;
     let sid = peer.subscribed("a.>").await;
     peer.write(&server::message("a.b", &sid, Some("_INBOX.x"), b"ask"))
         .await;
-    assert!(eventually(|| probe.held() == 1, PATIENCE).await);
+    assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
     drop(peer);
-    let lost = || world.count_with(&BROKER_DISCONNECTS, &[("reason", "lost")]) == 1;
-    assert!(eventually(lost, PATIENCE).await);
+    let lost = || fixture.count_with(&BROKER_DISCONNECTS, &[("reason", "lost")]) == 1;
+    assert!(eventually(lost, TIMEOUT).await);
     probe.release_all();
-    let answer = server.accept(INFO).await.published().await;
-    assert_eq!(answer.subject.as_str(), "_INBOX.x");
-    world.stop().await;
+    let reply = server.accept(INFO).await.published().await;
+    assert_eq!(reply.subject.as_str(), "_INBOX.x");
+    fixture.stop().await;
 }
 
-/// What waits for an answer hears at once that there is no connection, and not after its time. [nats 1]
 #[tokio::test]
-async fn nats_13_a_cut_ends_every_pending_request_at_once() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+async fn disconnect_fails_pending_requests_immediately() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let sink = RouteEnd::new(route("out", Pattern::Reply), Table::new("reply = 'first'"));
-    let world = start(&server, &fabric, Vec::new(), vec![sink]);
+    let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
-    let far = Instant::now() + Duration::from_secs(60);
-    let settled = out.request(envelope("who"), far);
-    while !matches!(peer.next().await, ClientOp::Publish(asked) if asked.subject.as_str() == "who")
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let outcome = out.request(envelope("who"), deadline);
+    while !matches!(peer.next().await, ClientOp::Publish(publish) if publish.subject.as_str() == "who")
     {
     }
-    let cut = Instant::now();
+    let closed_at = Instant::now();
     drop(peer);
     assert_eq!(
-        timeout(PATIENCE, settled).await.unwrap(),
+        timeout(TIMEOUT, outcome).await.unwrap(),
         Outcome::Indeterminate
     );
     assert!(
-        cut.elapsed() < Duration::from_secs(5),
+        closed_at.elapsed() < Duration::from_secs(5),
         "{:?}",
-        cut.elapsed()
+        closed_at.elapsed()
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Whatever answers at an address, it ends that dial and nothing else.
 #[tokio::test]
-async fn nats_14_a_first_line_that_is_no_greeting_ends_one_dial() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let _probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", Pattern::Push);
-    let world = start(&server, &fabric, vec![source], Vec::new());
+async fn invalid_greeting_fails_only_that_attempt() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let _probe = route_table.add_ingress("in", Outcome::Receipt);
+    let source = subject_source("in", Pattern::Push);
+    let fixture = start(&server, &route_table, vec![source], Vec::new());
     for line in [&b"-ERR\r\n"[..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
-        server.say_and_leave(line).await;
+        server.write_and_close(line).await;
     }
     let mut peer = server.accept(INFO).await;
     peer.subscribed("a.>").await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Not written is not delivered: a message is settled when the server has read it, and unknown when it went away before.
+/// If the connection ends before the server's `PONG`, the outcome is indeterminate.
 #[tokio::test]
-async fn nats_18_3_a_message_is_reported_when_the_server_has_read_it() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+async fn publish_completes_when_the_server_has_read_it() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let sink = RouteEnd::new(route("out", Pattern::Pull), Table::default());
-    let world = start(&server, &fabric, Vec::new(), vec![sink]);
+    let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
-    let settled = out.push(envelope("a"));
-    while !matches!(peer.next().await, ClientOp::Publish(got) if got.subject.as_str() == "a") {}
+    let outcome = out.push(envelope("a"));
+    while !matches!(peer.next().await, ClientOp::Publish(publish) if publish.subject.as_str() == "a")
+    {
+    }
     drop(peer);
     assert_eq!(
-        timeout(PATIENCE, settled).await.unwrap(),
+        timeout(TIMEOUT, outcome).await.unwrap(),
         Outcome::Indeterminate
     );
     let mut peer = server.accept(INFO).await;
-    let settled = out.push(envelope("a"));
-    while !matches!(peer.next().await, ClientOp::Publish(got) if got.subject.as_str() == "a") {}
-    let _serves = peer.serve_in_background();
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Receipt);
-    world.stop().await;
+    let outcome = out.push(envelope("a"));
+    while !matches!(peer.next().await, ClientOp::Publish(publish) if publish.subject.as_str() == "a")
+    {
+    }
+    let _server_task = peer.serve_in_background();
+    assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Receipt);
+    fixture.stop().await;
 }
 
 /// The server's error comes before its `PONG`, so only the denied message fails.
 #[tokio::test]
 async fn denied_publish_fails_alone() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let sink = RouteEnd::new(route("out", Pattern::Pull), Table::default());
-    let world = start(&server, &fabric, Vec::new(), vec![sink]);
+    let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let outcomes = ["a", "b", "a"].map(|subject| out.push(envelope(subject)));
     let mut peer = server.accept(INFO).await;
     peer.published().await;
     let denial = r#"Permissions Violation for Publish to "b""#;
-    peer.say(&ServerOp::Error(denial.into())).await;
-    let _serves = peer.serve_in_background();
+    peer.send(&ServerOp::Error(denial.into())).await;
+    let _server_task = peer.serve_in_background();
     let denied = Outcome::Dropped(DropCause::NotAuthorized);
-    let outcomes = timeout(PATIENCE, futures_util::future::join_all(outcomes)).await;
+    let outcomes = timeout(TIMEOUT, futures_util::future::join_all(outcomes)).await;
     assert_eq!(
         outcomes.unwrap(),
         [Outcome::Receipt, denied, Outcome::Receipt]
     );
-    world.stop().await;
+    fixture.stop().await;
 }

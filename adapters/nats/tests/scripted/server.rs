@@ -1,4 +1,4 @@
-//! One end of the protocol, by hand.
+//! A scripted NATS server.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use weida_testkit::nats_wire::{
     ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp,
 };
 
-pub(crate) use crate::support::PATIENCE;
+pub(crate) use crate::support::TIMEOUT;
 
 pub(crate) const INFO: &str =
     r#"{"server_id":"S","version":"2.9.10","max_payload":1048576,"headers":true}"#;
 
-pub(crate) struct Server(TcpListener);
+pub(crate) struct ScriptedServer(TcpListener);
 
-impl Server {
+impl ScriptedServer {
     pub(crate) async fn bind() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
@@ -27,43 +27,43 @@ impl Server {
         format!("nats://{}", self.0.local_addr().unwrap())
     }
 
-    /// Says this to the next connection, and leaves.
-    pub(crate) async fn say_and_leave(&self, line: &[u8]) {
-        let (mut socket, _) = timeout(PATIENCE, self.0.accept()).await.unwrap().unwrap();
+    /// Accepts a connection, writes `line` and closes it.
+    pub(crate) async fn write_and_close(&self, line: &[u8]) {
+        let (mut socket, _) = timeout(TIMEOUT, self.0.accept()).await.unwrap().unwrap();
         socket.write_all(line).await.unwrap();
     }
 
-    /// The next connection, greeted and past its own greeting.
-    pub(crate) async fn accept(&self, info: &str) -> Peer {
-        let (socket, _) = timeout(PATIENCE, self.0.accept()).await.unwrap().unwrap();
-        let mut peer = Peer {
+    /// Accepts a connection, sends `INFO` and reads `CONNECT`.
+    pub(crate) async fn accept(&self, info: &str) -> ServerConnection {
+        let (socket, _) = timeout(TIMEOUT, self.0.accept()).await.unwrap().unwrap();
+        let mut peer = ServerConnection {
             socket,
             decoder: Decoder::new(Limits::default()),
             read: BytesMut::new(),
             inbox: None,
         };
-        peer.say(&ServerOp::Info(Json::new(info.to_owned()).unwrap()))
+        peer.send(&ServerOp::Info(Json::new(info.to_owned()).unwrap()))
             .await;
         assert!(matches!(peer.next().await, ClientOp::Connect(_)));
         peer
     }
 }
 
-/// A client that is connected.
-pub(crate) struct Peer {
+/// The server's end of a client connection.
+pub(crate) struct ServerConnection {
     socket: TcpStream,
     decoder: Decoder<ClientOp>,
     read: BytesMut,
-    /// The first subscription to an inbox, where async-nats writes to itself.
+    /// The first inbox subscription, which receives the client's echo messages.
     inbox: Option<(String, String)>,
 }
 
-impl Peer {
+impl ServerConnection {
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
         self.socket.write_all(bytes).await.unwrap();
     }
 
-    /// Writes into the buffers of the system, and lets nobody run meanwhile.
+    /// Writes to the socket without yielding to other tasks.
     pub(crate) fn write_at_once(&self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let written = self.socket.try_write(bytes).unwrap();
@@ -71,26 +71,26 @@ impl Peer {
         }
     }
 
-    pub(crate) async fn say(&mut self, op: &ServerOp) {
+    pub(crate) async fn send(&mut self, op: &ServerOp) {
         let mut wire = BytesMut::new();
         op.encode(&mut wire);
         self.write(&wire).await;
     }
 
-    /// What the client says next; pings and its words to itself are answered on the way.
+    /// Returns the client's next operation. Pings and echo messages are handled automatically.
     pub(crate) async fn next(&mut self) -> ClientOp {
         loop {
             let op = loop {
                 match self.decoder.decode(&mut self.read).unwrap() {
                     Decoded::Op(op) => break op,
                     Decoded::NeedMore(_) => {
-                        let read = timeout(PATIENCE, self.socket.read_buf(&mut self.read)).await;
+                        let read = timeout(TIMEOUT, self.socket.read_buf(&mut self.read)).await;
                         assert!(read.unwrap().unwrap() > 0, "the client disconnected");
                     }
                 }
             };
             match &op {
-                ClientOp::Ping => self.say(&ServerOp::Pong).await,
+                ClientOp::Ping => self.send(&ServerOp::Pong).await,
                 ClientOp::Subscribe { subject, sid, .. }
                     if self.inbox.is_none() && subject.as_str().starts_with("_INBOX") =>
                 {
@@ -108,7 +108,7 @@ impl Peer {
         }
     }
 
-    /// Reads without answering until the client closes the connection.
+    /// Reads without responding until the client closes the connection.
     pub(crate) async fn read_to_end(mut self) -> String {
         while self.socket.read_buf(&mut self.read).await.unwrap() > 0 {}
         String::from_utf8_lossy(&self.read).into_owned()
@@ -132,21 +132,21 @@ impl Peer {
     }
 
     /// Waits for a subscription.
-    pub(crate) async fn subscribed(&mut self, wanted: &str) -> String {
+    pub(crate) async fn subscribed(&mut self, expected: &str) -> String {
         let sid = loop {
             if let ClientOp::Subscribe { subject, sid, .. } = self.next().await
-                && subject.as_str() == wanted
+                && subject.as_str() == expected
             {
                 break sid;
             }
         };
-        // The client asks whether anything is against it.
-        let asks = timeout(Duration::from_millis(300), self.next()).await;
-        assert!(asks.is_err(), "{asks:?}");
+        // Serve the client's round trip that confirms the subscription.
+        let extra = timeout(Duration::from_millis(300), self.next()).await;
+        assert!(extra.is_err(), "{extra:?}");
         sid
     }
 
-    /// Answers pings and echoes from now on.
+    /// Responds to pings and echo messages from now on.
     pub(crate) fn serve_in_background(mut self) -> JoinSet<()> {
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -158,7 +158,7 @@ impl Peer {
     }
 }
 
-/// A message of a subscription, as it is written.
+/// Encodes a `MSG` operation.
 pub(crate) fn message(subject: &str, sid: &str, reply: Option<&str>, payload: &[u8]) -> BytesMut {
     let mut wire = BytesMut::new();
     let message = Message {

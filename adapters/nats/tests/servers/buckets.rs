@@ -1,20 +1,20 @@
-//! Values of buckets: read, written, watched. [nats 7]
+//! Tests of key-value buckets.
 
 use serde_json::json;
-use weida_bridge::{MemoryFabric, Outcome, Refusal};
+use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
 use weida_testkit::eventually;
 
-use crate::with_both;
-use crate::world::{
-    PATIENCE, Server, Table, Version, World, asks, broker_of, client_of, envelope, keeps, next,
-    push, request, watches,
+use crate::fixture::{
+    Fixture, Server, TIMEOUT, Table, Version, broker_of, bucket_source, client_of, envelope, next,
+    push, request, request_sink, stream_sink,
 };
+use crate::with_both;
 
 with_both! {
-    nats_19_n19_values_are_written_read_and_watched;
+    values_are_written_read_and_watched;
 }
 
-async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
+async fn values_are_written_read_and_watched(version: Version) {
     let mut server = Server::start(version).await;
     let client = client_of(&server).await;
     let config = json!({
@@ -22,29 +22,29 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
         "allow_rollup_hdrs": true, "deny_delete": true, "discard": "new",
     });
     client.api("STREAM.CREATE.KV_cfg", config).await;
-    let fabric = MemoryFabric::new();
-    let put = fabric.add_egress("put", 8);
-    let get = fabric.add_egress("get", 8);
-    let changes = fabric.add_ingress(
+    let route_table = MemoryRouteTable::new();
+    let put = route_table.add_egress("put", 8);
+    let get = route_table.add_egress("get", 8);
+    let changes = route_table.add_ingress(
         "watch",
-        Outcome::Fanned {
+        Outcome::Published {
             copies: 1,
             dropped: 0,
         },
     );
     let bucket = || Table::new("bucket = 'cfg'");
     let sinks = vec![
-        keeps("put", bucket()),
-        asks("get", bucket().with("kv = 'get'")),
+        stream_sink("put", bucket()),
+        request_sink("get", bucket().with("kv = 'get'")),
     ];
-    let world = World::start(
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
-        vec![watches("watch", "cfg", "app.>")],
+        route_table,
+        vec![bucket_source("watch", "cfg", "app.>")],
         sinks,
     );
-    world.here("put").await;
-    world.here("get").await;
+    fixture.wait_connected("put").await;
+    fixture.wait_connected("get").await;
 
     let missing = request(&get, envelope("app.a", "")).await;
     assert_eq!(
@@ -57,13 +57,13 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
         panic!("no value")
     };
     assert_eq!(
-        (&*value.payload, value.meta.get("revision")),
+        (&*value.payload, value.headers.get("revision")),
         (&b"1"[..], Some("1"))
     );
 
-    // Only whoever knows the value replaces it.
+    // A put with a stale revision is rejected.
     let mut replace = envelope("app.a", "2");
-    replace.meta.push("revision", "1").unwrap();
+    replace.headers.push("revision", "1").unwrap();
     assert_eq!(push(&put, replace.clone()).await, Outcome::Accepted);
     assert_eq!(
         push(&put, replace).await,
@@ -82,8 +82,8 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
     );
     client.0.flush().await.unwrap();
 
-    // What changed meanwhile comes after the outage, and nothing that came before it.
-    server.kill_and_start_again().await;
+    // After an outage, only the changes since then are delivered.
+    server.kill_and_restart().await;
     let client = client_of(&server).await;
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("KV-Operation", "DEL");
@@ -93,12 +93,15 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
     deleted.await.unwrap();
     let deleted = next(&changes).await;
     assert_eq!(
-        (&*deleted.payload, deleted.meta.get("nats.kv-op")),
+        (&*deleted.payload, deleted.headers.get("nats.kv-op")),
         (&b""[..], Some("DEL"))
     );
-    let gone = async || request(&get, envelope("app.a", "")).await;
-    world.here("get").await;
-    assert_eq!(gone().await, Outcome::Refused(Refusal::UnknownEndpoint));
-    assert!(eventually(|| changes.try_next().is_none(), PATIENCE).await);
-    world.stop().await;
+    let get_deleted = async || request(&get, envelope("app.a", "")).await;
+    fixture.wait_connected("get").await;
+    assert_eq!(
+        get_deleted().await,
+        Outcome::Refused(Refusal::UnknownEndpoint)
+    );
+    assert!(eventually(|| changes.try_next().is_none(), TIMEOUT).await);
+    fixture.stop().await;
 }

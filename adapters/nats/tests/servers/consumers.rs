@@ -1,22 +1,22 @@
-//! Consumers as the route asks for them, or not. [nats 4]
+//! Tests of consumer validation, creation and updates.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
+use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
 
+use crate::fixture::{Fixture, Version, broker_of, durable, next, stream_source};
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
-use crate::world::{Version, World, broker_of, consumes, durable, next};
 
 with_both! {
-    nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route;
-    nats_18_14_a_restart_keeps_the_consumer_and_its_place;
-    an_update_changes_what_the_route_names_and_nothing_else;
+    mismatched_or_missing_consumer_stops_the_route;
+    restart_keeps_the_consumer_and_its_position;
+    update_changes_only_the_configured_keys;
     changed_filter_keeps_the_backlog;
 }
 
-async fn nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route(version: Version) {
+async fn mismatched_or_missing_consumer_stops_the_route(version: Version) {
     let (server, client) = server_with_orders(version).await;
     for (name, policy) in [("none", "none"), ("all", "all")] {
         let config = json!({ "durable_name": name, "ack_policy": policy });
@@ -25,38 +25,39 @@ async fn nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route(version:
             .api(&format!("CONSUMER.DURABLE.CREATE.ORDERS.{name}"), request)
             .await;
     }
-    let fabric = MemoryFabric::new();
+    let route_table = MemoryRouteTable::new();
     let passive = |consumer: &str| durable("ORDERS", consumer);
     for route in ["none", "all", "missing"] {
-        fabric.add_ingress(route, Outcome::Receipt);
+        route_table.add_ingress(route, Outcome::Receipt);
     }
-    let sources = ["none", "all", "missing"].map(|name| consumes(name, passive(name)));
-    let world = World::start(&broker_of(&server), fabric, sources.into(), Vec::new());
-    let unfit = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("does not match the route"));
-    world.reaches("none", unfit).await;
-    world.reaches("all", unfit).await;
-    let missing = |reach| matches!(reach, ConnectionState::Reconnecting(why) if why.contains("consumer does not exist"));
-    world.reaches("missing", missing).await;
-    world.stop().await;
+    let sources = ["none", "all", "missing"].map(|name| stream_source(name, passive(name)));
+    let fixture = Fixture::start(&broker_of(&server), route_table, sources.into(), Vec::new());
+    let is_mismatch = |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("does not match the route"));
+    fixture.wait_for_state("none", is_mismatch).await;
+    fixture.wait_for_state("all", is_mismatch).await;
+    let missing = |state| matches!(state, ConnectionState::Reconnecting(reason) if reason.contains("consumer does not exist"));
+    fixture.wait_for_state("missing", missing).await;
+    fixture.stop().await;
 }
 
-/// [nats 18.14]
-async fn nats_18_14_a_restart_keeps_the_consumer_and_its_place(version: Version) {
+async fn restart_keeps_the_consumer_and_its_position(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let mut created = BTreeSet::new();
     for round in 0..3u64 {
-        client.keep("orders.new", &round.to_string()).await;
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let world = World::start(
+        client
+            .stream_publish("orders.new", &round.to_string())
+            .await;
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
+        let fixture = Fixture::start(
             &broker_of(&server),
-            fabric,
-            vec![consumes("in", orders())],
+            route_table,
+            vec![stream_source("in", orders())],
             Vec::new(),
         );
         assert_eq!(next(&probe).await.payload, round.to_string());
-        client.settled("ORDERS", "weida", 0).await;
-        world.stop().await;
+        client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+        fixture.stop().await;
         assert_eq!(probe.seen(), 1);
         let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
         created.insert(info["created"].to_string());
@@ -64,35 +65,35 @@ async fn nats_18_14_a_restart_keeps_the_consumer_and_its_place(version: Version)
     assert_eq!(created.len(), 1, "the consumer was not recreated");
 }
 
-async fn an_update_changes_what_the_route_names_and_nothing_else(version: Version) {
+async fn update_changes_only_the_configured_keys(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let config = json!({
         "durable_name": "weida", "ack_policy": "explicit", "deliver_policy": "new", "max_deliver": 20,
         "max_ack_pending": 500, "description": "ours",
     });
     let request = json!({ "stream_name": "ORDERS", "config": config });
-    let made = "CONSUMER.DURABLE.CREATE.ORDERS.weida";
-    client.api(made, request).await;
-    let fabric = MemoryFabric::new();
-    let _probe = fabric.add_ingress("in", Outcome::Receipt);
-    let origin = durable("ORDERS", "weida")
+    let create = "CONSUMER.DURABLE.CREATE.ORDERS.weida";
+    client.api(create, request).await;
+    let route_table = MemoryRouteTable::new();
+    let _probe = route_table.add_ingress("in", Outcome::Receipt);
+    let from = durable("ORDERS", "weida")
         .with("provision = 'ensure'")
         .with("ack_wait = '7s'");
-    let sources = vec![consumes("in", origin)];
-    let world = World::start(&broker_of(&server), fabric, sources, Vec::new());
-    world.here("in").await;
+    let sources = vec![stream_source("in", from)];
+    let fixture = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
+    fixture.wait_connected("in").await;
     let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
-    let has = |key: &str| info["config"][key].clone();
-    assert_eq!(has("ack_wait"), 7_000_000_000u64);
+    let setting = |key: &str| info["config"][key].clone();
+    assert_eq!(setting("ack_wait"), 7_000_000_000u64);
     assert_eq!(
-        (has("max_deliver"), has("max_ack_pending")),
+        (setting("max_deliver"), setting("max_ack_pending")),
         (json!(20), json!(500))
     );
     assert_eq!(
-        (has("deliver_policy"), has("description")),
+        (setting("deliver_policy"), setting("description")),
         (json!("new"), json!("ours"))
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
 async fn changed_filter_keeps_the_backlog(version: Version) {
@@ -106,49 +107,49 @@ async fn changed_filter_keeps_the_backlog(version: Version) {
     ];
     for (filters, backlog) in edits {
         for name in backlog {
-            client.keep(name, name).await;
+            client.stream_publish(name, name).await;
         }
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let origin = orders().with(&format!("subject = {filters:?}"));
-        let sources = vec![consumes("in", origin)];
-        let world = World::start(&broker_of(&server), fabric, sources, Vec::new());
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
+        let from = orders().with(&format!("subject = {filters:?}"));
+        let sources = vec![stream_source("in", from)];
+        let fixture = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
         if filters == ["orders.>"] && server.version() < (2, 10) {
             let is_refused =
-                |state| matches!(state, ConnectionState::Failed(why) if why.contains("2.10"));
-            world.reaches("in", is_refused).await;
+                |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("2.10"));
+            fixture.wait_for_state("in", is_refused).await;
         } else {
-            world.here("in").await;
+            fixture.wait_connected("in").await;
             for name in backlog {
                 assert_eq!(next(&probe).await.payload, *name);
             }
-            client.settled("ORDERS", "weida", 0).await;
+            client.wait_for_ack_pending("ORDERS", "weida", 0).await;
         }
-        world.stop().await;
+        fixture.stop().await;
     }
 }
 
-/// [nats rule 5]: 2.9 takes such a consumer, forgets its filters, and would deliver everything.
+/// Version 2.9 accepts such a consumer but ignores its filters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_19_n18_several_filters_need_a_server_that_knows_them() {
+async fn multiple_filters_need_nats_2_10() {
     for version in Version::ALL {
         let (server, client) = server_with_orders(version).await;
         for name in ["a", "b", "c"] {
-            client.keep(&format!("orders.{name}"), name).await;
+            client.stream_publish(&format!("orders.{name}"), name).await;
         }
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let origin = orders().with("subject = ['orders.a', 'orders.c']");
-        let world = World::start(
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
+        let from = orders().with("subject = ['orders.a', 'orders.c']");
+        let fixture = Fixture::start(
             &broker_of(&server),
-            fabric,
-            vec![consumes("in", origin)],
+            route_table,
+            vec![stream_source("in", from)],
             Vec::new(),
         );
         if server.version() < (2, 10) {
-            let broken =
-                |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("2.10"));
-            world.reaches("in", broken).await;
+            let is_failed =
+                |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("2.10"));
+            fixture.wait_for_state("in", is_failed).await;
             let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;
             assert_eq!(names["total"], 0, "no consumer was created");
         } else {
@@ -156,8 +157,8 @@ async fn nats_19_n18_several_filters_need_a_server_that_knows_them() {
                 (next(&probe).await.payload, next(&probe).await.payload),
                 ("a".into(), "c".into())
             );
-            client.settled("ORDERS", "weida", 0).await;
+            client.wait_for_ack_pending("ORDERS", "weida", 0).await;
         }
-        world.stop().await;
+        fixture.stop().await;
     }
 }

@@ -2,33 +2,34 @@
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use weida_bridge::{MemoryFabric, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome};
 
+use crate::fixture::{
+    Fixture, Server, Table, Version, broker_of, client_of, next, stream_source, subject_source,
+    warm_up,
+};
 use crate::streams::server_with_orders;
 use crate::with_both;
-use crate::world::{
-    Server, Table, Version, World, broker_of, client_of, consumes, next, reads, warm_up,
-};
 
 with_both! {
-    message_that_matches_several_core_subjects_crosses_once;
+    message_matching_several_core_subjects_is_forwarded_once;
     default_consumers_of_an_earlier_release_are_adopted;
 }
 
-async fn message_that_matches_several_core_subjects_crosses_once(version: Version) {
+async fn message_matching_several_core_subjects_is_forwarded_once(version: Version) {
     let server = Server::start(version).await;
     let client = client_of(&server).await;
     for queue in ["", "queue = 'gw'"] {
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let from = Table::new("subject = ['a.*.c', 'a.b.*', 'a.b.c']").with(queue);
-        let world = World::start(
+        let fixture = Fixture::start(
             &broker_of(&server),
-            fabric,
-            vec![reads("in", from)],
+            route_table,
+            vec![subject_source("in", from)],
             Vec::new(),
         );
-        world.here("in").await;
+        fixture.wait_connected("in").await;
         warm_up(&client, "a.b.x", &probe).await;
         let subjects = ["a.b.c", "a.x.c", "a.b.x"].repeat(20);
         for (number, subject) in subjects.iter().enumerate() {
@@ -37,32 +38,32 @@ async fn message_that_matches_several_core_subjects_crosses_once(version: Versio
         for number in 0..subjects.len() {
             assert_eq!(next(&probe).await.payload, number.to_string(), "{queue}");
         }
-        world.stop().await;
+        fixture.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_that_matches_several_filters_of_a_stream_crosses_once() {
+async fn message_matching_several_stream_filters_is_forwarded_once() {
     let (server, client) = server_with_orders(Version::Current).await;
     let subjects = ["orders.b.c", "orders.x.c", "orders.b.x"];
     for subject in subjects {
-        client.keep(subject, subject).await;
+        client.stream_publish(subject, subject).await;
     }
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let from =
         Table::new("stream = 'ORDERS'\nsubject = ['orders.*.c', 'orders.b.*', 'orders.b.c']");
-    let world = World::start(
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
-        vec![consumes("in", from)],
+        route_table,
+        vec![stream_source("in", from)],
         Vec::new(),
     );
-    world.here("in").await;
+    fixture.wait_connected("in").await;
     for subject in subjects {
         assert_eq!(next(&probe).await.payload, subject);
     }
-    world.stop().await;
+    fixture.stop().await;
     assert_eq!(probe.seen(), 3);
 }
 
@@ -70,10 +71,10 @@ async fn message_that_matches_several_filters_of_a_stream_crosses_once() {
 async fn default_consumers_of_an_earlier_release_are_adopted(version: Version) {
     let (server, client) = server_with_orders(version).await;
     for payload in ["1", "2", "3"] {
-        client.keep("orders.new", payload).await;
+        client.stream_publish("orders.new", payload).await;
     }
-    let fabric = MemoryFabric::new();
-    let gateway = fabric.context().process.gateway_id;
+    let route_table = MemoryRouteTable::new();
+    let gateway = route_table.context().process.gateway_id;
     let routes = [("a", 2), ("b", 3)];
     for (route, start) in routes {
         let digest = u32::from_be_bytes(*Sha256::digest(route).first_chunk().unwrap());
@@ -89,12 +90,12 @@ async fn default_consumers_of_an_earlier_release_are_adopted(version: Version) {
         let create = format!("CONSUMER.DURABLE.CREATE.ORDERS.{name}");
         client.api(&create, request).await;
     }
-    let probes = routes.map(|(route, _)| fabric.add_ingress(route, Outcome::Receipt));
-    let sources = routes.map(|(route, _)| consumes(route, Table::new("stream = 'ORDERS'")));
-    let world = World::start(&broker_of(&server), fabric, sources.into(), Vec::new());
+    let probes = routes.map(|(route, _)| route_table.add_ingress(route, Outcome::Receipt));
+    let sources = routes.map(|(route, _)| stream_source(route, Table::new("stream = 'ORDERS'")));
+    let fixture = Fixture::start(&broker_of(&server), route_table, sources.into(), Vec::new());
     for (probe, (_, start)) in probes.iter().zip(routes) {
         assert_eq!(next(probe).await.payload, start.to_string());
     }
-    world.stop().await;
+    fixture.stop().await;
     assert_eq!(client.api("INFO", json!({})).await["consumers"], 2);
 }

@@ -5,25 +5,25 @@ use std::time::Duration;
 use serde_json::json;
 use weida_bridge::engine::{Ordering, RouteSettings};
 use weida_bridge::memory::IngressProbe;
-use weida_bridge::{Fabric, MemoryFabric, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome, RouteTable};
 use weida_nats::metrics::{NACKED, PUBLISH_ACKS, REDELIVERED};
 use weida_testkit::{TcpRelay, eventually, eventually_some};
 
+use crate::fixture::{
+    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_of, client_of, envelope, next,
+    stream, stream_sink, stream_source,
+};
 use crate::outages::{broker_behind, relay};
 use crate::streams::{orders, server_with_orders};
 use crate::support::RouteEnd;
 use crate::with_both;
-use crate::world::{
-    Client, PATIENCE, Server, Table, Version, World, broker_of, client_of, consumes, envelope,
-    keeps, next, stream,
-};
 
 with_both! {
     messages_of_a_killed_gateway_come_first;
     exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill;
     paused_route_leaves_its_messages_to_another_gateway;
     pauses_do_not_use_up_max_deliver;
-    pull_requests_of_a_half_open_connection_take_no_messages_away;
+    half_open_connection_takes_no_messages_away;
     second_gateway_continues_a_total_order;
     old_message_does_not_acknowledge_one_of_a_recreated_stream;
     full_stream_keeps_the_order_while_it_is_drained;
@@ -33,44 +33,48 @@ with_both! {
 const MESSAGES: u64 = 400;
 const LONG: &str = "ack_wait = '10m'";
 
-async fn filled(version: Version) -> (Server, Client) {
+async fn filled(version: Version) -> (Server, TestClient) {
     let (server, client) = server_with_orders(version).await;
     for number in 0..MESSAGES {
-        client.keep("orders.new", &number.to_string()).await;
+        client
+            .stream_publish("orders.new", &number.to_string())
+            .await;
     }
     (server, client)
 }
 
 fn source(from: Table, ordering: Ordering) -> RouteEnd {
-    let mut source = consumes("in", from);
+    let mut source = stream_source("in", from);
     source.spec.ordering = ordering;
     source
 }
 
-fn start(server: &Server, origin: &RouteEnd) -> (World, IngressProbe) {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let sources = vec![origin.clone()];
+fn start(server: &Server, endpoint: &RouteEnd) -> (Fixture, IngressProbe) {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let sources = vec![endpoint.clone()];
     (
-        World::start(&broker_of(server), fabric, sources, Vec::new()),
+        Fixture::start(&broker_of(server), route_table, sources, Vec::new()),
         probe,
     )
 }
 
 /// Starts a gateway whose route admits nothing, and waits until it holds a full window.
-async fn start_stalled(server: &Server, origin: &RouteEnd) -> (World, IngressProbe) {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+async fn start_stalled(server: &Server, endpoint: &RouteEnd) -> (Fixture, IngressProbe) {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.stall();
-    let sources = vec![origin.clone()];
-    let world = World::start(&broker_of(server), fabric, sources, Vec::new());
+    let sources = vec![endpoint.clone()];
+    let fixture = Fixture::start(&broker_of(server), route_table, sources, Vec::new());
     let client = client_of(server).await;
     let is_full = || async {
-        let info = client.ask("CONSUMER.INFO.ORDERS.weida", json!({})).await;
-        (info["num_ack_pending"] == origin.spec.max_in_flight).then_some(())
+        let info = client
+            .try_api("CONSUMER.INFO.ORDERS.weida", json!({}))
+            .await;
+        (info["num_ack_pending"] == endpoint.spec.max_in_flight).then_some(())
     };
-    assert!(eventually_some(is_full, PATIENCE).await.is_some());
-    (world, probe)
+    assert!(eventually_some(is_full, TIMEOUT).await.is_some());
+    (fixture, probe)
 }
 
 async fn arrive_in_order(probe: &IngressProbe) {
@@ -79,18 +83,18 @@ async fn arrive_in_order(probe: &IngressProbe) {
     }
 }
 
-async fn kill_and_resume(version: Version, origin: RouteEnd) {
+async fn kill_and_resume(version: Version, endpoint: RouteEnd) {
     let (server, client) = filled(version).await;
-    start_stalled(&server, &origin).await.0.kill();
-    let (world, probe) = start(&server, &origin);
+    start_stalled(&server, &endpoint).await.0.kill();
+    let (fixture, probe) = start(&server, &endpoint);
     arrive_in_order(&probe).await;
-    client.settled("ORDERS", "weida", 0).await;
-    world.stop().await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    fixture.stop().await;
     assert_eq!(probe.seen(), MESSAGES);
 }
 
 async fn messages_of_a_killed_gateway_come_first(version: Version) {
-    kill_and_resume(version, consumes("in", orders())).await;
+    kill_and_resume(version, stream_source("in", orders())).await;
 }
 
 async fn exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill(version: Version) {
@@ -99,11 +103,11 @@ async fn exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill(version: Ver
 
 async fn paused_route_leaves_its_messages_to_another_gateway(version: Version) {
     let (server, _client) = filled(version).await;
-    let origin = consumes("in", orders().with(LONG));
-    let (paused, unused) = start_stalled(&server, &origin).await;
+    let endpoint = stream_source("in", orders().with(LONG));
+    let (paused, unused) = start_stalled(&server, &endpoint).await;
     unused.pause(true);
-    assert!(eventually(|| paused.count(&NACKED) == 256, PATIENCE).await);
-    let (other, probe) = start(&server, &origin);
+    assert!(eventually(|| paused.count(&NACKED) == 256, TIMEOUT).await);
+    let (other, probe) = start(&server, &endpoint);
     arrive_in_order(&probe).await;
     assert_eq!((unused.seen(), paused.count(&NACKED)), (0, 256));
     tokio::join!(paused.stop(), other.stop());
@@ -111,42 +115,49 @@ async fn paused_route_leaves_its_messages_to_another_gateway(version: Version) {
 
 async fn pauses_do_not_use_up_max_deliver(version: Version) {
     let (server, client) = filled(version).await;
-    let origin = consumes("in", orders().with("max_deliver = 5"));
-    let (world, probe) = start_stalled(&server, &origin).await;
+    let endpoint = stream_source("in", orders().with("max_deliver = 5"));
+    let (fixture, probe) = start_stalled(&server, &endpoint).await;
     probe.pause(true);
-    assert!(eventually(|| world.count(&NACKED) == 256, PATIENCE).await);
+    assert!(eventually(|| fixture.count(&NACKED) == 256, TIMEOUT).await);
     probe.pause(false);
-    assert!(eventually(|| world.count(&REDELIVERED) == 256, PATIENCE).await);
+    assert!(eventually(|| fixture.count(&REDELIVERED) == 256, TIMEOUT).await);
     probe.pause(true);
     // Longer than ack_wait.
     tokio::time::sleep(Duration::from_secs(3)).await;
     probe.pause(false);
     probe.resume();
     arrive_in_order(&probe).await;
-    client.settled("ORDERS", "weida", 0).await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     assert_eq!(
-        (world.count(&NACKED), world.count(&REDELIVERED)),
+        (fixture.count(&NACKED), fixture.count(&REDELIVERED)),
         (256, 256)
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
-async fn has_waiting_pulls(client: &Client, count: u64) {
+async fn has_waiting_pulls(client: &TestClient, count: u64) {
     let has_all = || async {
-        let info = client.ask("CONSUMER.INFO.ORDERS.weida", json!({})).await;
+        let info = client
+            .try_api("CONSUMER.INFO.ORDERS.weida", json!({}))
+            .await;
         (info["num_waiting"] == count).then_some(())
     };
-    assert!(eventually_some(has_all, PATIENCE).await.is_some());
+    assert!(eventually_some(has_all, TIMEOUT).await.is_some());
 }
 
-async fn pull_requests_of_a_half_open_connection_take_no_messages_away(version: Version) {
+async fn half_open_connection_takes_no_messages_away(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let firewall = relay(&server).await;
     let path = TcpRelay::start(firewall.addr(), 0).await.unwrap();
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let sources = vec![consumes("in", orders().with(LONG))];
-    let world = World::start(&broker_behind(&server, &path), fabric, sources, Vec::new());
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let sources = vec![stream_source("in", orders().with(LONG))];
+    let fixture = Fixture::start(
+        &broker_behind(&server, &path),
+        route_table,
+        sources,
+        Vec::new(),
+    );
     has_waiting_pulls(&client, 2).await;
     // Only the gateway learns that its connection has ended.
     firewall.freeze();
@@ -154,27 +165,29 @@ async fn pull_requests_of_a_half_open_connection_take_no_messages_away(version: 
     path.cut();
     has_waiting_pulls(&client, 4).await;
     for number in 0..MESSAGES {
-        client.keep("orders.new", &number.to_string()).await;
+        client
+            .stream_publish("orders.new", &number.to_string())
+            .await;
     }
     arrive_in_order(&probe).await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// Both gateways write to one route here, which therefore sees the order of the destination.
 async fn second_gateway_continues_a_total_order(version: Version) {
     let (server, _client) = filled(version).await;
-    let origin = source(orders().with(LONG), Ordering::Total);
-    let (first, probe) = start(&server, &origin);
+    let endpoint = source(orders().with(LONG), Ordering::Total);
+    let (first, probe) = start(&server, &endpoint);
     probe.hold();
-    assert!(eventually(|| probe.held() == 1, PATIENCE).await);
-    let sources = vec![origin];
-    let second = World::start(
+    assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
+    let sources = vec![endpoint];
+    let second = Fixture::start(
         &broker_of(&server),
-        first.fabric.clone(),
+        first.route_table.clone(),
         sources,
         Vec::new(),
     );
-    second.here("in").await;
+    second.wait_connected("in").await;
     tokio::join!(first.stop(), async { probe.release_all() });
     let mut last = 0;
     while last < MESSAGES - 1 {
@@ -188,24 +201,30 @@ async fn second_gateway_continues_a_total_order(version: Version) {
 
 async fn old_message_does_not_acknowledge_one_of_a_recreated_stream(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    let (world, probe) = start(&server, &consumes("in", orders()));
+    let (fixture, probe) = start(&server, &stream_source("in", orders()));
     probe.hold();
-    client.keep("orders.new", "old").await;
+    client.stream_publish("orders.new", "old").await;
     assert_eq!(next(&probe).await.payload, "old");
     client.api("STREAM.DELETE.ORDERS", json!({})).await;
     client.stream("ORDERS", &["orders.>"]).await;
     for payload in ["first", "second"] {
-        client.keep("orders.new", payload).await;
+        client.stream_publish("orders.new", payload).await;
     }
     for payload in ["first", "second"] {
         assert_eq!(next(&probe).await.payload, payload);
     }
     probe.release(1);
-    assert!(eventually(|| world.fabric.counters("in").delivered == 1, PATIENCE).await);
-    client.settled("ORDERS", "weida", 2).await;
+    assert!(
+        eventually(
+            || fixture.route_table.counters("in").delivered == 1,
+            TIMEOUT
+        )
+        .await
+    );
+    client.wait_for_ack_pending("ORDERS", "weida", 2).await;
     probe.release_all();
-    client.settled("ORDERS", "weida", 0).await;
-    world.stop().await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    fixture.stop().await;
 }
 
 async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
@@ -218,30 +237,30 @@ async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
         .await
         .api("STREAM.CREATE.ORDERS", config)
         .await;
-    let fabric = MemoryFabric::new();
+    let route_table = MemoryRouteTable::new();
     let backoff = (Duration::from_millis(1), Duration::from_millis(20));
-    fabric.add_route(
+    route_table.add_route(
         "out",
         RouteSettings {
             backoff,
             ..RouteSettings::default()
         },
     );
-    let mut source = fabric.source(&"out".into()).unwrap();
+    let mut source = route_table.source(&"out".into()).unwrap();
     for number in 0..MESSAGES {
         source.push(None, envelope("orders.new", number.to_string()));
     }
     source.acks(&mut Vec::new()).await;
-    let sinks = vec![keeps("out", stream("ORDERS"))];
-    let writer = World::start(&broker_of(&server), fabric, Vec::new(), sinks);
+    let sinks = vec![stream_sink("out", stream("ORDERS"))];
+    let writer = Fixture::start(&broker_of(&server), route_table, Vec::new(), sinks);
     assert!(
         eventually(
             || writer.count_with(&PUBLISH_ACKS, &[("duplicate", "no")]) == 40,
-            PATIENCE
+            TIMEOUT
         )
         .await
     );
-    let (reader, probe) = start(&server, &consumes("in", orders()));
+    let (reader, probe) = start(&server, &stream_source("in", orders()));
     arrive_in_order(&probe).await;
     tokio::join!(writer.stop(), reader.stop());
 }
@@ -250,24 +269,24 @@ async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
 async fn redelivered_message_is_stored_once(version: Version) {
     let (server, client) = server_with_orders(version).await;
     client.stream("OUT", &["out"]).await;
-    client.keep("orders.new", "once").await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let mut sink = keeps("out", stream("OUT"));
+    client.stream_publish("orders.new", "once").await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let mut sink = stream_sink("out", stream("OUT"));
     sink.spec.route.topic = weida_bridge::Template::parse("out", &weida_nats::NATS).unwrap();
-    let writer = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
+    let writer = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
     for _ in 0..2 {
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
         probe.hold();
         let sources = vec![source(orders(), Ordering::PerKey)];
-        let reader = World::start(&broker_of(&server), fabric, sources, Vec::new());
+        let reader = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
         assert_eq!(out.push(next(&probe).await).await, Outcome::Accepted);
         reader.kill();
     }
     assert_eq!(
         (
-            client.kept("OUT").await,
+            client.message_count("OUT").await,
             writer.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
         ),
         (1, 1)

@@ -1,22 +1,22 @@
-//! What a server allows can change while the gateway is connected. [nats 13: permission revoked at runtime]
+//! Tests of missing and revoked permissions.
 
 use async_nats::ConnectOptions;
 use serde_json::json;
-use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome};
+use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome};
 
+use crate::fixture::{
+    Fixture, Server, TestClient, Version, broker_of, core, durable, envelope, push, stream,
+    stream_sink, stream_source, subject_sink, subject_source,
+};
 use crate::logins::password;
 use crate::with_both;
-use crate::world::{
-    Client, Server, Version, World, broker_of, consumes, core, durable, envelope, keeps, push,
-    reads, stream, writes,
-};
 
 with_both! {
-    nats_13_a_permission_that_is_taken_away_concerns_its_own_routes;
-    nats_19_n11_answers_and_streams_need_permissions_of_their_own;
+    revoked_permission_affects_only_its_routes;
+    denied_inbox_or_jetstream_api_is_reported;
 }
 
-/// Two users, one of whom may not use these subjects.
+/// Returns a server configuration with two users, of which `gw` is denied these subjects.
 fn users(denied: &[&str]) -> String {
     let denied = json!({ "deny": denied });
     format!(
@@ -25,92 +25,103 @@ fn users(denied: &[&str]) -> String {
     )
 }
 
-async fn nats_13_a_permission_that_is_taken_away_concerns_its_own_routes(version: Version) {
-    let nothing = users(&["nothing"]);
-    let mut server = Server::start_with(version, &nothing).await;
+async fn revoked_permission_affects_only_its_routes(version: Version) {
+    let allow_all = users(&["nothing"]);
+    let mut server = Server::start_with(version, &allow_all).await;
     let login = ConnectOptions::with_user_and_password("other".to_owned(), "pw".to_owned());
-    let client = Client(login.connect(server.url()).await.unwrap());
+    let client = TestClient(login.connect(server.url()).await.unwrap());
     client.stream("ORDERS", &["orders.>"]).await;
-    let fabric = MemoryFabric::new();
+    let route_table = MemoryRouteTable::new();
     for route in ["open", "taken", "jobs"] {
-        fabric.add_ingress(route, Outcome::Receipt);
+        route_table.add_ingress(route, Outcome::Receipt);
     }
-    let out = fabric.add_egress("out", 8);
-    // Messages whose acknowledgements the reconnect cuts off come again after `ack_wait`.
+    let out = route_table.add_egress("out", 8);
+    // Messages whose acknowledgements are lost in the reconnect are redelivered after `ack_wait`.
     let jobs = durable("ORDERS", "weida")
         .with("provision = 'ensure'")
         .with("ack_wait = '2s'");
     let sources = vec![
-        reads("open", core("a.>")),
-        reads("taken", core("secret.a")),
-        consumes("jobs", jobs),
+        subject_source("open", core("a.>")),
+        subject_source("taken", core("secret.a")),
+        stream_source("jobs", jobs),
     ];
     let broker = broker_of(&server).with(&password("gw", "pw"));
-    let world = World::start(&broker, fabric, sources, vec![writes("out")]);
+    let fixture = Fixture::start(&broker, route_table, sources, vec![subject_sink("out")]);
     for route in ["open", "taken", "jobs", "out"] {
-        world.here(route).await;
+        fixture.wait_connected(route).await;
     }
     let secret = || envelope("secret.x", "1");
     assert_eq!(push(&out, secret()).await, Outcome::Receipt);
 
     let denied = ["secret.>", "$JS.API.CONSUMER.MSG.NEXT.>"];
     server.reload(&users(&denied)).await;
-    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("subscribe"));
-    world.reaches("taken", broken).await;
+    let is_failed =
+        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("subscribe"));
+    fixture.wait_for_state("taken", is_failed).await;
     assert_eq!(
         push(&out, secret()).await,
         Outcome::Dropped(DropCause::NotAuthorized)
     );
-    // More than was asked for before.
+    // More messages than the open pull requests cover.
     for number in 0..300 {
         client.publish("orders.new", &number.to_string()).await;
     }
-    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("pull from the consumer"));
-    world.reaches("jobs", broken).await;
+    let is_failed = |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("pull from the consumer"));
+    fixture.wait_for_state("jobs", is_failed).await;
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
     assert_eq!(
-        world.fabric.state_of("open"),
+        fixture.route_table.state_of("open"),
         Some(ConnectionState::Connected)
     );
 
-    server.reload(&nothing).await;
-    world.cx.status.request_reconnect();
-    world.here("taken").await;
-    world.here("jobs").await;
-    client.settled("ORDERS", "weida", 0).await;
-    world.stop().await;
+    server.reload(&allow_all).await;
+    fixture.cx.status.request_reconnect();
+    fixture.wait_connected("taken").await;
+    fixture.wait_connected("jobs").await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    fixture.stop().await;
 }
 
-/// Many deployments deny the usual inbox: a route that needs answers says so, and another prefix helps.
-async fn nats_19_n11_answers_and_streams_need_permissions_of_their_own(version: Version) {
+/// Many deployments deny the default inbox. A route that needs replies reports that, and another
+/// prefix fixes it.
+async fn denied_inbox_or_jetstream_api_is_reported(version: Version) {
     let denied = users(&["_INBOX.>", "$JS.API.CONSUMER.INFO.ORDERS.>"]);
     let server = Server::start_with(version, &denied).await;
     let start = |prefix: &str| {
-        let fabric = MemoryFabric::new();
-        fabric.add_ingress("open", Outcome::Receipt);
-        fabric.add_ingress("jobs", Outcome::Receipt);
-        fabric.add_egress("keep", 8);
-        let out = fabric.add_egress("out", 8);
+        let route_table = MemoryRouteTable::new();
+        route_table.add_ingress("open", Outcome::Receipt);
+        route_table.add_ingress("jobs", Outcome::Receipt);
+        route_table.add_egress("keep", 8);
+        let out = route_table.add_egress("out", 8);
         let jobs = durable("ORDERS", "weida");
-        let sources = vec![reads("open", core("a.>")), consumes("jobs", jobs)];
+        let sources = vec![
+            subject_source("open", core("a.>")),
+            stream_source("jobs", jobs),
+        ];
         let broker = broker_of(&server).with(&password("gw", "pw"));
         let broker = broker.with(&format!("nats.inbox_prefix = '{prefix}'"));
-        let keep = keeps("keep", stream("ORDERS"));
-        let world = World::start(&broker, fabric, sources, vec![writes("out"), keep]);
-        // Its end would be that of the route.
-        (world, out)
+        let stream_route = stream_sink("keep", stream("ORDERS"));
+        let fixture = Fixture::start(
+            &broker,
+            route_table,
+            sources,
+            vec![subject_sink("out"), stream_route],
+        );
+        // Dropping the probe would close the route.
+        (fixture, out)
     };
-    let (world, out) = start("_INBOX");
+    let (fixture, out) = start("_INBOX");
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
-    let broken =
-        |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("inbox_prefix"));
-    world.reaches("keep", broken).await;
-    world.reaches("jobs", broken).await;
-    world.here("open").await;
-    world.stop().await;
-    let (world, _out) = start("_GW");
-    world.here("keep").await;
-    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("JetStream"));
-    world.reaches("jobs", broken).await;
-    world.stop().await;
+    let is_failed =
+        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("inbox_prefix"));
+    fixture.wait_for_state("keep", is_failed).await;
+    fixture.wait_for_state("jobs", is_failed).await;
+    fixture.wait_connected("open").await;
+    fixture.stop().await;
+    let (fixture, _out) = start("_GW");
+    fixture.wait_connected("keep").await;
+    let is_failed =
+        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("JetStream"));
+    fixture.wait_for_state("jobs", is_failed).await;
+    fixture.stop().await;
 }

@@ -5,13 +5,14 @@ use weida_bridge::Template;
 use weida_bridge::adapter::Adapter;
 use weida_nats::{NATS, NatsAdapter};
 
+use crate::fixture::{
+    Server, TIMEOUT, Table, Version, broker_of, bucket_source, durable, stream, stream_sink,
+    stream_source,
+};
 use crate::logins::password;
 use crate::streams::server_with_orders;
 use crate::support::{RouteEnd, spec};
 use crate::with_both;
-use crate::world::{
-    PATIENCE, Server, Table, Version, broker_of, consumes, durable, keeps, stream, watches,
-};
 
 with_both! {
     probe_verifies_streams_consumers_and_buckets_without_creating_them;
@@ -20,7 +21,7 @@ with_both! {
 
 /// Returns each result as `ok: FOUND` or `error: MESSAGE; HELP`.
 async fn probe(broker: &Table, sources: Vec<RouteEnd>, sinks: Vec<RouteEnd>) -> Vec<String> {
-    let results = NatsAdapter::probe(&spec(broker, sources, sinks, PATIENCE)).await;
+    let results = NatsAdapter::probe(&spec(broker, sources, sinks, TIMEOUT)).await;
     let results = results.into_iter().map(|step| match step.result {
         Ok(found) => format!("ok: {found}"),
         Err(error) => format!("error: {error}"),
@@ -40,7 +41,7 @@ fn assert_results(results: &[String], expected: &[(&str, &str)]) {
 }
 
 fn publishes(subject: &str, name: &str) -> RouteEnd {
-    let mut sink = keeps("out", stream(name));
+    let mut sink = stream_sink("out", stream(name));
     sink.spec.route.topic = Template::parse(subject, &NATS).unwrap();
     sink
 }
@@ -64,8 +65,8 @@ async fn probe_verifies_streams_consumers_and_buckets_without_creating_them(vers
         durable("ORDERS", "missing"),
         durable("ORDERS", "missing").with("provision = 'ensure'"),
     ];
-    let mut sources = Vec::from(sources.map(|from| consumes("in", from)));
-    sources.push(watches("watch", "cfg", ">"));
+    let mut sources = Vec::from(sources.map(|from| stream_source("in", from)));
+    sources.push(bucket_source("watch", "cfg", ">"));
     let mut sinks = vec![
         publishes("jobs.{topic}", "ORDERS"),
         publishes("jobs.new", "JOBS"),
@@ -106,7 +107,7 @@ async fn probe_reports_a_rejected_login_and_missing_permissions(version: Version
     let rejected = probe(&broker_of(&server), Vec::new(), Vec::new()).await;
     assert_results(&rejected, &[("error", "rejected the credentials")]);
     let broker = broker_of(&server).with(&password("gw", "pw"));
-    let sources = vec![consumes("in", durable("S", "c"))];
+    let sources = vec![stream_source("in", durable("S", "c"))];
     assert_results(
         &probe(&broker, sources, vec![publishes("a", "S")]).await,
         &[

@@ -1,36 +1,36 @@
-//! Streams both ways: acknowledged last, repeated without duplicates. [nats 4]
+//! Tests of reading from and writing to streams: acknowledgements, redelivery and deduplication.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::task::JoinSet;
-use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Refusal};
+use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal};
 use weida_nats::metrics::{ACKED, NACKED, PUBLISH_ACKS, REDELIVERED, TERMINATED};
 use weida_testkit::{Direction, eventually};
 
+use crate::fixture::{
+    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_of, client_of, durable, envelope,
+    next, publish_raw, push, stream, stream_sink, stream_source,
+};
 use crate::outages::{broker_behind, relay};
 use crate::with_both;
-use crate::world::{
-    Client, PATIENCE, Server, Table, Version, World, broker_of, client_of, consumes, durable,
-    envelope, keeps, next, publish_raw, push, stream,
-};
 
 with_both! {
-    nats_19_n04_a_message_is_acknowledged_when_its_route_is_done;
-    nats_19_n08_poison_ends_and_the_rest_goes_on;
+    message_is_acknowledged_after_its_route_has_finished;
+    rejected_messages_are_terminated_and_the_rest_continue;
     nats_19_n10_slow_work_is_not_delivered_twice;
-    nats_19_n22_a_gateway_that_leaves_gives_back_what_it_did_not_finish;
-    nats_19_n24_a_full_stream_says_so_and_takes_more_when_there_is_room;
-    nats_n16_a_malformed_header_in_a_stream_stops_nothing;
-    a_repeated_publish_is_one_message;
-    a_stream_stores_a_copy_again_after_its_duplicate_window;
-    nats_18_11_a_lost_acknowledgement_doubles_nothing;
-    two_senders_may_call_their_messages_the_same;
-    nats_scenario_16_a_consumer_with_a_small_window_is_obeyed;
+    shutdown_returns_unfinished_messages;
+    full_stream_is_unavailable_until_it_has_space;
+    malformed_header_in_a_stream_does_not_block_the_consumer;
+    resent_publish_is_deduplicated;
+    resend_after_the_duplicate_window_is_stored_again;
+    lost_acknowledgement_causes_no_duplicate;
+    equal_sender_message_ids_are_not_deduplicated;
+    small_max_ack_pending_is_obeyed;
 }
 
-/// The consumer of most tests: made by the route.
+/// Returns the `from` table of most tests, with a consumer that the route creates.
 pub(crate) fn orders() -> Table {
     durable("ORDERS", "weida")
         .with("provision = 'ensure'")
@@ -38,26 +38,28 @@ pub(crate) fn orders() -> Table {
         .with("max_deliver = -1")
 }
 
-pub(crate) async fn server_with_orders(version: Version) -> (Server, Client) {
+pub(crate) async fn server_with_orders(version: Version) -> (Server, TestClient) {
     let server = Server::start(version).await;
     let client = client_of(&server).await;
     client.stream("ORDERS", &["orders.>"]).await;
     (server, client)
 }
 
-async fn nats_19_n04_a_message_is_acknowledged_when_its_route_is_done(version: Version) {
+async fn message_is_acknowledged_after_its_route_has_finished(version: Version) {
     let (server, client) = server_with_orders(version).await;
     for number in 0..1000 {
-        client.keep("orders.new", &number.to_string()).await;
+        client
+            .stream_publish("orders.new", &number.to_string())
+            .await;
     }
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Processed);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Processed);
     probe.hold();
-    let mut source = consumes("in", orders());
+    let mut source = stream_source("in", orders());
     source.spec.route.ack_on = AckOn::Processed;
-    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
+    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
     assert!(
-        eventually(|| probe.held() == 256, PATIENCE).await,
+        eventually(|| probe.held() == 256, TIMEOUT).await,
         "{}",
         probe.held()
     );
@@ -67,163 +69,168 @@ async fn nats_19_n04_a_message_is_acknowledged_when_its_route_is_done(version: V
         "nothing is acknowledged early"
     );
     probe.release_all();
-    client.settled("ORDERS", "weida", 0).await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     assert_eq!(probe.seen(), 1000, "each once");
     for number in 0..1000 {
         assert_eq!(next(&probe).await.payload, number.to_string());
     }
-    assert!(eventually(|| world.count(&ACKED) == 1000, PATIENCE).await);
-    world.stop().await;
+    assert!(eventually(|| fixture.count(&ACKED) == 1000, TIMEOUT).await);
+    fixture.stop().await;
 }
 
-/// Whoever set the consumer up allows five messages in hand. [gateway 17: 16]
-async fn nats_scenario_16_a_consumer_with_a_small_window_is_obeyed(version: Version) {
+async fn small_max_ack_pending_is_obeyed(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let config = json!({ "durable_name": "weida", "ack_policy": "explicit", "max_ack_pending": 5 });
     let request = json!({ "stream_name": "ORDERS", "config": config });
-    let made = "CONSUMER.DURABLE.CREATE.ORDERS.weida";
-    client.api(made, request).await;
+    let create = "CONSUMER.DURABLE.CREATE.ORDERS.weida";
+    client.api(create, request).await;
     for number in 0..20 {
-        client.keep("orders.new", &number.to_string()).await;
+        client
+            .stream_publish("orders.new", &number.to_string())
+            .await;
     }
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let origin = durable("ORDERS", "weida").with("batch = 5");
-    let world = World::start(
+    let from = durable("ORDERS", "weida").with("batch = 5");
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
-        vec![consumes("in", origin)],
+        route_table,
+        vec![stream_source("in", from)],
         Vec::new(),
     );
-    for taken in (5..=20).step_by(5) {
-        let in_hand = || (probe.seen(), probe.held()) == (taken, 5);
-        assert!(eventually(in_hand, PATIENCE).await);
+    for total in (5..=20).step_by(5) {
+        let has_full_window = || (probe.seen(), probe.held()) == (total, 5);
+        assert!(eventually(has_full_window, TIMEOUT).await);
         let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
         assert_eq!(info["num_ack_pending"], 5);
         probe.release(5);
     }
-    client.settled("ORDERS", "weida", 0).await;
-    world.stop().await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    fixture.stop().await;
 }
 
-async fn two_senders_may_call_their_messages_the_same(version: Version) {
+async fn equal_sender_message_ids_are_not_deduplicated(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let to = stream("ORDERS");
-    let sinks = vec![keeps("out", to)];
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), sinks);
-    world.here("out").await;
+    let sinks = vec![stream_sink("out", to)];
+    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), sinks);
+    fixture.wait_connected("out").await;
     for sender in ["north", "south"] {
         let mut message = envelope("orders.new", sender);
-        message.meta.push("message-id", "1").unwrap();
+        message.headers.push("message-id", "1").unwrap();
         assert_eq!(push(&out, message).await, Outcome::Accepted);
     }
-    assert_eq!(client.kept("ORDERS").await, 2);
-    world.stop().await;
+    assert_eq!(client.message_count("ORDERS").await, 2);
+    fixture.stop().await;
 }
 
-async fn nats_19_n08_poison_ends_and_the_rest_goes_on(version: Version) {
+async fn rejected_messages_are_terminated_and_the_rest_continue(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe
         .then(Outcome::Refused(Refusal::Rejected))
         .then(Outcome::Unavailable)
         .then(Outcome::Expired);
     for number in 0..4 {
-        client.keep("orders.new", &number.to_string()).await;
+        client
+            .stream_publish("orders.new", &number.to_string())
+            .await;
     }
-    let world = World::start(
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
-        vec![consumes("in", orders())],
+        route_table,
+        vec![stream_source("in", orders())],
         Vec::new(),
     );
-    client.settled("ORDERS", "weida", 0).await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     assert_eq!(probe.seen(), 5, "one message was returned and redelivered");
     let counted = || {
         (
-            world.count(&TERMINATED),
-            world.count(&NACKED),
-            world.count(&ACKED),
+            fixture.count(&TERMINATED),
+            fixture.count(&NACKED),
+            fixture.count(&ACKED),
         )
     };
     assert!(
-        eventually(|| counted() == (2, 1, 2), PATIENCE).await,
+        eventually(|| counted() == (2, 1, 2), TIMEOUT).await,
         "{:?}",
         counted()
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Three times longer than the server waits. [nats 18.8]
+/// The route takes three times `ack_wait`.
 async fn nats_19_n10_slow_work_is_not_delivered_twice(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let world = World::start(
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
-        vec![consumes("in", orders())],
+        route_table,
+        vec![stream_source("in", orders())],
         Vec::new(),
     );
-    client.keep("orders.new", "slow").await;
+    client.stream_publish("orders.new", "slow").await;
     next(&probe).await;
     tokio::time::sleep(Duration::from_secs(6)).await;
     probe.release_all();
-    client.settled("ORDERS", "weida", 0).await;
-    assert_eq!((probe.seen(), world.count(&REDELIVERED)), (1, 0));
-    world.stop().await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    assert_eq!((probe.seen(), fixture.count(&REDELIVERED)), (1, 0));
+    fixture.stop().await;
 }
 
-async fn nats_19_n22_a_gateway_that_leaves_gives_back_what_it_did_not_finish(version: Version) {
+async fn shutdown_returns_unfinished_messages(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let slow = orders().with("ack_wait = '600s'");
     for number in 0..200 {
-        client.keep("orders.new", &number.to_string()).await;
+        client
+            .stream_publish("orders.new", &number.to_string())
+            .await;
     }
-    let first = MemoryFabric::new();
+    let first = MemoryRouteTable::new();
     let stuck = first.add_ingress("in", Outcome::Receipt);
     stuck.hold();
-    let world = World::start_with(
+    let fixture = Fixture::start_with(
         Duration::from_millis(500),
         &broker_of(&server),
         first,
-        vec![consumes("in", slow.clone())],
+        vec![stream_source("in", slow.clone())],
         Vec::new(),
     );
-    assert!(eventually(|| stuck.held() == 200, PATIENCE).await);
-    world.stop().await;
-    let second = MemoryFabric::new();
+    assert!(eventually(|| stuck.held() == 200, TIMEOUT).await);
+    fixture.stop().await;
+    let second = MemoryRouteTable::new();
     let probe = second.add_ingress("in", Outcome::Receipt);
-    let world = World::start(
+    let fixture = Fixture::start(
         &broker_of(&server),
         second,
-        vec![consumes("in", slow)],
+        vec![stream_source("in", slow)],
         Vec::new(),
     );
     assert!(
-        eventually(|| probe.seen() == 200, PATIENCE).await,
+        eventually(|| probe.seen() == 200, TIMEOUT).await,
         "{}",
         probe.seen()
     );
-    client.settled("ORDERS", "weida", 0).await;
-    world.stop().await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    fixture.stop().await;
 }
 
-async fn nats_19_n24_a_full_stream_says_so_and_takes_more_when_there_is_room(version: Version) {
+async fn full_stream_is_unavailable_until_it_has_space(version: Version) {
     let server = Server::start(version).await;
     let client = client_of(&server).await;
     let config = json!({ "name": "SMALL", "subjects": ["s.>"], "max_msgs": 2, "discard": "new" });
     client.api("STREAM.CREATE.SMALL", config).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let to = stream("SMALL");
-    let sink = keeps("out", to);
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
+    let sink = stream_sink("out", to);
+    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
     for _ in 0..2 {
         assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Accepted);
     }
@@ -231,15 +238,15 @@ async fn nats_19_n24_a_full_stream_says_so_and_takes_more_when_there_is_room(ver
     assert_eq!(full, Outcome::Unavailable);
     client.api("STREAM.PURGE.SMALL", json!({})).await;
     assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Accepted);
-    let nowhere = push(&out, envelope("other.x", "1")).await;
-    assert_eq!(nowhere, Outcome::Dropped(DropCause::Unroutable));
+    let unroutable = push(&out, envelope("other.x", "1")).await;
+    assert_eq!(unroutable, Outcome::Dropped(DropCause::Unroutable));
     client.api("STREAM.DELETE.SMALL", json!({})).await;
     assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Unavailable);
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Named loss N16, where it would come again for ever.
-async fn nats_n16_a_malformed_header_in_a_stream_stops_nothing(version: Version) {
+/// async-nats would otherwise disconnect at every redelivery.
+async fn malformed_header_in_a_stream_does_not_block_the_consumer(version: Version) {
     let (server, client) = server_with_orders(version).await;
     publish_raw(
         &server,
@@ -248,21 +255,21 @@ async fn nats_n16_a_malformed_header_in_a_stream_stops_nothing(version: Version)
         b"odd",
     )
     .await;
-    client.keep("orders.new", "plain").await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let world = World::start(
+    client.stream_publish("orders.new", "plain").await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
-        vec![consumes("in", orders())],
+        route_table,
+        vec![stream_source("in", orders())],
         Vec::new(),
     );
-    client.settled("ORDERS", "weida", 0).await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     let mut payloads = BTreeSet::new();
     while let Some(message) = probe.try_next() {
         if message.payload == "odd" {
             assert_eq!(
-                message.meta.get("y"),
+                message.headers.get("y"),
                 Some("1"),
                 "the valid headers are forwarded"
             );
@@ -270,24 +277,24 @@ async fn nats_n16_a_malformed_header_in_a_stream_stops_nothing(version: Version)
         payloads.insert(message.payload);
     }
     assert_eq!(payloads.len(), 2, "{payloads:?}");
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// The same message again, as a route sends it that heard no acknowledgement. [BR-12]
-async fn a_repeated_publish_is_one_message(version: Version) {
+/// A route resends the same message if it gets no acknowledgement.
+async fn resent_publish_is_deduplicated(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 64);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 64);
     let target = stream("ORDERS");
-    let sink = keeps("out", target);
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
-    world.here("out").await;
+    let sink = stream_sink("out", target);
+    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
+    fixture.wait_connected("out").await;
     let mut pushes = JoinSet::new();
     for number in 0..100 {
         let (out, first) = (out.clone(), envelope("orders.new", number.to_string()));
         pushes.spawn(async move {
-            let again = first.clone();
-            for message in [first, again] {
+            let duplicate = first.clone();
+            for message in [first, duplicate] {
                 assert_eq!(push(&out, message).await, Outcome::Accepted);
             }
         });
@@ -295,69 +302,68 @@ async fn a_repeated_publish_is_one_message(version: Version) {
     while let Some(pushed) = pushes.join_next().await {
         pushed.unwrap();
     }
-    assert_eq!(client.kept("ORDERS").await, 100);
+    assert_eq!(client.message_count("ORDERS").await, 100);
     assert_eq!(
         (
-            world.count_with(&PUBLISH_ACKS, &[("duplicate", "no")]),
-            world.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
+            fixture.count_with(&PUBLISH_ACKS, &[("duplicate", "no")]),
+            fixture.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
         ),
         (100, 100)
     );
-    // Equal in everything but that they are two messages.
+    // Two distinct messages with equal content.
     for _ in 0..2 {
         assert_eq!(
             push(&out, envelope("orders.new", "same")).await,
             Outcome::Accepted
         );
     }
-    assert_eq!(client.kept("ORDERS").await, 102);
-    world.stop().await;
+    assert_eq!(client.message_count("ORDERS").await, 102);
+    fixture.stop().await;
 }
 
-/// The stream has the message, and its word is lost on the way back.
-async fn nats_18_11_a_lost_acknowledgement_doubles_nothing(version: Version) {
+async fn lost_acknowledgement_causes_no_duplicate(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let relay = relay(&server).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let sinks = vec![keeps("out", stream("ORDERS"))];
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let sinks = vec![stream_sink("out", stream("ORDERS"))];
     let broker = broker_behind(&server, &relay).with("nats.ping_interval = '300ms'");
-    let world = World::start(&broker, fabric, Vec::new(), sinks);
-    world.here("out").await;
+    let fixture = Fixture::start(&broker, route_table, Vec::new(), sinks);
+    fixture.wait_connected("out").await;
     relay.freeze_only(Direction::Down);
     let message = envelope("orders.new", "once");
     assert_eq!(push(&out, message.clone()).await, Outcome::Unavailable);
-    assert_eq!(client.kept("ORDERS").await, 1);
+    assert_eq!(client.message_count("ORDERS").await, 1);
     relay.thaw();
     assert_eq!(push(&out, message).await, Outcome::Accepted);
     assert_eq!(
         (
-            client.kept("ORDERS").await,
-            world.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
+            client.message_count("ORDERS").await,
+            fixture.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
         ),
         (1, 1)
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// A duplicate is preferred to a loss.
-async fn a_stream_stores_a_copy_again_after_its_duplicate_window(version: Version) {
+async fn resend_after_the_duplicate_window_is_stored_again(version: Version) {
     let server = Server::start(version).await;
     let client = client_of(&server).await;
     let window = Duration::from_millis(100);
     let config = json!({ "name": "S", "subjects": ["s"], "duplicate_window": window.as_nanos() });
     client.api("STREAM.CREATE.S", config).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let sinks = vec![keeps("out", stream("S"))];
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), sinks);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let sinks = vec![stream_sink("out", stream("S"))];
+    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), sinks);
     let message = envelope("s", "1");
     let resends = async {
-        while client.kept("S").await < 2 {
+        while client.message_count("S").await < 2 {
             assert_eq!(push(&out, message.clone()).await, Outcome::Accepted);
             tokio::time::sleep(window).await;
         }
     };
-    tokio::time::timeout(PATIENCE, resends).await.unwrap();
-    world.stop().await;
+    tokio::time::timeout(TIMEOUT, resends).await.unwrap();
+    fixture.stop().await;
 }

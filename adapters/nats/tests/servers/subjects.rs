@@ -1,4 +1,4 @@
-//! Core subjects both ways: at most once, and every loss counted. [nats 4]
+//! Tests of core subjects in both directions. Delivery is at-most-once, and every loss is counted.
 
 use std::time::Duration;
 
@@ -8,43 +8,43 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida_bridge::memory::IngressProbe;
 use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Refusal, WEIDA};
+use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, WEIDA};
 use weida_nats::metrics::RESERVED_META_REMOVED;
 use weida_testkit::eventually;
 
-use crate::with_both;
-use crate::world::{
-    PATIENCE, Server, Version, World, broker_of, client_of, core, envelope, next, publish_raw,
-    push, reads, serves, warm_up, writes,
+use crate::fixture::{
+    Fixture, Server, TIMEOUT, Version, broker_of, client_of, core, envelope, next, publish_raw,
+    push, request_source, subject_sink, subject_source, warm_up,
 };
+use crate::with_both;
 
 with_both! {
     nats_19_n01_messages_of_a_subject_arrive_in_order;
     nats_19_n02_a_slow_route_loses_messages_and_counts_them;
     nats_19_n03_gateways_of_one_group_share_the_messages;
-    nats_19_n11_a_denied_subject_breaks_its_own_route;
-    nats_19_n14_names_cross_and_come_back;
-    nats_19_n16_what_the_server_does_not_take_is_never_sent;
+    denied_subject_fails_only_its_route;
+    any_weida_topic_round_trips_through_the_server;
+    message_above_max_payload_is_not_sent;
     malformed_header_costs_only_its_own_message;
-    nats_18_4_what_is_reported_before_the_end_arrived;
-    nats_18_16_a_route_that_stands_still_holds_up_no_other;
-    nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer;
+    messages_reported_as_delivered_survive_a_shutdown;
+    stalled_route_does_not_block_others;
+    publisher_cannot_forge_the_peer_header;
 }
 
 async fn nats_19_n01_messages_of_a_subject_arrive_in_order(version: Version) {
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", core("tele.>"));
-    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
-    world.here("in").await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let source = subject_source("in", core("tele.>"));
+    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
     let messages = match std::env::var_os("WEIDA_LONG") {
         Some(_) => 100_000,
         None => 20_000,
     };
-    // No more at a time than may wait in front of the route: nobody holds a publisher up.
+    // Publish no more at a time than the backlog holds, because core NATS has no backpressure.
     for first in (0..messages).step_by(2000) {
         let numbers = first..first + 2000;
         for number in numbers.clone() {
@@ -59,18 +59,18 @@ async fn nats_19_n01_messages_of_a_subject_arrive_in_order(version: Version) {
             assert!(message.at_most_once);
         }
     }
-    assert_eq!(world.fabric.counters("in").dropped.total(), 0);
-    world.stop().await;
+    assert_eq!(fixture.route_table.counters("in").dropped.total(), 0);
+    fixture.stop().await;
 }
 
 async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Version) {
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let mut source = reads("in", core("tele.>"));
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let mut source = subject_source("in", core("tele.>"));
     source.spec.buffer.0 = 100;
-    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
-    world.here("in").await;
+    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
     let before = probe.seen();
@@ -78,120 +78,129 @@ async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Versio
     for number in 0..1000 {
         client.publish("tele.x", &number.to_string()).await;
     }
-    let lost = || world.fabric.counters("in").dropped.of(DropCause::QueueFull);
-    assert!(eventually(|| lost() == 900, PATIENCE).await, "{}", lost());
+    let lost = || {
+        fixture
+            .route_table
+            .counters("in")
+            .dropped
+            .of(DropCause::QueueFull)
+    };
+    assert!(eventually(|| lost() == 900, TIMEOUT).await, "{}", lost());
     probe.resume();
-    assert!(eventually(|| probe.seen() - before == 100, PATIENCE).await);
+    assert!(eventually(|| probe.seen() - before == 100, TIMEOUT).await);
     assert_eq!(next(&probe).await.payload, "0", "the oldest stay");
     assert_eq!(
-        world.count(&BROKER_CONNECTS),
+        fixture.count(&BROKER_CONNECTS),
         1,
         "the server never had to wait"
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
 async fn nats_19_n03_gateways_of_one_group_share_the_messages(version: Version) {
     let server = Server::start(version).await;
-    let mut worlds = Vec::new();
+    let mut fixtures = Vec::new();
     let mut probes = Vec::new();
     for _ in 0..2 {
-        let fabric = MemoryFabric::new();
-        probes.push(fabric.add_ingress("in", Outcome::Receipt));
+        let route_table = MemoryRouteTable::new();
+        probes.push(route_table.add_ingress("in", Outcome::Receipt));
         let from = core("jobs.*").with("queue = 'gw'");
-        let world = World::start(
+        let fixture = Fixture::start(
             &broker_of(&server),
-            fabric,
-            vec![reads("in", from)],
+            route_table,
+            vec![subject_source("in", from)],
             Vec::new(),
         );
-        world.here("in").await;
-        worlds.push(world);
+        fixture.wait_connected("in").await;
+        fixtures.push(fixture);
     }
     let client = client_of(&server).await;
-    // Both subscriptions stand, and each may miss its very first message (see `warm_up`).
-    let works = async |probe: &IngressProbe| {
+    // Both subscriptions exist, but each may miss its first message (see `warm_up`).
+    let wait_for_first = async |probe: &IngressProbe| {
         while probe.try_next().is_none() {
             client.publish("jobs.x", "warm-up").await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     for probe in &probes {
-        timeout(PATIENCE, works(probe)).await.unwrap();
+        timeout(TIMEOUT, wait_for_first(probe)).await.unwrap();
     }
     for number in 0..1000 {
         client.publish("jobs.x", &number.to_string()).await;
     }
     let mut payloads: Vec<Vec<Bytes>> = vec![Vec::new(); 2];
     let mut all = || {
-        for (probe, got) in probes.iter().zip(&mut payloads) {
-            let more = std::iter::from_fn(|| probe.try_next()).map(|it| it.payload);
-            got.extend(more.filter(|payload| payload != "warm-up"));
+        for (probe, received) in probes.iter().zip(&mut payloads) {
+            let more = std::iter::from_fn(|| probe.try_next()).map(|message| message.payload);
+            received.extend(more.filter(|payload| payload != "warm-up"));
         }
         payloads.iter().map(Vec::len).sum::<usize>()
     };
-    let until = tokio::time::Instant::now() + PATIENCE;
+    let until = tokio::time::Instant::now() + TIMEOUT;
     while all() < 1000 {
         assert!(tokio::time::Instant::now() < until, "{}", all());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(payloads.iter().all(|got| got.len() > 100), "both work");
+    assert!(
+        payloads.iter().all(|received| received.len() > 100),
+        "both work"
+    );
     let mut payloads = payloads.concat();
     payloads.sort();
     payloads.dedup();
     assert_eq!(payloads.len(), 1000, "each once");
-    for world in worlds {
-        world.stop().await;
+    for fixture in fixtures {
+        fixture.stop().await;
     }
 }
 
-async fn nats_19_n11_a_denied_subject_breaks_its_own_route(version: Version) {
+async fn denied_subject_fails_only_its_route(version: Version) {
     let users = r#"authorization { users: [{ user: gw, password: pw, permissions: {
         publish: { deny: ["secret.>"] }, subscribe: { deny: ["secret.>"] } } },
         { user: other, password: pw }] }"#;
     let server = Server::start_with(version, users).await;
-    let fabric = MemoryFabric::new();
+    let route_table = MemoryRouteTable::new();
     for route in ["open", "denied", "shared"] {
-        fabric.add_ingress(route, Outcome::Receipt);
+        route_table.add_ingress(route, Outcome::Receipt);
     }
-    let out = fabric.add_egress("out", 8);
+    let out = route_table.add_egress("out", 8);
     let shared = core("secret.b").with("queue = 'gw'");
     let sources = vec![
-        reads("open", core("a.>")),
-        reads("denied", core("secret.a")),
-        reads("shared", shared),
+        subject_source("open", core("a.>")),
+        subject_source("denied", core("secret.a")),
+        subject_source("shared", shared),
     ];
     let broker = broker_of(&server).with(&crate::logins::password("gw", "pw"));
-    let world = World::start(&broker, fabric, sources, vec![writes("out")]);
-    world.here("open").await;
-    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("subscribe"));
-    world.reaches("denied", broken).await;
-    world.reaches("shared", broken).await;
+    let fixture = Fixture::start(&broker, route_table, sources, vec![subject_sink("out")]);
+    fixture.wait_connected("open").await;
+    let is_failed =
+        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("subscribe"));
+    fixture.wait_for_state("denied", is_failed).await;
+    fixture.wait_for_state("shared", is_failed).await;
     let denied = push(&out, envelope("secret.x", "1")).await;
     assert_eq!(denied, Outcome::Dropped(DropCause::NotAuthorized));
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
     assert_eq!(
-        world.fabric.state_of("open"),
+        fixture.route_table.state_of("open"),
         Some(ConnectionState::Connected)
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Everything a weida peer may call its topic goes through the server and comes back as it was. [nats 3]
-async fn nats_19_n14_names_cross_and_come_back(version: Version) {
+async fn any_weida_topic_round_trips_through_the_server(version: Version) {
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let out = fabric.add_egress("out", 8);
-    let source = reads("in", core("t.>"));
-    let world = World::start(
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let out = route_table.add_egress("out", 8);
+    let source = subject_source("in", core("t.>"));
+    let fixture = Fixture::start(
         &broker_of(&server),
-        fabric,
+        route_table,
         vec![source],
-        vec![writes("out")],
+        vec![subject_sink("out")],
     );
-    world.here("in").await;
-    world.here("out").await;
+    fixture.wait_connected("in").await;
+    fixture.wait_connected("out").await;
     let client = client_of(&server).await;
     warm_up(&client, "t.warm", &probe).await;
     for topic in [
@@ -207,23 +216,32 @@ async fn nats_19_n14_names_cross_and_come_back(version: Version) {
         "t.\u{e4}.\u{1f4a1}",
     ] {
         let mut message = envelope(topic, "x");
-        message.meta.push("site", "1").unwrap();
+        message.headers.push("site", "1").unwrap();
         assert_eq!(push(&out, message).await, Outcome::Receipt, "{topic:?}");
-        let back = next(&probe).await;
-        assert_eq!(back.topic.to_syntax(&WEIDA).unwrap(), topic);
-        assert_eq!(back.meta.get("site"), Some("1"));
+        let received = next(&probe).await;
+        assert_eq!(received.topic.to_syntax(&WEIDA).unwrap(), topic);
+        assert_eq!(received.headers.get("site"), Some("1"));
     }
-    assert_eq!(world.count(&BROKER_CONNECTS), 2, "no connection was harmed");
-    world.stop().await;
+    assert_eq!(
+        fixture.count(&BROKER_CONNECTS),
+        2,
+        "no connection was harmed"
+    );
+    fixture.stop().await;
 }
 
-async fn nats_19_n16_what_the_server_does_not_take_is_never_sent(version: Version) {
+async fn message_above_max_payload_is_not_sent(version: Version) {
     let server = Server::start_with(version, "max_payload: 1000").await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let fixture = Fixture::start(
+        &broker_of(&server),
+        route_table,
+        Vec::new(),
+        vec![subject_sink("out")],
+    );
     let mut with_header = envelope("a", "x".repeat(990));
-    with_header.meta.push("a", "b").unwrap();
+    with_header.headers.push("a", "b").unwrap();
     for (message, outcome) in [
         (envelope("a", "x".repeat(1000)), Outcome::Receipt),
         (
@@ -235,52 +253,57 @@ async fn nats_19_n16_what_the_server_does_not_take_is_never_sent(version: Versio
     ] {
         assert_eq!(push(&out, message).await, outcome);
     }
-    assert_eq!(world.count(&BROKER_CONNECTS), 1);
-    world.stop().await;
+    assert_eq!(fixture.count(&BROKER_CONNECTS), 1);
+    fixture.stop().await;
 }
 
 async fn malformed_header_costs_only_its_own_message(version: Version) {
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    fabric.keep_letters();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", core("a"));
-    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
-    world.here("in").await;
+    let route_table = MemoryRouteTable::new();
+    route_table.store_dead_letters();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let source = subject_source("in", core("a"));
+    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "a", &probe).await;
     publish_raw(&server, "a", b"NATS/1.0\r\nx:\xe4\r\n\r\n", b"odd").await;
     client.publish("a", "after").await;
     assert_eq!(next(&probe).await.payload, "after");
-    let counters = || world.fabric.counters("in");
+    let counters = || fixture.route_table.counters("in");
     let cause = DropCause::BadPayload;
     let ended = || counters().dropped.of(cause) + counters().dead_lettered.of(cause) == 1;
-    assert!(eventually(ended, PATIENCE).await, "{:?}", counters());
-    assert_eq!(world.count(&BROKER_CONNECTS), 1);
-    world.stop().await;
+    assert!(eventually(ended, TIMEOUT).await, "{:?}", counters());
+    assert_eq!(fixture.count(&BROKER_CONNECTS), 1);
+    fixture.stop().await;
 }
 
-/// All at once, and the end right behind them.
-async fn nats_18_4_what_is_reported_before_the_end_arrived(version: Version) {
+/// The shutdown starts right after a burst of publishes.
+async fn messages_reported_as_delivered_survive_a_shutdown(version: Version) {
     const MESSAGES: usize = 20_000;
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", MESSAGES);
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
-    world.here("out").await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", MESSAGES);
+    let fixture = Fixture::start(
+        &broker_of(&server),
+        route_table,
+        Vec::new(),
+        vec![subject_sink("out")],
+    );
+    fixture.wait_connected("out").await;
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a").await.unwrap();
-    client.subscribed().await;
+    client.sync().await;
     assert_eq!(push(&out, envelope("a", "warm-up")).await, Outcome::Receipt);
-    let mut settled = Vec::new();
+    let mut outcomes = Vec::new();
     for _ in 0..MESSAGES {
-        settled.push(out.push(envelope("a", "x")));
+        outcomes.push(out.push(envelope("a", "x")));
     }
     let all_taken = || {
-        let counters = world.fabric.counters("out");
+        let counters = fixture.route_table.counters("out");
         counters.delivered + counters.in_flight > MESSAGES as u64
     };
-    assert!(eventually(all_taken, PATIENCE).await);
+    assert!(eventually(all_taken, TIMEOUT).await);
     let reads = async {
         let mut read = 0;
         while let Ok(Some(_)) = timeout(Duration::from_secs(2), subscriber.next()).await {
@@ -288,27 +311,35 @@ async fn nats_18_4_what_is_reported_before_the_end_arrived(version: Version) {
         }
         read
     };
-    let (read, ()) = tokio::join!(reads, world.stop());
-    let reported = join_all(settled).await;
-    let reported = reported.iter().filter(|it| **it == Outcome::Receipt);
+    let (read, ()) = tokio::join!(reads, fixture.stop());
+    let reported = join_all(outcomes).await;
+    let reported = reported
+        .iter()
+        .filter(|outcome| **outcome == Outcome::Receipt);
     assert_eq!(reported.count(), MESSAGES);
     assert!(read >= MESSAGES, "{read}");
 }
 
-async fn nats_18_16_a_route_that_stands_still_holds_up_no_other(version: Version) {
+async fn stalled_route_does_not_block_others(version: Version) {
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    let slow = fabric.add_ingress("slow", Outcome::Receipt);
-    let answer = Outcome::Reply(Box::default());
-    fabric.add_ingress("answers", answer);
+    let route_table = MemoryRouteTable::new();
+    let slow = route_table.add_ingress("slow", Outcome::Receipt);
+    let reply = Outcome::Reply(Box::default());
+    route_table.add_ingress("answers", reply);
     let sources = vec![
-        reads("slow", core("tele.>")),
-        serves("answers", core("ask")),
+        subject_source("slow", core("tele.>")),
+        request_source("answers", core("ask")),
     ];
-    let soon = Duration::from_millis(500);
-    let world = World::start_with(soon, &broker_of(&server), fabric, sources, Vec::new());
-    world.here("slow").await;
-    world.here("answers").await;
+    let drain_timeout = Duration::from_millis(500);
+    let fixture = Fixture::start_with(
+        drain_timeout,
+        &broker_of(&server),
+        route_table,
+        sources,
+        Vec::new(),
+    );
+    fixture.wait_connected("slow").await;
+    fixture.wait_connected("answers").await;
     slow.stall();
     let client = client_of(&server).await;
     let floods = async {
@@ -316,27 +347,27 @@ async fn nats_18_16_a_route_that_stands_still_holds_up_no_other(version: Version
             client.publish("tele.x", "x").await;
         }
     };
-    let asks = async {
+    let requests = async {
         for _ in 0..200 {
-            let answered = client.0.request("ask", "".into());
-            let answered = timeout(Duration::from_secs(2), answered).await;
-            answered
+            let response = client.0.request("ask", "".into());
+            let response = timeout(Duration::from_secs(2), response).await;
+            response
                 .expect("requests are served during the flood")
                 .unwrap();
         }
     };
-    tokio::join!(floods, asks);
-    assert_eq!(world.count(&BROKER_CONNECTS), 2);
-    world.stop().await;
+    tokio::join!(floods, requests);
+    assert_eq!(fixture.count(&BROKER_CONNECTS), 2);
+    fixture.stop().await;
 }
 
-async fn nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer(version: Version) {
+async fn publisher_cannot_forge_the_peer_header(version: Version) {
     let server = Server::start(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", core("a"));
-    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
-    world.here("in").await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let source = subject_source("in", core("a"));
+    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "a", &probe).await;
     let mut headers = async_nats::HeaderMap::new();
@@ -345,39 +376,46 @@ async fn nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer(version: Versi
     headers.insert("user-id", "me");
     let published = client.0.publish_with_headers("a", headers, "x".into());
     published.await.unwrap();
-    let got = next(&probe).await;
-    assert_eq!(got.peer, None);
-    let names: Vec<_> = got.meta.iter().map(|(name, _)| name).collect();
+    let received = next(&probe).await;
+    assert_eq!(received.peer, None);
+    let names: Vec<_> = received.headers.iter().map(|(name, _)| name).collect();
     assert_eq!(
         names,
         ["user-id", "nats.subject"],
         "ordinary headers are forwarded"
     );
-    assert_eq!(world.count(&RESERVED_META_REMOVED), 2);
-    world.stop().await;
+    assert_eq!(fixture.count(&RESERVED_META_REMOVED), 2);
+    fixture.stop().await;
 }
 
-/// What others see of a message of ours: its headers, and the name that the weida peer proved.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_s8_32_a_subscriber_sees_the_headers_and_who_it_was() {
+async fn subscriber_sees_the_headers_and_the_authenticated_peer() {
     let server = Server::start(Version::Current).await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
-    world.here("out").await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let fixture = Fixture::start(
+        &broker_of(&server),
+        route_table,
+        Vec::new(),
+        vec![subject_sink("out")],
+    );
+    fixture.wait_connected("out").await;
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a.b").await.unwrap();
-    client.subscribed().await;
+    client.sync().await;
     let mut message = envelope("a.b", "x");
-    message.meta.push("site", "1").unwrap();
-    message.meta.push("site", "2").unwrap();
-    message.meta.push("mqtt.qos", "1").unwrap();
+    message.headers.push("site", "1").unwrap();
+    message.headers.push("site", "2").unwrap();
+    message.headers.push("mqtt.qos", "1").unwrap();
     message.via.push([7; 8]).unwrap();
-    message.peer_was = Some("sha256:ab".into());
+    message.stored_peer_id = Some("sha256:ab".into());
     assert_eq!(push(&out, message).await, Outcome::Receipt);
-    let got = timeout(PATIENCE, subscriber.next()).await.unwrap().unwrap();
-    let headers = got.headers.unwrap();
-    let sites: Vec<_> = headers.get_all("site").map(|it| it.as_str()).collect();
+    let received = timeout(TIMEOUT, subscriber.next()).await.unwrap().unwrap();
+    let headers = received.headers.unwrap();
+    let sites: Vec<_> = headers
+        .get_all("site")
+        .map(|value| value.as_str())
+        .collect();
     assert_eq!(sites, ["1", "2"]);
     assert_eq!(
         headers.get("Weida-Via").unwrap().as_str(),
@@ -385,5 +423,5 @@ async fn nats_s8_32_a_subscriber_sees_the_headers_and_who_it_was() {
     );
     assert_eq!(headers.get("Weida-Peer").unwrap().as_str(), "sha256:ab");
     assert_eq!(headers.len(), 3, "nothing of another protocol");
-    world.stop().await;
+    fixture.stop().await;
 }

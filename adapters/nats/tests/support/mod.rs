@@ -1,4 +1,4 @@
-//! Runs the adapter on routes in memory, from tables as a user writes them.
+//! Runs the adapter on in-memory routes, configured from TOML tables.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{Config, Diagnostics, Section, testing};
 use weida_bridge::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_bridge::metrics::Metric;
-use weida_bridge::{DeliveryClass, MemoryFabric, Route};
+use weida_bridge::{DeliveryClass, MemoryRouteTable, Route};
 use weida_nats::{NATS, NatsAdapter};
 
-/// The longest that one step of a test may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout of one test step.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A TOML table with one key per line.
 #[derive(Debug, Clone, Default)]
@@ -105,8 +105,14 @@ pub(crate) fn spec(
     let mut specs = [ComponentSpec {
         disabled_sources: Vec::new(),
         instances: vec![instance],
-        sources: sources.into_iter().map(|end| end.parse(out)).collect(),
-        sinks: sinks.into_iter().map(|end| end.parse(out)).collect(),
+        sources: sources
+            .into_iter()
+            .map(|endpoint| endpoint.parse(out))
+            .collect(),
+        sinks: sinks
+            .into_iter()
+            .map(|endpoint| endpoint.parse(out))
+            .collect(),
         acl: Vec::new(),
         settings: Arc::new(GatewaySettings {
             drain_timeout,
@@ -120,16 +126,16 @@ pub(crate) fn spec(
 }
 
 /// A running component.
-pub(crate) struct Running {
+pub(crate) struct RunningAdapter {
     pub(crate) cx: ComponentContext,
     stop: CancellationToken,
     task: JoinSet<()>,
 }
 
-impl Running {
-    /// Builds and runs the component. `fabric` must already have its routes.
-    pub(crate) fn start(spec: &ComponentSpec<NatsAdapter>, fabric: &MemoryFabric) -> Self {
-        let mut cx = fabric.context();
+impl RunningAdapter {
+    /// Builds and runs the component. `route_table` must already have its routes.
+    pub(crate) fn start(spec: &ComponentSpec<NatsAdapter>, route_table: &MemoryRouteTable) -> Self {
+        let mut cx = route_table.context();
         cx.status = weida_bridge::status::BrokerStatus::new(&cx.metrics);
         let built = futures_util::FutureExt::now_or_never(NatsAdapter::build(spec, cx.clone()));
         let (stop, mut task) = (CancellationToken::new(), JoinSet::new());
@@ -150,7 +156,7 @@ impl Running {
 
     pub(crate) async fn stop(mut self) {
         self.stop.cancel();
-        let ended = timeout(PATIENCE, self.task.join_next()).await;
-        ended.unwrap().unwrap().unwrap();
+        let result = timeout(TIMEOUT, self.task.join_next()).await;
+        result.unwrap().unwrap().unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use weida_bridge::Principal;
 use weida_bridge::auth::AclRule;
 
-/// Returns the index of the first rule that matches `principal`. That rule decides alone.
+/// Returns the index of the first rule that matches `principal`. Only that rule applies.
 pub(super) fn find_rule(rules: &[AclRule], principal: &Principal) -> Option<usize> {
     rules.iter().position(|rule| {
         let mut patterns = rule.principals.iter();
@@ -22,7 +22,7 @@ pub(super) fn may_publish_all(rule: &AclRule) -> bool {
 }
 
 /// Returns whether `rule` allows a subscription. Messages are not checked again, so a prefix that
-/// could match a denied topic is refused.
+/// could match a denied topic is rejected.
 pub(super) fn may_subscribe(rule: &AclRule, prefix: &[u8]) -> bool {
     let mut denied = rule.deny_subscribe.iter().map(String::as_bytes);
     has_prefix(prefix, &rule.subscribe)
@@ -49,14 +49,17 @@ mod tests {
     fn subscription_must_start_with_an_allowed_prefix_and_exclude_denied_ones() {
         let rule = rule("principals = []\nsubscribe = ['eu.']\ndeny_subscribe = ['eu.secret.']");
         assert!(may_subscribe(&rule, b"eu.de.") && may_subscribe(&rule, b"eu.secrets"));
-        for refused in ["", "e", "eu", "us.", "eu.", "eu.secret.", "eu.secret.x"] {
-            assert!(!may_subscribe(&rule, refused.as_bytes()), "{refused}");
+        for denied_prefix in ["", "e", "eu", "us.", "eu.", "eu.secret.", "eu.secret.x"] {
+            assert!(
+                !may_subscribe(&rule, denied_prefix.as_bytes()),
+                "{denied_prefix}"
+            );
         }
         assert!(!may_publish(&rule, b"eu.x"));
     }
 
     #[test]
-    fn first_matching_rule_decides() {
+    fn first_matching_rule_applies() {
         let rules = ["principals = ['user:ann']", "principals = ['user:*']"].map(rule);
         assert_eq!(find_rule(&rules, &Principal::user("ann")), Some(0));
         assert_eq!(find_rule(&rules, &Principal::user("bob")), Some(1));

@@ -14,8 +14,8 @@ use zeroize::Zeroizing;
 
 use super::check::{TableChecker, parse_key};
 use super::config::{Curve, Options, PrefixMatch, Sink, Source};
-use super::settings::{Auth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
-use super::{SocketPattern, ZmqSocket, ends, metrics, setup};
+use super::settings::{ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
+use super::{SocketPattern, ZmqSocket, metrics, route_ends, setup};
 use crate::{CurveKey, CurveSecret, Keepalive, Security, SocketOptions};
 
 /// The bounds of a listener's default `max_sessions`.
@@ -28,14 +28,14 @@ const PEER_OVERHEAD_BYTES: u64 = 48 * 1024;
 #[must_use]
 pub fn adapters() -> Vec<AnyAdapter> {
     vec![
-        AnyAdapter::new::<Zmq<ListenerConfig>>(),
-        AnyAdapter::new::<Zmq<BrokerConfig>>(),
+        AnyAdapter::new::<ZmqAdapter<ListenerConfig>>(),
+        AnyAdapter::new::<ZmqAdapter<BrokerConfig>>(),
     ]
 }
 
 /// The adapter for listeners or for brokers, depending on `R`.
 #[derive(Debug)]
-pub(super) struct Zmq<R>(PhantomData<R>);
+pub(super) struct ZmqAdapter<R>(PhantomData<R>);
 
 /// The differences between a listener and a broker.
 pub(super) trait SocketRole: Role {
@@ -43,14 +43,14 @@ pub(super) trait SocketRole: Role {
     const WATCHED: &'static [WatchedCounter] = &[];
 
     fn check(
-        instance: &mut Instance<Zmq<Self>>,
+        instance: &mut Instance<ZmqAdapter<Self>>,
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps;
 
-    /// Applies the keys of this role to the socket options, and returns the side.
+    /// Applies the keys of this role to the socket options, and returns the role's settings.
     fn configure(
-        spec: &ComponentSpec<Zmq<Self>>,
+        spec: &ComponentSpec<ZmqAdapter<Self>>,
         options: &mut SocketOptions,
     ) -> Result<Side, ComponentError>;
 
@@ -76,13 +76,13 @@ impl SocketRole for ListenerConfig {
     }];
 
     fn check(
-        instance: &mut Instance<Zmq<Self>>,
+        instance: &mut Instance<ZmqAdapter<Self>>,
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let (common, options) = (&instance.common, &mut instance.options);
         let section = &instance.section;
-        let mut caps = TableChecker { section, out }.listener(common, options);
+        let mut caps = TableChecker { section, out }.check_listener(common, options);
         let limit = common.max_message_bytes();
         let limit = limit.unwrap_or_else(|| settings.limits.max_message_bytes.get());
         let budget = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
@@ -93,7 +93,7 @@ impl SocketRole for ListenerConfig {
     }
 
     fn configure(
-        spec: &ComponentSpec<Zmq<Self>>,
+        spec: &ComponentSpec<ZmqAdapter<Self>>,
         socket: &mut SocketOptions,
     ) -> Result<Side, ComponentError> {
         let (common, options) = (&spec.instance().common, &spec.instance().options);
@@ -104,12 +104,12 @@ impl SocketRole for ListenerConfig {
             socket.handshake_ivl = timeout.get();
         }
         Ok(Side::Listener(match &options.curve {
-            Some(curve) => Auth::Curve {
+            Some(curve) => ListenerAuth::Curve {
                 secret: secret_key(curve)?,
                 allowed: options.allowed_keys.clone(),
             },
-            None if options.plain => Auth::Plain,
-            None => Auth::Anonymous,
+            None if options.plain => ListenerAuth::Plain,
+            None => ListenerAuth::Anonymous,
         }))
     }
 
@@ -126,17 +126,17 @@ impl SocketRole for BrokerConfig {
     const SETUP: Option<&'static BrokerSetup> = Some(&setup::SETUP);
 
     fn check(
-        instance: &mut Instance<Zmq<Self>>,
+        instance: &mut Instance<ZmqAdapter<Self>>,
         _settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let section = &instance.section;
-        TableChecker { section, out }.broker(&instance.common, &mut instance.options);
+        TableChecker { section, out }.check_broker(&instance.common, &mut instance.options);
         InstanceCaps::default()
     }
 
     fn configure(
-        spec: &ComponentSpec<Zmq<Self>>,
+        spec: &ComponentSpec<ZmqAdapter<Self>>,
         socket: &mut SocketOptions,
     ) -> Result<Side, ComponentError> {
         let (common, options) = (&spec.instance().common, &spec.instance().options);
@@ -161,7 +161,7 @@ impl SocketRole for BrokerConfig {
     }
 }
 
-impl<R: SocketRole> Adapter for Zmq<R> {
+impl<R: SocketRole> Adapter for ZmqAdapter<R> {
     const PROTOCOL: &'static str = "zmq";
     const TITLE: &'static str = "ZeroMQ";
     const SCHEMES: &'static [&'static str] = &["tcp", "ipc"];
@@ -184,11 +184,11 @@ impl<R: SocketRole> Adapter for Zmq<R> {
     }
 
     fn source_exchange(_source: &Source, cx: &EndContext<'_, Self>) -> Exchange {
-        ends::exchange(cx.instance().options.pattern, true)
+        route_ends::exchange(cx.instance().options.pattern, true)
     }
 
     fn sink_exchange(_sink: &Sink, cx: &EndContext<'_, Self>) -> Exchange {
-        ends::exchange(cx.instance().options.pattern, false)
+        route_ends::exchange(cx.instance().options.pattern, false)
     }
 
     fn source_caps(
@@ -196,21 +196,21 @@ impl<R: SocketRole> Adapter for Zmq<R> {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SourceCaps {
-        ends::source(source, cx, out)
+        route_ends::source_caps(source, cx, out)
     }
 
     fn sink_caps(sink: &mut Sink, cx: &EndContext<'_, Self>, out: &mut Diagnostics) -> SinkCaps {
-        ends::sink(sink, cx, out)
+        route_ends::sink_caps(sink, cx, out)
     }
 
-    /// Only a SUB socket can feed several routes, and it gives each a copy.
+    /// Compares two sources. Only a SUB socket can feed several routes, and each route gets a copy.
     fn receive_same(one: &Source, other: &Source) -> bool {
         one == other
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
         for spec in specs {
-            ends::check_routes(spec, out);
+            route_ends::check_routes(spec, out);
             // Otherwise, removing the route with the largest limit would close the socket.
             if !spec.instance().section.has("max_message_bytes") {
                 spec.instances[0].common.clear_derived_limit();
@@ -253,17 +253,17 @@ const fn peer_bytes(options: &Options, max_message_bytes: usize) -> u64 {
 }
 
 /// Returns the socket's own size limit, or else one that no route exceeds.
-pub(super) fn max_message_bytes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>) -> usize {
+pub(super) fn max_message_bytes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) -> usize {
     let sources = spec.sources.iter().map(|end| &end.spec);
     let routes = sources.chain(spec.sinks.iter().map(|end| &end.spec));
     let limits = routes.map(|route| route.route.max_message_bytes);
     let largest = limits.fold(spec.settings.limits.max_message_bytes.get(), usize::max);
-    let own = spec.instance().common.max_message_bytes();
-    own.unwrap_or(largest)
+    let own_limit = spec.instance().common.max_message_bytes();
+    own_limit.unwrap_or(largest)
 }
 
 fn socket_settings<R: SocketRole>(
-    spec: &ComponentSpec<Zmq<R>>,
+    spec: &ComponentSpec<ZmqAdapter<R>>,
 ) -> Result<SocketSettings, ComponentError> {
     let instance = spec.instance();
     let mut options = socket_options(&instance.options);
@@ -284,10 +284,10 @@ fn socket_settings<R: SocketRole>(
 fn socket_options(options: &Options) -> SocketOptions {
     use SocketPattern::{Pub, Push, XPub};
     let tuning = &options.zmq;
-    // A libzmq peer at its high-water mark stops reading, so it answers no pings although it is
-    // alive. Sockets that can fill a peer's queue rely on TCP keepalive instead.
-    let fills_peer = matches!(options.pattern, Pub | XPub | Push);
-    let heartbeat = Duration::from_secs(if fills_peer { 0 } else { 10 });
+    // A libzmq peer at its high-water mark stops reading, so it does not reply to pings although it
+    // is alive. Sockets that can fill a peer's queue rely on TCP keepalive instead.
+    let can_fill_peer = matches!(options.pattern, Pub | XPub | Push);
+    let heartbeat = Duration::from_secs(if can_fill_peer { 0 } else { 10 });
     SocketOptions {
         send_hwm: tuning.sndhwm.get(),
         recv_hwm: tuning.rcvhwm.get(),
@@ -309,7 +309,7 @@ fn socket_options(options: &Options) -> SocketOptions {
     }
 }
 
-pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>) -> SocketRoutes {
+pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) -> SocketRoutes {
     let sources = spec.sources.iter().map(|end| SourceRoute {
         route: end.spec.route.clone(),
         prefixes: match &end.config.topic[..] {
@@ -328,7 +328,7 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>) -> Sock
         frames: end.config.layout.clone(),
         topic_encoding: end.config.topic_encoding,
         strict_prefixes: end.config.prefix_match == PrefixMatch::Strict,
-        waits_for_room: end.spec.source.is_queue && !end.spec.accepts_loss,
+        blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss,
         max_pending: end.spec.max_pending_replies,
     });
     SocketRoutes {

@@ -15,19 +15,19 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::auth::Logins;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Claim, Pressure, Principal};
+use weida_bridge::{Pressure, Principal, Untrusted};
 
 use super::metrics::SocketMetrics;
-use super::settings::{Auth, Side, SocketSettings};
-use super::station::CURVE_KEY;
+use super::settings::{ListenerAuth, Side, SocketSettings};
+use super::socket_context::CURVE_KEY;
 use super::{SocketPattern, acl};
 use crate::context::lock;
-use crate::engine::Shared;
+use crate::engine::SharedSocket;
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
 use crate::zmtp::Credentials;
 
-/// The shortest time between two warnings about peers without an ACL rule.
+/// Minimum interval between two warnings about peers without an ACL rule.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The ZAP handler of a listener.
@@ -36,26 +36,26 @@ pub(super) struct Authenticator {
     pub(super) logins: Arc<dyn Logins>,
     pub(super) pressure: Pressure,
     pub(super) metrics: Arc<SocketMetrics>,
-    pub(super) socket: Weak<Shared>,
+    pub(super) socket: Weak<SharedSocket>,
     pub(super) last_warning: Mutex<Option<Instant>>,
 }
 
 impl ZapHandler for Authenticator {
     fn authenticate(&self, request: ZapRequest) -> ZapFuture<'_> {
-        Box::pin(self.decide(request))
+        Box::pin(self.check_request(request))
     }
 }
 
 impl Authenticator {
-    async fn decide(&self, request: ZapRequest) -> ZapReply {
+    async fn check_request(&self, request: ZapRequest) -> ZapReply {
         use SocketPattern::{Dealer, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
         let address = request.address.parse();
         if self.pressure.refuses_sessions() || address.is_ok_and(|ip| self.is_at_limit(ip)) {
-            self.count_refusal(&request, None, RefusedCause::Limit);
+            self.record_rejection(&request, None, RefusedCause::Limit);
             return ZapReply::TryLater;
         }
         let Some(principal) = self.principal(&request.credentials).await else {
-            self.count_refusal(&request, None, RefusedCause::NotAuthenticated);
+            self.record_rejection(&request, None, RefusedCause::NotAuthenticated);
             return ZapReply::Deny;
         };
         let rules = &self.settings.acl;
@@ -67,7 +67,7 @@ impl Authenticator {
             Push | Dealer | Req => rule.is_some_and(|rule| acl::may_subscribe(rule, b"")),
         };
         if !is_allowed {
-            self.count_refusal(&request, Some(&principal), RefusedCause::NotAuthorized);
+            self.record_rejection(&request, Some(&principal), RefusedCause::NotAuthorized);
             return ZapReply::Deny;
         }
         if rule.is_none() {
@@ -85,13 +85,13 @@ impl Authenticator {
             return None;
         };
         match (auth, credentials) {
-            (Auth::Anonymous, Credentials::Null) => Some(Principal::anonymous()),
-            (Auth::Plain, Credentials::Plain { user, password }) => {
+            (ListenerAuth::Anonymous, Credentials::Null) => Some(Principal::anonymous()),
+            (ListenerAuth::Plain, Credentials::Plain { user, password }) => {
                 let user = str::from_utf8(user).ok()?;
                 let is_valid = self.logins.verify(user, password).await;
                 is_valid.then(|| Principal::user(user))
             }
-            (Auth::Curve { allowed, .. }, Credentials::Curve(key)) => {
+            (ListenerAuth::Curve { allowed, .. }, Credentials::Curve(key)) => {
                 let is_listed = allowed.as_ref().is_none_or(|keys| keys.contains(key));
                 let text = z85::encode(&key.0).ok()?;
                 is_listed.then(|| Principal::key(CURVE_KEY, &text))
@@ -118,19 +118,19 @@ impl Authenticator {
         }
     }
 
-    fn count_refusal(
+    fn record_rejection(
         &self,
         request: &ZapRequest,
         principal: Option<&Principal>,
         cause: RefusedCause,
     ) {
         self.metrics.refused(RefusedOp::Connect, cause).inc();
-        let claimed = request.identity.escape_ascii().to_string();
+        let routing_id = request.identity.escape_ascii().to_string();
         info!(
             listener = &*self.settings.name,
             cause = cause.as_str(),
             principal = principal.map(tracing::field::display),
-            claimed_id = ?Claim(&claimed),
+            claimed_id = ?Untrusted(&routing_id),
             addr = request.address,
             "connect refused"
         );

@@ -14,7 +14,7 @@ use weida_core::MAX_SOCKET_PATH_BYTES;
 use zeroize::Zeroizing;
 
 use super::config::Options;
-use crate::endpoint::{Endpoint, Role};
+use crate::endpoint::{Endpoint, EndpointRole};
 use crate::zmtp::SocketType;
 use crate::{CurveKey, z85};
 
@@ -30,7 +30,7 @@ pub(super) struct TableChecker<'a> {
 
 impl TableChecker<'_> {
     /// Checks a listener, and fills in its endpoints and allowed keys.
-    pub(super) fn listener(
+    pub(super) fn check_listener(
         mut self,
         common: &ListenerConfig,
         options: &mut Options,
@@ -39,7 +39,7 @@ impl TableChecker<'_> {
         self.reject(&["zmq.bind", "zmq.routing_id", "zmq.probe_router"], subject);
         self.reject(&["curve.server_key"], subject);
         if options.pattern.socket_type() != SocketType::XPub {
-            self.reject(&["zmq.refuse_hold_down"], &describe(options));
+            self.reject(&["zmq.refuse_hold_down"], &describe_socket(options));
         }
         if common.bind.is_empty() {
             report!(self.out, error "E020" at self.section.value("bind"), "`bind` has no address";
@@ -47,7 +47,7 @@ impl TableChecker<'_> {
         }
         options.bind_endpoints = self.bind_endpoints(&common.bind, "bind");
         options.connect_endpoints = self.connect_endpoints(&options.zmq.connect, "zmq.connect");
-        self.encryption(options);
+        self.check_encryption(options);
 
         let addresses = options.bind_endpoints.iter().map(|(_, bind)| bind.clone());
         let mut caps = InstanceCaps::default();
@@ -70,7 +70,7 @@ impl TableChecker<'_> {
             }
             PrincipalKind::User
         } else {
-            self.anonymous(&common.auth, is_exposed && !options.zmq.allow_insecure);
+            self.check_anonymous(&common.auth, is_exposed && !options.zmq.allow_insecure);
             self.warn_unused("allow_plaintext_password", WITHOUT_PLAIN);
             PrincipalKind::Anonymous
         };
@@ -83,7 +83,7 @@ impl TableChecker<'_> {
 
     /// Without CURVE or PLAIN, all peers are anonymous. The configuration must opt in to this, and
     /// opt in separately for a non-loopback address.
-    fn anonymous(&mut self, auth: &[AuthMethod], is_exposed: bool) {
+    fn check_anonymous(&mut self, auth: &[AuthMethod], is_exposed: bool) {
         const HELP: &str =
             "write `auth = [\"anonymous\"]`, or remove `auth` and set `curve` or `plain = true`";
         let is_other = |method: &AuthMethod| *method != AuthMethod::Anonymous;
@@ -101,7 +101,7 @@ impl TableChecker<'_> {
     }
 
     /// Checks a broker, and fills in its endpoints.
-    pub(super) fn broker(mut self, common: &BrokerConfig, options: &mut Options) {
+    pub(super) fn check_broker(mut self, common: &BrokerConfig, options: &mut Options) {
         let subject = "a ZeroMQ broker";
         self.reject(&["zmq.connect", "zmq.allow_insecure"], subject);
         self.reject(
@@ -109,7 +109,10 @@ impl TableChecker<'_> {
             subject,
         );
         if options.pattern.socket_type() != SocketType::Dealer {
-            self.reject(&["zmq.routing_id", "zmq.probe_router"], &describe(options));
+            self.reject(
+                &["zmq.routing_id", "zmq.probe_router"],
+                &describe_socket(options),
+            );
         }
         if let Some(id) = &options.zmq.routing_id
             && (id.is_empty() || id.len() > 255 || id.starts_with('\0'))
@@ -124,7 +127,7 @@ impl TableChecker<'_> {
         }
         options.connect_endpoints = self.connect_endpoints(&common.url, "url");
         options.bind_endpoints = self.bind_endpoints(&options.zmq.bind, "zmq.bind");
-        self.encryption(options);
+        self.check_encryption(options);
 
         if let Some(curve) = &options.curve {
             self.require("curve.server_key", "the public key of the server");
@@ -138,11 +141,11 @@ impl TableChecker<'_> {
             self.reject(&["username", "password"], "a socket without `plain = true`");
             self.warn_unused("allow_plaintext_password", WITHOUT_PLAIN);
         } else if options.curve.is_none() {
-            self.plain_login(common, &options.connect_endpoints);
+            self.check_plain_login(common, &options.connect_endpoints);
         }
     }
 
-    fn plain_login(&mut self, common: &BrokerConfig, endpoints: &[String]) {
+    fn check_plain_login(&mut self, common: &BrokerConfig, endpoints: &[String]) {
         self.require("username", "the user name for the PLAIN login");
         if !self.section.has("password") {
             self.require("password_file", "a file with the password");
@@ -163,7 +166,7 @@ impl TableChecker<'_> {
     }
 
     /// Checks `tls`, and the CURVE keys that both listeners and brokers have.
-    fn encryption(&mut self, options: &Options) {
+    fn check_encryption(&mut self, options: &Options) {
         if self.section.has("tls") {
             report!(self.out, error "E045" at self.section.key("tls"), "ZeroMQ does not use TLS";
                 help: "remove `tls`, and set `curve` to encrypt the connections");
@@ -250,8 +253,8 @@ impl TableChecker<'_> {
     }
 }
 
-/// Names the socket for a diagnostic.
-pub(super) fn describe(options: &Options) -> String {
+/// Returns a description of the socket for use in a diagnostic.
+pub(super) fn describe_socket(options: &Options) -> String {
     format!("a `{}` socket", options.pattern.as_str())
 }
 
@@ -260,7 +263,8 @@ pub(super) fn parse_key(text: &str) -> Option<Zeroizing<[u8; 32]>> {
     Some(Zeroizing::new(bytes.as_slice().try_into().ok()?))
 }
 
-/// Host names other than `localhost` are rejected, so that DNS never decides what is exposed.
+/// Parses an endpoint to bind. Host names other than `localhost` are rejected, so that DNS cannot
+/// affect which interfaces are exposed.
 fn parse_bind(text: &str, section: &Section) -> Option<(String, Bind)> {
     if let Some(path) = text.strip_prefix("ipc://") {
         let path = resolve_ipc(path, section)?;
@@ -295,7 +299,7 @@ fn parse_connect(text: &str, section: &Section) -> Option<String> {
         Some(path) => format!("ipc://{}", resolve_ipc(path, section)?),
         None => text.to_owned(),
     };
-    let parsed = Endpoint::parse(&endpoint, Role::Connect);
+    let parsed = Endpoint::parse(&endpoint, EndpointRole::Connect);
     matches!(parsed, Ok(Endpoint::Tcp(_) | Endpoint::Ipc(_))).then_some(endpoint)
 }
 
@@ -335,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_decided_by_the_target_address() {
+    fn loopback_check_uses_the_target_address() {
         for local in ["ipc:///run/x", "tcp://localhost:1", "tcp://[::1]:1"] {
             assert!(is_loopback(local), "{local}");
         }

@@ -12,12 +12,12 @@ use tracing::{error, info};
 use weida_bridge::adapter::{ComponentContext, ComponentError, Task};
 use weida_bridge::config::Bind;
 
-use super::job::Job;
+use super::forwarder::Forwarder;
 use super::metrics::SocketMetrics;
-use super::reload::NextJob;
+use super::reload::NextForwarder;
 use super::settings::{Side, SocketRoutes, SocketSettings};
-use super::station::Station;
-use crate::endpoint::{Endpoint, Role};
+use super::socket_context::SocketContext;
+use crate::endpoint::{Endpoint, EndpointRole};
 use crate::engine::listen::open_tcp;
 use crate::error::Error;
 
@@ -28,17 +28,17 @@ const MAX_LINGER: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct ZmqSocket {
     pub(super) settings: Arc<SocketSettings>,
-    pub(super) station: Weak<Station>,
-    pub(super) next_job: Weak<NextJob>,
+    pub(super) socket_context: Weak<SocketContext>,
+    pub(super) next_forwarder: Weak<NextForwarder>,
     addresses: Vec<Bind>,
     metrics: Arc<SocketMetrics>,
 }
 
-/// Everything that the task of a socket owns.
+/// The state owned by a socket's task.
 struct SocketTask {
-    station: Arc<Station>,
-    job: Job,
-    next_job: Arc<NextJob>,
+    socket_context: Arc<SocketContext>,
+    forwarder: Forwarder,
+    next_forwarder: Arc<NextForwarder>,
 }
 
 impl ZmqSocket {
@@ -62,24 +62,25 @@ impl ZmqSocket {
                 let bound = listener.as_ref().map(TcpListener::local_addr).transpose()?;
                 Ok((listener, bound.map_or_else(|| address.clone(), Bind::Ip)))
             });
-            let (listener, address) = reserved.map_err(|error| failed("bind", endpoint, error))?;
+            let (listener, address) =
+                reserved.map_err(|error| endpoint_error("bind", endpoint, error))?;
             listeners.push(listener);
             addresses.push(address);
         }
-        let station = Arc::new(Station::new(Arc::clone(&settings), cx.clone())?);
-        let (job, ends) = Job::new(&station, routes, cx)?;
-        station.update_routes(|routes| *routes = ends);
+        let socket_context = Arc::new(SocketContext::new(Arc::clone(&settings), cx.clone())?);
+        let (forwarder, ends) = Forwarder::new(&socket_context, routes, cx)?;
+        socket_context.update_routes(|routes| *routes = ends);
         let mut task = SocketTask {
-            station,
-            job,
-            next_job: Arc::default(),
+            socket_context,
+            forwarder,
+            next_forwarder: Arc::default(),
         };
         let socket = Self {
             settings,
-            station: Arc::downgrade(&task.station),
-            next_job: Arc::downgrade(&task.next_job),
+            socket_context: Arc::downgrade(&task.socket_context),
+            next_forwarder: Arc::downgrade(&task.next_forwarder),
             addresses,
-            metrics: Arc::clone(&task.station.metrics),
+            metrics: Arc::clone(&task.socket_context.metrics),
         };
         let open = async move {
             task.open(listeners)?;
@@ -101,21 +102,23 @@ impl ZmqSocket {
     }
 }
 
-/// Binds a listener's TCP address. Other endpoints are bound once the predecessor has stopped.
+/// Binds a listener's TCP address. Other endpoints are bound after the socket that this one
+/// replaces has stopped.
 fn reserve(
     settings: &SocketSettings,
     endpoint: &str,
     address: &Bind,
     cx: &ComponentContext,
 ) -> io::Result<Option<TcpListener>> {
-    let mut bind = || match Endpoint::parse(endpoint, Role::Bind).map_err(io::Error::other)? {
-        Endpoint::Tcp(tcp) => match open_tcp(&tcp, endpoint, &settings.options) {
-            Ok((listener, _)) => Ok(listener),
-            Err(Error::AddrInUse { .. }) => Err(io::ErrorKind::AddrInUse.into()),
-            Err(error) => Err(io::Error::other(error)),
-        },
-        Endpoint::Ipc(_) | Endpoint::Inproc(_) => Err(io::ErrorKind::InvalidInput.into()),
-    };
+    let mut bind =
+        || match Endpoint::parse(endpoint, EndpointRole::Bind).map_err(io::Error::other)? {
+            Endpoint::Tcp(tcp) => match open_tcp(&tcp, endpoint, &settings.options) {
+                Ok((listener, _)) => Ok(listener),
+                Err(Error::AddrInUse { .. }) => Err(io::ErrorKind::AddrInUse.into()),
+                Err(error) => Err(io::Error::other(error)),
+            },
+            Endpoint::Ipc(_) | Endpoint::Inproc(_) => Err(io::ErrorKind::InvalidInput.into()),
+        };
     match (&settings.side, address) {
         (Side::Listener(_), Bind::Ip(_)) => cx
             .sockets
@@ -125,48 +128,52 @@ fn reserve(
     }
 }
 
-fn failed(action: &str, endpoint: &str, error: impl std::error::Error) -> ComponentError {
+fn endpoint_error(action: &str, endpoint: &str, error: impl std::error::Error) -> ComponentError {
     ComponentError::new(format!("cannot {action} {endpoint}: {error}"))
 }
 
 impl SocketTask {
     /// Binds and connects the socket. `listeners` has one entry for each endpoint to bind.
     fn open(&mut self, listeners: Vec<Option<TcpListener>>) -> Result<(), ComponentError> {
-        self.job.open();
-        let (socket, settings) = (&self.station.socket, &self.station.config);
+        self.forwarder.open();
+        let (socket, settings) = (&self.socket_context.socket, &self.socket_context.config);
         for ((endpoint, _), listener) in settings.bind.iter().zip(listeners) {
             let bound = match listener {
                 Some(listener) => socket.bind_listener(listener),
                 None => socket.bind(endpoint),
             };
-            let bound = bound.map_err(|error| failed("bind", endpoint, error))?;
+            let bound = bound.map_err(|error| endpoint_error("bind", endpoint, error))?;
             info!(listener = &*settings.name, at = bound.as_str(), "listening");
         }
         for endpoint in &settings.connect {
             let connected = socket.connect(endpoint, None);
-            connected.map_err(|error| failed("connect to", endpoint, error))?;
+            connected.map_err(|error| endpoint_error("connect to", endpoint, error))?;
         }
         Ok(())
     }
 
     async fn run(self, shutdown: CancellationToken) -> Result<(), ComponentError> {
-        let station = self.station;
+        let socket_context = self.socket_context;
         let stop = shutdown.child_token();
-        // The drain starts when the first task notices the shutdown.
-        let (deadline, drain) = (Arc::new(OnceLock::new()), station.config.drain_timeout);
-        let until = move || *deadline.get_or_init(|| Instant::now() + drain);
-        let (mut working, mut watching) = (JoinSet::new(), JoinSet::new());
-        let watched = Arc::clone(&station);
-        watching.spawn(async move { watched.watch().await });
-        working.spawn(
-            self.job
-                .run_with_reloads(self.next_job, stop.clone(), until.clone()),
+        // The drain timeout starts when the first task observes the shutdown.
+        let (deadline, drain_timeout) = (
+            Arc::new(OnceLock::new()),
+            socket_context.config.drain_timeout,
         );
+        let drain_deadline = move || *deadline.get_or_init(|| Instant::now() + drain_timeout);
+        let (mut forwarding, mut monitoring) = (JoinSet::new(), JoinSet::new());
+        let monitored = Arc::clone(&socket_context);
+        monitoring.spawn(async move { monitored.watch().await });
+        forwarding.spawn(self.forwarder.run_with_reloads(
+            self.next_forwarder,
+            stop.clone(),
+            drain_deadline.clone(),
+        ));
         let early_exit = tokio::select! {
             biased;
             () = stop.cancelled() => None,
-            exit = working.join_next() => exit,
-            exit = watching.join_next() => exit,
+            exit = forwarding.join_next() => exit,
+            exit = monitoring.join_next() => exit,
         };
         if let Some(exit) = &early_exit {
             let panicked = exit.as_ref().err().map(tracing::field::display);
@@ -176,12 +183,12 @@ impl SocketTask {
             );
             stop.cancel();
         }
-        drop(timeout_at(until(), working.join_next()).await);
-        working.shutdown().await;
-        let linger = station.config.options.linger.min(MAX_LINGER);
-        station.context.shutdown(linger).await;
-        watching.shutdown().await;
-        station.metrics.close(&station.socket.shared);
+        drop(timeout_at(drain_deadline(), forwarding.join_next()).await);
+        forwarding.shutdown().await;
+        let linger = socket_context.config.options.linger.min(MAX_LINGER);
+        socket_context.zmq_context.shutdown(linger).await;
+        monitoring.shutdown().await;
+        socket_context.metrics.close(&socket_context.socket.shared);
         match early_exit {
             Some(_) => Err(ComponentError::new("the socket's task exited unexpectedly")),
             None => Ok(()),

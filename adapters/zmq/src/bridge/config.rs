@@ -44,10 +44,11 @@ pub struct Options {
 pub struct Curve {
     /// The gateway's secret key. Required.
     pub secret_key: Option<Secret>,
-    /// Brokers only, and required there: the public key of the other side.
+    /// Brokers only, and required there: the public key of the server.
     pub server_key: Option<String>,
     /// Listeners only: a file with the public keys that may connect, one per line. Lines that start
-    /// with `# ` are comments. Without it, any key may connect and the ACL rules decide.
+    /// with `# ` are comments. Without it, any key may connect and only the ACL rules restrict
+    /// access.
     pub allowed_keys_file: Option<FilePath>,
 }
 
@@ -57,17 +58,17 @@ pub struct Curve {
 pub struct Tuning {
     /// Listeners only: accepts anonymous peers from other machines, without encryption.
     pub allow_insecure: bool,
-    /// The most messages queued for one peer.
+    /// Maximum number of messages queued for one peer.
     #[default(Count::new(1000))]
     pub sndhwm: Count<1, 10_000_000>,
-    /// The most messages queued from one peer.
+    /// Maximum number of messages queued from one peer.
     #[default(Count::new(1000))]
     pub rcvhwm: Count<1, 10_000_000>,
-    /// The most bytes queued per peer and direction.
+    /// Maximum number of bytes queued per peer and direction.
     #[default(Size::new(MIB))]
     pub queue_bytes: Size<KIB, GIB>,
     /// The time between pings, or `"0s"` for none. The default is 10 s, and none for `pub`, `xpub`
-    /// and `push`, because a libzmq peer does not answer while its receive queue is full.
+    /// and `push`, because a libzmq peer does not reply while its receive queue is full.
     pub heartbeat_ivl: Option<Time<0, HOUR>>,
     /// How long to wait for traffic after a ping. The default is `heartbeat_ivl`.
     pub heartbeat_timeout: Option<Time<1, HOUR>>,
@@ -113,12 +114,13 @@ pub struct Source {
     pub topic_encoding: TopicEncoding,
     /// `sub` only: subscribes only while the weida destination has a subscriber, and 5 s longer.
     pub subscribe_on_demand: bool,
-    /// `router` and `rep` only: what the requester receives when its request fails.
+    /// `router` and `rep` only: the reply that a requester receives when its request fails.
     pub on_error: OnError,
-    /// `router` only: the most pending requests of one peer. Beyond that, the peer is not read.
+    /// `router` only: maximum number of pending requests per peer. At the limit, the gateway stops
+    /// reading from that peer.
     #[default(Count::new(256))]
     pub max_pending_per_peer: Count<1, 65_536>,
-    /// The meaning of `frames`.
+    /// The parsed form of `frames`.
     #[serde(skip)]
     pub(super) layout: FrameLayout,
 }
@@ -135,14 +137,14 @@ pub struct Sink {
     pub frames: Option<OneOrMany<String>>,
     /// How topics are converted to topic frames. It applies to every topic of the route.
     pub topic_encoding: TopicEncoding,
-    /// `pub` only: what happens to a subscription whose prefix ends inside a topic segment.
+    /// `pub` only: the handling of a subscription whose prefix ends inside a topic segment.
     pub prefix_match: PrefixMatch,
-    /// The meaning of `frames`.
+    /// The parsed form of `frames`.
     #[serde(skip)]
     pub(super) layout: FrameLayout,
 }
 
-/// What a requester receives when its request fails.
+/// The reply that a requester receives when its request fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnError {
@@ -153,13 +155,13 @@ pub enum OnError {
     Frames,
 }
 
-/// What happens to a subscription whose prefix ends inside a topic segment.
+/// The handling of a subscription whose prefix ends inside a topic segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PrefixMatch {
     /// The gateway subscribes to the complete segments, and applies the exact prefix itself.
     #[default]
     Refilter,
-    /// The gateway refuses the subscriber.
+    /// The gateway rejects the subscriber.
     Strict,
 }

@@ -1,4 +1,4 @@
-//! One weida payload is one string of octets, one ZeroMQ message several frames: which becomes which. [zmq 17.3 L1]
+//! Converts between multipart ZeroMQ messages and weida payloads, which are a single byte string.
 
 use bytes::Bytes;
 use ciborium_ll::{Decoder, Encoder, Header};
@@ -6,13 +6,13 @@ use weida_bridge::{DropCause, Envelope};
 
 use crate::zmtp::Frames;
 
-/// Content type of frames that travel as a CBOR array of byte strings.
-pub(super) const FRAMES_TYPE: &str = "application/zmq-frames+cbor";
+/// Content type of a payload that holds frames as a CBOR array of byte strings.
+pub(super) const FRAMES_CONTENT_TYPE: &str = "application/zmq-frames+cbor";
 
-/// Most frames of one message.
+/// Maximum number of frames in a CBOR array.
 const MAX_FRAMES: usize = 1024;
 
-/// What the frames of a route's messages are.
+/// The frame structure of a route's messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum FrameLayout {
     /// One frame, the payload.
@@ -20,9 +20,10 @@ pub enum FrameLayout {
     Single,
     /// Two frames: topic, payload.
     TopicPayload,
-    /// Any frames; the payload holds them all, topic included, as a CBOR array of byte strings. Nothing is lost.
+    /// Any number of frames. The payload holds all of them, including the topic, as a CBOR array of
+    /// byte strings.
     Cbor,
-    /// Toward ZeroMQ: these frames, one of which is the payload.
+    /// A custom list of frames, one of which is the payload. Only valid for sending.
     Parts(Vec<FramePart>),
 }
 
@@ -31,26 +32,27 @@ pub enum FrameLayout {
 pub enum FramePart {
     /// `{payload}`.
     Payload,
-    /// `{topic}`: the name that the route's template makes.
+    /// `{topic}`: the topic that the route's template produces.
     Topic,
-    /// `{content_type}`; empty when there is none.
+    /// `{content_type}`: the content type, or empty if the message has none.
     ContentType,
-    /// `{peer}`: who sent it, as `sha256:...`; empty when the weida peer proved nothing.
+    /// `{peer}`: the sender's key fingerprint (`sha256:...`); empty if the weida peer is anonymous.
     Peer,
-    /// `{meta.NAME}`: a header, `traceparent` and `tracestate` included; empty when there is none.
-    Meta(Box<str>),
-    /// Text as written.
+    /// `{meta.NAME}`: a header, including `traceparent` and `tracestate`. Empty if the header is
+    /// missing.
+    Header(Box<str>),
+    /// Literal text.
     Text(Box<str>),
 }
 
-/// A list of frames that is none.
+/// Error returned for an invalid list of frames.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LayoutError {
-    /// The message itself has to be in it, once.
+    /// The list does not contain `{payload}` exactly once.
     #[error("exactly one frame must be `{{payload}}`")]
     Payload,
-    /// Something in braces that is not known, or among other text.
+    /// A placeholder is unknown or is mixed with other text.
     #[error(
         "invalid frame `{frame}`: use `{{payload}}`, `{{topic}}`, `{{content_type}}`, `{{peer}}`, `{{meta.NAME}}`, or text without braces"
     )]
@@ -60,37 +62,40 @@ pub enum LayoutError {
     },
 }
 
-/// The frames of a message, read.
+/// The topic and payload extracted from a message's frames.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Read {
-    /// Empty where the layout has none.
+pub(super) struct ParsedMessage {
+    /// The topic frame, or empty if the layout has none.
     pub(super) topic: Bytes,
     pub(super) payload: Bytes,
-    pub(super) is_frames: bool,
+    pub(super) is_cbor: bool,
 }
 
 impl FrameLayout {
-    /// Reads a list of frames as the configuration has it.
+    /// Parses a list of frames from the configuration.
     ///
     /// # Errors
     ///
-    /// [`LayoutError`] when it makes no message.
+    /// Fails if a placeholder is unknown or `{payload}` does not occur exactly once.
     pub fn parts<'a>(frames: impl IntoIterator<Item = &'a str>) -> Result<Self, LayoutError> {
-        let parts: Vec<FramePart> = frames.into_iter().map(part).collect::<Result<_, _>>()?;
-        let payloads = parts.iter().filter(|it| **it == FramePart::Payload);
+        let parts: Vec<FramePart> = frames
+            .into_iter()
+            .map(parse_part)
+            .collect::<Result<_, _>>()?;
+        let payloads = parts.iter().filter(|part| **part == FramePart::Payload);
         match payloads.count() {
             1 => Ok(Self::Parts(parts)),
             _ => Err(LayoutError::Payload),
         }
     }
 
-    /// Whether messages can be read by it, and not only written.
+    /// Returns whether the layout can be used to receive messages.
     #[must_use]
-    pub const fn reads(&self) -> bool {
+    pub const fn can_receive(&self) -> bool {
         !matches!(self, Self::Parts(_))
     }
 
-    /// Whether the first frame it writes is the topic, as subscriptions need it.
+    /// Returns whether the first frame is the topic, which subscriptions match against.
     pub(super) fn begins_with_topic(&self) -> bool {
         match self {
             Self::TopicPayload => true,
@@ -99,7 +104,7 @@ impl FrameLayout {
         }
     }
 
-    /// Whether a name has to be made for it.
+    /// Returns whether the layout contains a topic frame.
     #[must_use]
     pub fn has_topic(&self) -> bool {
         match self {
@@ -109,7 +114,7 @@ impl FrameLayout {
         }
     }
 
-    /// What a message has to be made of, for people.
+    /// Describes the expected frames, for error messages.
     pub(super) const fn expected(&self) -> &'static str {
         match self {
             Self::Single => "only a payload",
@@ -119,31 +124,36 @@ impl FrameLayout {
         }
     }
 
-    /// Takes the frames of a message apart; `has_topics`: the first one is a topic whatever the layout.
-    pub(super) fn read(&self, frames: &[Bytes], has_topics: bool) -> Result<Read, DropCause> {
-        let read = |topic: &Bytes, payload: &Bytes| Read {
+    /// Extracts the topic and payload. If `has_topics` is set, the CBOR layout also uses the first
+    /// frame as the topic.
+    pub(super) fn read(
+        &self,
+        frames: &[Bytes],
+        has_topics: bool,
+    ) -> Result<ParsedMessage, DropCause> {
+        let read = |topic: &Bytes, payload: &Bytes| ParsedMessage {
             topic: topic.clone(),
             payload: payload.clone(),
-            is_frames: false,
+            is_cbor: false,
         };
         match (self, frames) {
             (Self::Single, [payload]) => Ok(read(&Bytes::new(), payload)),
             (Self::TopicPayload, [topic, payload]) => Ok(read(topic, payload)),
-            (Self::Cbor, [first, ..]) => Ok(Read {
+            (Self::Cbor, [first, ..]) => Ok(ParsedMessage {
                 topic: if has_topics {
                     first.clone()
                 } else {
                     Bytes::new()
                 },
                 payload: encode(frames),
-                is_frames: true,
+                is_cbor: true,
             }),
-            // [zmq 17.3 L1]: cut or joined frames would be another message.
+            // Dropping or joining frames would change the message.
             _ => Err(DropCause::BadPayload),
         }
     }
 
-    /// The frames that a message from weida becomes; `topic` is asked for only where it is needed.
+    /// Converts an envelope to frames. `topic` is ignored if the layout has no topic frame.
     pub(super) fn write(&self, envelope: &Envelope, topic: Bytes) -> Result<Frames, DropCause> {
         let payload = &envelope.payload;
         match self {
@@ -156,31 +166,34 @@ impl FrameLayout {
                 let frame = |part: &FramePart| match part {
                     FramePart::Payload => payload.clone(),
                     FramePart::Topic => topic.clone(),
-                    FramePart::ContentType => owned(envelope.content_type.as_deref()),
+                    FramePart::ContentType => text_frame(envelope.content_type.as_deref()),
                     FramePart::Peer => {
                         let key = envelope.peer.and_then(|peer| peer.key());
                         let key = key.map(|key| Bytes::from(key.to_string()));
-                        let was = envelope.peer_was.as_deref();
-                        key.unwrap_or_else(|| owned(was.filter(|it| it.starts_with("sha256:"))))
+                        let stored_id = envelope.stored_peer_id.as_deref();
+                        key.unwrap_or_else(|| {
+                            text_frame(stored_id.filter(|id| id.starts_with("sha256:")))
+                        })
                     }
-                    FramePart::Meta(name) => owned(header(envelope, name)),
-                    FramePart::Text(text) => owned(Some(text)),
+                    FramePart::Header(name) => text_frame(header(envelope, name)),
+                    FramePart::Text(text) => text_frame(Some(text)),
                 };
                 Ok(Frames::many(parts.iter().map(frame).collect()))
             }
         }
     }
 
-    /// The frames that an answer from weida becomes.
+    /// Converts a weida reply to frames.
     pub(super) fn write_reply(&self, payload: &Bytes, content_type: Option<&str>) -> Vec<Bytes> {
-        // A replier that knows nothing of frames answers with a payload like any other.
-        let frames = (*self == Self::Cbor && content_type == Some(FRAMES_TYPE))
+        // A reply without the frames content type is sent as a single frame.
+        let frames = (*self == Self::Cbor && content_type == Some(FRAMES_CONTENT_TYPE))
             .then(|| decode(payload))
             .flatten();
         frames.unwrap_or_else(|| vec![payload.clone()])
     }
 
-    /// The payload that an answer from ZeroMQ becomes, and whether it holds frames.
+    /// Converts a ZeroMQ reply to a payload. The flag is set if the payload is a CBOR array of
+    /// frames.
     pub(super) fn read_reply(&self, frames: &[Bytes]) -> Result<(Bytes, bool), DropCause> {
         match (self, frames) {
             (Self::Cbor, _) => Ok((encode(frames), true)),
@@ -190,41 +203,47 @@ impl FrameLayout {
     }
 }
 
-fn part(text: &str) -> Result<FramePart, LayoutError> {
-    let inner = text.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+fn parse_part(text: &str) -> Result<FramePart, LayoutError> {
+    let inner = text
+        .strip_prefix('{')
+        .and_then(|rest| rest.strip_suffix('}'));
     match inner {
         Some("payload") => Ok(FramePart::Payload),
         Some("topic") => Ok(FramePart::Topic),
         Some("content_type") => Ok(FramePart::ContentType),
         Some("peer") => Ok(FramePart::Peer),
-        Some(inner) if inner.strip_prefix("meta.").is_some_and(is_plain) => {
-            Ok(FramePart::Meta(inner["meta.".len()..].into()))
+        Some(inner)
+            if inner
+                .strip_prefix("meta.")
+                .is_some_and(is_valid_header_name) =>
+        {
+            Ok(FramePart::Header(inner["meta.".len()..].into()))
         }
         None if !text.contains(['{', '}']) => Ok(FramePart::Text(text.into())),
         _ => Err(LayoutError::Unknown { frame: text.into() }),
     }
 }
 
-fn is_plain(name: &str) -> bool {
+fn is_valid_header_name(name: &str) -> bool {
     !name.is_empty() && !name.contains(['{', '}'])
 }
 
-fn owned(text: Option<&str>) -> Bytes {
+fn text_frame(text: Option<&str>) -> Bytes {
     text.map_or_else(Bytes::new, |text| Bytes::copy_from_slice(text.as_bytes()))
 }
 
 fn header<'a>(envelope: &'a Envelope, name: &str) -> Option<&'a str> {
     let trace = envelope.trace.as_deref();
     match name {
-        "traceparent" => trace.map(|it| it.parent.as_str()),
-        "tracestate" => trace.and_then(|it| it.state.as_deref()),
-        name => envelope.meta.get(name),
+        "traceparent" => trace.map(|trace| trace.parent.as_str()),
+        "tracestate" => trace.and_then(|trace| trace.state.as_deref()),
+        name => envelope.headers.get(name),
     }
 }
 
 pub(super) fn encode(frames: &[Bytes]) -> Bytes {
-    let octets: usize = frames.iter().map(Bytes::len).sum();
-    let mut out = Vec::with_capacity(octets + 9 * (frames.len() + 1));
+    let total_len: usize = frames.iter().map(Bytes::len).sum();
+    let mut out = Vec::with_capacity(total_len + 9 * (frames.len() + 1));
     let mut encoder = Encoder::from(&mut out);
     let mut written = encoder.push(Header::Array(Some(frames.len()))).is_ok();
     for frame in frames {
@@ -234,10 +253,11 @@ pub(super) fn encode(frames: &[Bytes]) -> Bytes {
     out.into()
 }
 
-/// Only an array of byte strings that say their lengths, and nothing after it. The frames share the payload's memory.
+/// Decodes a definite-length array of definite-length byte strings without trailing data. The
+/// frames share the payload's memory.
 fn decode(payload: &Bytes) -> Option<Vec<Bytes>> {
-    let mut at = 0;
-    let Header::Array(Some(count)) = pull(payload, &mut at)? else {
+    let mut offset = 0;
+    let Header::Array(Some(count)) = read_header(payload, &mut offset)? else {
         return None;
     };
     if !(1..=MAX_FRAMES).contains(&count) {
@@ -245,20 +265,22 @@ fn decode(payload: &Bytes) -> Option<Vec<Bytes>> {
     }
     let mut frames = Vec::with_capacity(count);
     for _ in 0..count {
-        let Header::Bytes(Some(length)) = pull(payload, &mut at)? else {
+        let Header::Bytes(Some(length)) = read_header(payload, &mut offset)? else {
             return None;
         };
-        let end = at.checked_add(length).filter(|end| *end <= payload.len())?;
-        frames.push(payload.slice(at..end));
-        at = end;
+        let end = offset
+            .checked_add(length)
+            .filter(|end| *end <= payload.len())?;
+        frames.push(payload.slice(offset..end));
+        offset = end;
     }
-    (at == payload.len()).then_some(frames)
+    (offset == payload.len()).then_some(frames)
 }
 
-fn pull(payload: &Bytes, at: &mut usize) -> Option<Header> {
-    let mut decoder = Decoder::from(payload.get(*at..)?);
+fn read_header(payload: &Bytes, offset: &mut usize) -> Option<Header> {
+    let mut decoder = Decoder::from(payload.get(*offset..)?);
     let header = decoder.pull().ok()?;
-    *at += decoder.offset();
+    *offset += decoder.offset();
     Some(header)
 }
 
@@ -281,9 +303,8 @@ mod tests {
         Envelope::new(Topic::default(), payload, Instant::now())
     }
 
-    /// A message of other frames than the route expects is refused whole, never cut or joined.
     #[test]
-    fn zmq_17_3_l1_unexpected_frames_are_refused() {
+    fn wrong_frame_count_is_rejected() {
         let bad = Err(DropCause::BadPayload);
         assert_eq!(FrameLayout::Single.read(&frames(&["a", "b"]), false), bad);
         for wrong in [&["a"][..], &["a", "b", "c"]] {
@@ -295,18 +316,18 @@ mod tests {
         assert_eq!((&read.topic[..], &read.payload[..]), (&b"t"[..], &b"p"[..]));
     }
 
-    /// `[h'74', h'']` as the standard writes it, and every payload that is no such array.
+    /// Checks the encoding of `[h'74', h'']`, and that all other CBOR shapes are rejected.
     #[test]
-    fn zmq_17_3_l1_the_array_is_strict() {
-        let all = frames(&["t", ""]);
-        let read = FrameLayout::Cbor.read(&all, true).unwrap();
+    fn cbor_decoding_is_strict() {
+        let parts = frames(&["t", ""]);
+        let read = FrameLayout::Cbor.read(&parts, true).unwrap();
         assert_eq!(
             (&read.payload[..], &read.topic[..]),
             (&b"\x82\x41t\x40"[..], &b"t"[..])
         );
         assert_eq!(
             FrameLayout::Cbor.write(&envelope(read.payload), Bytes::new()),
-            Ok(Frames::many(all))
+            Ok(Frames::many(parts))
         );
         for bad in [
             &b""[..],
@@ -331,38 +352,36 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_frames_says_what_each_is() {
+    fn frame_list_expands_placeholders() {
         let layout =
             FrameLayout::parts(["{topic}", "v1", "{payload}", "{meta.site}", "{peer}"]).unwrap();
-        assert!(layout.begins_with_topic() && layout.has_topic() && !layout.reads());
+        assert!(layout.begins_with_topic() && layout.has_topic() && !layout.can_receive());
         let mut message = envelope(Bytes::from_static(b"21"));
-        message.meta.push("site", "7").unwrap();
+        message.headers.push("site", "7").unwrap();
         let written = layout.write(&message, Bytes::from_static(b"a.b")).unwrap();
         assert_eq!(written.into_vec(), frames(&["a.b", "v1", "21", "7", ""]));
         assert_eq!(FrameLayout::parts(["{topic}"]), Err(LayoutError::Payload));
         for unknown in ["{payloads}", "a{topic}", "{meta.}", "{", "{{topic}}"] {
-            let refused = FrameLayout::parts([unknown, "{payload}"]);
+            let result = FrameLayout::parts([unknown, "{payload}"]);
             assert!(
-                matches!(refused, Err(LayoutError::Unknown { .. })),
+                matches!(result, Err(LayoutError::Unknown { .. })),
                 "{unknown}"
             );
         }
     }
 
     proptest! {
-        /// Every message crosses into one payload and back.
         #[test]
-        fn zmq_17_3_l1_frames_cross_and_return(
-            all in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 1..20),
+        fn cbor_frames_round_trip(
+            parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 1..20),
         ) {
-            let all: Vec<Bytes> = all.into_iter().map(Bytes::from).collect();
-            prop_assert_eq!(decode(&encode(&all)), Some(all));
+            let parts: Vec<Bytes> = parts.into_iter().map(Bytes::from).collect();
+            prop_assert_eq!(decode(&encode(&parts)), Some(parts));
         }
 
-        /// Whatever a weida peer sends is an array of frames or refused, without a panic.
         #[test]
-        fn zmq_17_3_l1_no_payload_breaks_the_reader(octets in proptest::collection::vec(any::<u8>(), 0..64)) {
-            if let Some(frames) = decode(&Bytes::from(octets)) {
+        fn cbor_decoder_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            if let Some(frames) = decode(&Bytes::from(bytes)) {
                 prop_assert!(!frames.is_empty());
             }
         }

@@ -9,7 +9,7 @@ use weida_bridge::metrics::{
 
 use super::settings::{Side, SocketSettings};
 use crate::context::lock;
-use crate::engine::Shared;
+use crate::engine::SharedSocket;
 
 weida_bridge::metrics! {
     PEERS: Gauge "zmq_peers" [] "Connected peers.";
@@ -33,7 +33,7 @@ const LOSS_CAUSES: [&str; 7] = [
     "unwanted",
 ];
 
-/// Declares a closed label: variants and texts cannot drift apart.
+/// Declares an enum of label values together with their strings.
 macro_rules! labels {
     ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }) => {
         $(#[$doc])*
@@ -41,10 +41,10 @@ macro_rules! labels {
         pub enum $name { $($(#[$each])* $variant),+ }
 
         impl $name {
-            /// Every value.
+            /// All values.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// The label as metrics and logs spell it.
+            /// Returns the label value used in metrics and logs.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text),+ }
@@ -54,37 +54,38 @@ macro_rules! labels {
 }
 
 labels! {
-    /// Why a connected peer was refused: the word that it hears in ERROR. [zmq 17.4]
-    Reason {
-        /// No grant allows what it asked for.
+    /// The reason for rejecting a connected peer, as sent in the ERROR command.
+    RejectReason {
+        /// No ACL rule allows the operation.
         NotAllowed = "not allowed",
-        /// The prefix is no text, too long, nothing here begins so, or it ends within a segment and the route is strict.
+        /// The prefix is not UTF-8, cannot match any route, or ends inside a segment on a strict
+        /// route.
         BadPrefix = "bad prefix",
-        /// It, or everybody together, has as many subscriptions as may be.
+        /// The per-connection or total subscription limit is reached.
         Limit = "limit",
-        /// The weida publisher takes no more subscriptions of this gateway.
+        /// The weida publisher rejected the gateway's subscription.
         UpstreamRefused = "upstream refused",
-        /// It sent a request before the answer to the one before.
+        /// The peer sent a request before it received the previous reply.
         OneAtATime = "one request at a time",
-        /// The way back of a request has more than 16 frames.
+        /// The reply envelope of a request has more than 16 frames.
         BadEnvelope = "bad envelope",
     }
 }
 
 labels! {
-    /// Why a connection ended.
-    Ended {
-        /// The peer closed it.
+    /// The reason a connection closed.
+    DisconnectReason {
+        /// The peer closed the connection.
         Client = "client",
-        /// The network went away.
+        /// The transport failed.
         Lost = "lost",
-        /// It was silent for too long.
-        Silent = "silent",
-        /// We refused the peer.
+        /// A heartbeat timed out.
+        HeartbeatTimeout = "silent",
+        /// The gateway rejected the peer.
         Refused = "refused",
-        /// The peer refused us.
-        Declined = "declined",
-        /// The peer broke the protocol.
+        /// The peer rejected the gateway.
+        RefusedByPeer = "declined",
+        /// The peer violated the protocol.
         ProtocolError = "protocol_error",
         /// The socket was closed.
         Shutdown = "shutdown",
@@ -112,7 +113,7 @@ pub struct SocketMetrics {
     pub(super) takeovers: Counter,
     refused_peers: Vec<Counter>,
     refused: Vec<Vec<Counter>>,
-    ended: Vec<Counter>,
+    disconnects: Vec<Counter>,
     /// Each counter of [`LOST`], and how much this socket has added to it.
     lost: Mutex<[(Counter, u64); LOSS_CAUSES.len()]>,
     sessions: Gauge,
@@ -151,11 +152,12 @@ impl SocketMetrics {
                 .map(|scope| scope.counter(&shared::LISTENER_REFUSED))
                 .collect()
         };
-        let ended = |reason: &Ended| match is_listener {
+        let disconnects = |reason: &DisconnectReason| match is_listener {
             true => labelled(&shared::LISTENER_CLOSED, "reason", reason.as_str()),
             false => cx.status.disconnects(reason.as_str()),
         };
-        let refused_peers = |reason: &Reason| labelled(&REFUSED_PEERS, "reason", reason.as_str());
+        let refused_peers =
+            |reason: &RejectReason| labelled(&REFUSED_PEERS, "reason", reason.as_str());
         Self {
             peers: scope.gauge(&PEERS),
             subscriptions: scope.gauge(&SUBSCRIPTIONS),
@@ -165,9 +167,9 @@ impl SocketMetrics {
             duplicate_ids: scope.counter(&DUPLICATE_IDS),
             accepted: listener.counter(&shared::LISTENER_ACCEPTED),
             takeovers: takeovers("no"),
-            refused_peers: Reason::ALL.iter().map(refused_peers).collect(),
+            refused_peers: RejectReason::ALL.iter().map(refused_peers).collect(),
             refused: RefusedOp::ALL.iter().map(refused).collect(),
-            ended: Ended::ALL.iter().map(ended).collect(),
+            disconnects: DisconnectReason::ALL.iter().map(disconnects).collect(),
             lost: Mutex::new(LOSS_CAUSES.map(|cause| (labelled(&LOST, "cause", cause), 0))),
             sessions: listener.gauge(&shared::LISTENER_SESSIONS),
             in_flight: if is_listener {
@@ -181,7 +183,7 @@ impl SocketMetrics {
 
     /// Returns the counter of connected peers that were refused for `reason`.
     #[must_use]
-    pub fn refused_peers(&self, reason: Reason) -> &Counter {
+    pub fn refused_peers(&self, reason: RejectReason) -> &Counter {
         &self.refused_peers[reason as usize]
     }
 
@@ -193,8 +195,8 @@ impl SocketMetrics {
 
     /// Returns the counter of connections that ended for `reason`.
     #[must_use]
-    pub fn ended(&self, reason: Ended) -> &Counter {
-        &self.ended[reason as usize]
+    pub fn disconnects(&self, reason: DisconnectReason) -> &Counter {
+        &self.disconnects[reason as usize]
     }
 
     pub(super) fn set_peers(&self, count: usize) {
@@ -217,7 +219,7 @@ impl SocketMetrics {
     }
 
     /// Copies the loss counters that the socket keeps itself.
-    pub(super) fn refresh(&self, socket: &Shared) {
+    pub(super) fn refresh(&self, socket: &SharedSocket) {
         let mut lost = lock(&self.lost);
         let counters = lock(&socket.core).counters;
         let totals = [
@@ -234,8 +236,8 @@ impl SocketMetrics {
         }
     }
 
-    /// Counts the last losses and resets the gauges, which a successor shares.
-    pub(super) fn close(&self, socket: &Shared) {
+    /// Records the final loss counts and resets the gauges, which a replacement socket shares.
+    pub(super) fn close(&self, socket: &SharedSocket) {
         self.refresh(socket);
         self.set_peers(0);
         self.set_pending(0);

@@ -1,58 +1,58 @@
 //! The gateway's ZeroMQ adapter, which connects ZeroMQ sockets to routes.
 //!
 //! [`adapters`] is the entry for the gateway's registry, and [`config`] has the keys of its tables.
-//! Each listener or broker is one [`ZmqSocket`].
+//! Each listener or broker is one [`ZmqSocket`]. See `docs/protocols/zmq.md`.
 //!
 //! | Socket | ZeroMQ peers | weida pattern | Source file |
 //! | --- | --- | --- | --- |
-//! | SUB, XSUB | PUB, XPUB | `publish` | `subscriber` |
-//! | PUB, XPUB | SUB, XSUB | `subscribe` | `publisher`, `demand` |
-//! | PULL | PUSH | `push` | `puller` |
-//! | PUSH | PULL | `pull` | `pusher` |
-//! | ROUTER, REP | REQ, DEALER | `request` | `requests` |
-//! | DEALER, REQ | REP, ROUTER | `reply` | `workers` |
+//! | SUB, XSUB | PUB, XPUB | `publish` | `sub_source` |
+//! | PUB, XPUB | SUB, XSUB | `subscribe` | `pub_sink`, `subscriptions` |
+//! | PULL | PUSH | `push` | `pull_source` |
+//! | PUSH | PULL | `pull` | `push_sink` |
+//! | ROUTER, REP | REQ, DEALER | `request` | `router_source` |
+//! | DEALER, REQ | REP, ROUTER | `reply` | `dealer_sink` |
 
 mod acl;
 mod adapter;
 mod auth;
 mod check;
-mod claim;
+mod client;
 mod component;
 pub mod config;
-mod demand;
-mod ends;
+mod dealer_sink;
+mod forwarder;
 mod frames;
-mod intake;
-mod job;
+mod input;
 pub mod metrics;
-mod names;
+mod output;
 mod pattern;
-mod publisher;
-mod puller;
-mod pusher;
+mod pub_sink;
+mod pull_source;
+mod push_sink;
 mod reload;
-mod requests;
-mod seen;
+mod route_ends;
+mod router_source;
+mod routing_id;
 pub mod settings;
 mod setup;
-mod sink;
-mod station;
-mod subscriber;
-mod workers;
+mod socket_context;
+mod sub_source;
+mod subscriptions;
+mod topics;
 
 pub use adapter::adapters;
-pub use claim::RoutingId;
 pub use component::ZmqSocket;
 pub use frames::{FrameLayout, FramePart, LayoutError};
-pub use names::{TopicEncoding, ZEROMQ};
 pub use pattern::SocketPattern;
+pub use routing_id::RoutingId;
+pub use topics::{TopicEncoding, ZEROMQ};
 
-/// The most messages that move between a socket and a route at once.
+/// Maximum number of messages moved between a socket and a route in one batch.
 const BATCH_MESSAGES: usize = 128;
 
-/// Charges a batch to the task's budget, so that the tasks that empty the queues get to run before
-/// the queues overflow.
-async fn pace(messages: usize) {
+/// Charges a batch to the task's cooperative budget, so that the tasks that drain the queues run
+/// before the queues overflow.
+async fn consume_budget(messages: usize) {
     for _ in 0..messages {
         tokio::task::consume_budget().await;
     }

@@ -17,7 +17,7 @@ pub enum SocketPattern {
     XPub,
     /// The same as `sub`.
     XSub,
-    /// Sends each message to one PULL peer, in turn.
+    /// Sends each message to one PULL peer, round-robin.
     Push,
     /// Receives from PUSH peers.
     Pull,
@@ -25,7 +25,7 @@ pub enum SocketPattern {
     Req,
     /// The same as `router`, with one request per connection at a time.
     Rep,
-    /// Sends requests to REP and ROUTER peers, in turn.
+    /// Sends requests to REP and ROUTER peers, round-robin.
     Dealer,
     /// Receives requests from REQ and DEALER peers.
     Router,
@@ -72,7 +72,7 @@ impl SocketPattern {
         matches!(self, Self::Rep | Self::Req)
     }
 
-    /// Returns the pattern of a weida end that reacts to a slow consumer in the same way.
+    /// Returns the weida pattern that handles a slow consumer in the same way.
     pub(super) const fn weida_pattern(self) -> &'static str {
         match self {
             Self::Sub | Self::XSub => "publish",

@@ -13,47 +13,47 @@ use weida_bridge::adapter::{
     Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
 use weida_bridge::config::Bind;
-use weida_bridge::{BoxFuture, FabricError, RouteId, SinkHandle, SourceHandle};
+use weida_bridge::{BoxFuture, RouteId, RouteTableError, SinkHandle, SourceHandle};
 
-use super::adapter::{SocketRole, Zmq, max_message_bytes, socket_routes};
-use super::job::Job;
+use super::adapter::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
+use super::forwarder::Forwarder;
 use super::settings::{Side, SocketRoutes};
-use super::station::{RouteEnds, Station};
+use super::socket_context::{RouteEnds, SocketContext};
 use super::{SocketPattern, ZmqSocket};
 use crate::context::lock;
 
 /// How long a reload waits for a socket that is still busy with an earlier reload.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The job that replaces a socket's current one. A later reload overwrites it.
+/// The forwarder that replaces a socket's current one. A later reload overwrites it.
 #[derive(Debug, Default)]
-pub(super) struct NextJob {
-    job: Mutex<Option<Job>>,
+pub(super) struct NextForwarder {
+    forwarder: Mutex<Option<Forwarder>>,
     changed: Notify,
     taken: Notify,
 }
 
-impl NextJob {
-    fn set(&self, job: Job) {
-        *lock(&self.job) = Some(job);
+impl NextForwarder {
+    fn set(&self, forwarder: Forwarder) {
+        *lock(&self.forwarder) = Some(forwarder);
         self.changed.notify_one();
     }
 
     /// Waits for a reload. Cancel safe.
-    pub(super) async fn take(&self) -> Job {
+    pub(super) async fn take(&self) -> Forwarder {
         loop {
-            if let Some(job) = lock(&self.job).take() {
+            if let Some(forwarder) = lock(&self.forwarder).take() {
                 self.taken.notify_waiters();
-                return job;
+                return forwarder;
             }
             self.changed.notified().await;
         }
     }
 }
 
-impl<R: SocketRole> Component<Zmq<R>> for ZmqSocket {
-    fn plan_reload(&self, plan: &mut ReloadPlan<'_, Zmq<R>>) -> Reload {
-        // A larger size limit than the routes need does no harm, because each enforces its own.
+impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, ZmqAdapter<R>>) -> Reload {
+        // A socket limit above the routes' limits is harmless, because each route enforces its own.
         let socket_fits = plan.current.same_apart_from_routes(plan.next)
             && max_message_bytes(plan.next) <= self.settings.max_message_bytes;
         let routes = socket_routes(plan.next);
@@ -75,21 +75,25 @@ impl<R: SocketRole> Component<Zmq<R>> for ZmqSocket {
 
     async fn prepare_reload(
         &self,
-        plan: &ReloadPlan<'_, Zmq<R>>,
+        plan: &ReloadPlan<'_, ZmqAdapter<R>>,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        let Some((station, next_job)) = self.station.upgrade().zip(self.next_job.upgrade()) else {
+        let Some((socket_context, next_forwarder)) = self
+            .socket_context
+            .upgrade()
+            .zip(self.next_forwarder.upgrade())
+        else {
             return Ok(None);
         };
         let routes = socket_routes(plan.next);
         if routes == socket_routes(plan.current) {
             return Ok(self.reattach(&routes, cx)?);
         }
-        let (job, ends) = Job::new(&station, &routes, &cx)?;
+        let (forwarder, ends) = Forwarder::new(&socket_context, &routes, &cx)?;
         Ok(Some(Box::new(ReplaceRoutes {
-            station,
-            next_job,
-            job,
+            socket_context,
+            next_forwarder,
+            forwarder,
             ends,
             cx,
         })))
@@ -104,8 +108,10 @@ impl<R: SocketRole> Component<Zmq<R>> for ZmqSocket {
     }
 
     fn refresh_metrics(&self) {
-        if let Some(station) = self.station.upgrade() {
-            station.metrics.refresh(&station.socket.shared);
+        if let Some(socket_context) = self.socket_context.upgrade() {
+            socket_context
+                .metrics
+                .refresh(&socket_context.socket.shared);
         }
     }
 }
@@ -121,19 +127,19 @@ impl ZmqSocket {
         &self,
         routes: &SocketRoutes,
         cx: ComponentContext,
-    ) -> Result<Option<Box<dyn PreparedReload>>, FabricError> {
-        match self.station.upgrade() {
-            Some(station) => Ok(Some(Box::new(Reattach::new(station, routes, cx)?))),
+    ) -> Result<Option<Box<dyn PreparedReload>>, RouteTableError> {
+        match self.socket_context.upgrade() {
+            Some(socket_context) => Ok(Some(Box::new(Reattach::new(socket_context, routes, cx)?))),
             None => Ok(None),
         }
     }
 }
 
-/// Gives a PULL or PUSH socket other routes.
+/// Replaces the routes of a PULL or PUSH socket.
 struct ReplaceRoutes {
-    station: Arc<Station>,
-    next_job: Arc<NextJob>,
-    job: Job,
+    socket_context: Arc<SocketContext>,
+    next_forwarder: Arc<NextForwarder>,
+    forwarder: Forwarder,
     ends: RouteEnds,
     cx: ComponentContext,
 }
@@ -142,11 +148,11 @@ impl PreparedReload for ReplaceRoutes {
     /// Stops reading, because a closed route discards its input. The old route may close during
     /// the reload, and the new one may be closed until then.
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
-        let (pattern, next_job) = (self.station.config.pattern, &self.next_job);
+        let (pattern, next_forwarder) = (self.socket_context.config.pattern, &self.next_forwarder);
         Box::pin(async move {
             if pattern == SocketPattern::Pull {
-                let taken = next_job.taken.notified();
-                next_job.set(Job::Idle);
+                let taken = next_forwarder.taken.notified();
+                next_forwarder.set(Forwarder::Idle);
                 let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
             }
         })
@@ -154,9 +160,10 @@ impl PreparedReload for ReplaceRoutes {
 
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
         let this = *self;
-        *lock(&this.station.gateway) = this.cx;
-        this.station.update_routes(|routes| *routes = this.ends);
-        this.next_job.set(this.job);
+        *lock(&this.socket_context.component_context) = this.cx;
+        this.socket_context
+            .update_routes(|routes| *routes = this.ends);
+        this.next_forwarder.set(this.forwarder);
         Box::pin(ready(()))
     }
 }
@@ -164,7 +171,7 @@ impl PreparedReload for ReplaceRoutes {
 /// Attaches a socket to the new handles of its unchanged routes. A route gets new handles when
 /// the component at its other end is replaced.
 struct Reattach {
-    station: Arc<Station>,
+    socket_context: Arc<SocketContext>,
     sources: Vec<SourceHandle>,
     sinks: Vec<(RouteId, SinkHandle)>,
     cx: ComponentContext,
@@ -172,10 +179,10 @@ struct Reattach {
 
 impl Reattach {
     fn new(
-        station: Arc<Station>,
+        socket_context: Arc<SocketContext>,
         routes: &SocketRoutes,
         cx: ComponentContext,
-    ) -> Result<Self, FabricError> {
+    ) -> Result<Self, RouteTableError> {
         let sources = routes.sources.iter().map(|end| cx.source(&end.route.id));
         let sources = sources.collect::<Result<_, _>>()?;
         let mut sinks = Vec::new();
@@ -183,12 +190,12 @@ impl Reattach {
             match cx.sink(&end.route.id) {
                 Ok(sink) => sinks.push((end.route.id.clone(), sink)),
                 // The route keeps its handles.
-                Err(FabricError::SinkTaken) => {}
+                Err(RouteTableError::SinkTaken) => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(Self {
-            station,
+            socket_context,
             sources,
             sinks,
             cx,
@@ -198,19 +205,19 @@ impl Reattach {
 
 impl PreparedReload for Reattach {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
-        self.station.update_routes(|routes| {
-            // The job's source handles stay valid. These only report the socket's state.
+        self.socket_context.update_routes(|routes| {
+            // The forwarder's source handles stay valid. These only report the socket's state.
             routes.sources = std::mem::take(&mut self.sources);
             for (route, sink) in &self.sinks {
                 routes.sinks.insert(route.clone(), sink.completer());
             }
         });
-        lock(&self.station.next_sinks).extend(self.sinks.drain(..));
+        lock(&self.socket_context.next_sinks).extend(self.sinks.drain(..));
         Box::pin(ready(()))
     }
 
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
-        *lock(&self.station.gateway) = self.cx;
+        *lock(&self.socket_context.component_context) = self.cx;
         Box::pin(ready(()))
     }
 }

@@ -9,12 +9,12 @@ use weida_bridge::auth::AclRule;
 use weida_bridge::config::{Bind, Limits};
 
 use super::config::OnError;
-use super::intake::OVERHEAD_BYTES;
+use super::input::OVERHEAD_BYTES;
 use super::{FrameLayout, SocketPattern, TopicEncoding};
 use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
 use crate::{CurveKey, CurveSecret, SocketOptions};
 
-/// Everything about a socket that a reload cannot change without closing it.
+/// The settings of a socket that a reload cannot change without closing it.
 #[derive(Debug, Clone)]
 pub struct SocketSettings {
     /// The name of the listener or broker.
@@ -27,11 +27,11 @@ pub struct SocketSettings {
     pub bind: Vec<(String, Bind)>,
     /// The endpoints to connect to, all at once.
     pub connect: Vec<String>,
-    /// The socket options. A listener's `security` comes from its [`Auth`] instead.
+    /// The socket options. A listener's `security` comes from its [`ListenerAuth`] instead.
     pub options: SocketOptions,
-    /// The largest payload.
+    /// Maximum payload size.
     pub max_message_bytes: usize,
-    /// The ACL rules of a listener. The first one that matches a peer decides.
+    /// The ACL rules of a listener. The first rule that matches a peer applies.
     pub acl: Vec<AclRule>,
     /// The limits of the process.
     pub limits: Limits,
@@ -43,14 +43,14 @@ pub struct SocketSettings {
 #[derive(Debug, Clone)]
 pub enum Side {
     /// Peers authenticate to the gateway, and the ACL rules apply to them.
-    Listener(Auth),
+    Listener(ListenerAuth),
     /// The gateway authenticates to the peers, and trusts them.
     Broker,
 }
 
-/// How a listener authenticates its peers.
+/// The authentication method of a listener.
 #[derive(Debug, Clone)]
-pub enum Auth {
+pub enum ListenerAuth {
     /// Every peer is `anonymous`.
     Anonymous,
     /// By user name and password.
@@ -59,7 +59,7 @@ pub enum Auth {
     Curve {
         /// The listener's long-term secret key.
         secret: CurveSecret,
-        /// The keys that may connect. `None` leaves it to the ACL rules.
+        /// The keys that may connect. With `None`, only the ACL rules restrict access.
         allowed: Option<BTreeSet<CurveKey>>,
     },
 }
@@ -72,9 +72,9 @@ impl SocketSettings {
         options.max_message_bytes = (self.max_message_bytes + OVERHEAD_BYTES) as u64;
         if let Side::Listener(auth) = &self.side {
             options.security = match auth {
-                Auth::Anonymous => Security::Null,
-                Auth::Plain => Security::PlainServer(PlainAuth::Zap),
-                Auth::Curve { secret, .. } => Security::CurveServer {
+                ListenerAuth::Anonymous => Security::Null,
+                ListenerAuth::Plain => Security::PlainServer(PlainAuth::Zap),
+                ListenerAuth::Curve { secret, .. } => Security::CurveServer {
                     secret: secret.clone(),
                     auth: CurveAuth::Zap,
                 },
@@ -117,11 +117,11 @@ pub struct SourceRoute {
     pub frames: FrameLayout,
     /// How topic frames are converted to text.
     pub topic_encoding: TopicEncoding,
-    /// ROUTER: what a requester receives when its request fails.
+    /// ROUTER: the reply that a requester receives when its request fails.
     pub on_error: OnError,
-    /// ROUTER: the most pending requests of one peer.
+    /// ROUTER: maximum number of pending requests per peer.
     pub max_pending_per_peer: usize,
-    /// ROUTER: the most pending requests of all peers.
+    /// ROUTER: maximum number of pending requests across all peers.
     pub max_pending: usize,
 }
 
@@ -134,11 +134,11 @@ pub struct SinkRoute {
     pub frames: FrameLayout,
     /// How topics are converted to topic frames.
     pub topic_encoding: TopicEncoding,
-    /// PUB: whether to refuse a prefix that ends inside a topic segment.
+    /// PUB: whether to reject a prefix that ends inside a topic segment.
     pub strict_prefixes: bool,
     /// PUB: whether a message waits while all its subscribers are at their high-water mark.
     /// Otherwise it is dropped.
-    pub waits_for_room: bool,
-    /// DEALER: the most pending requests.
+    pub blocks_when_full: bool,
+    /// DEALER: maximum number of pending requests.
     pub max_pending: usize,
 }

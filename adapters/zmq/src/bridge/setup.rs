@@ -1,4 +1,4 @@
-//! How the `init` and `bridge` commands describe a ZeroMQ peer.
+//! Describes ZeroMQ peers to the gateway's `init` and `bridge` commands.
 
 use weida_bridge::adapter::setup::{BrokerSetup, EndSetup, Field, JoinSetup, Question, UrlScheme};
 

@@ -1,110 +1,112 @@
-//! Peers coming and going.
+//! Attaches connections to pipes after the handshake, assigns routing IDs, and detaches them again.
 
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::sync::Notify;
 
-use super::pipe::{Control, Ending, Inbound, Link, Pipe, Traffic};
-use super::{Core, PeerKey};
+use super::pipe::{CloseAction, Control, Inbound, Pipe, PipeConnection, Traffic};
+use super::{PeerKey, SocketCore};
 use crate::message::PeerInfo;
 use crate::options::DuplicatePolicy;
 use crate::zmtp::{Command, Frames, SocketType};
 
-/// A peer whose handshake is done.
+/// A peer that has completed its handshake.
 #[derive(Debug)]
 pub(crate) struct NewPeer {
-    /// The pipe it belongs to, on the connecting side.
+    /// The pipe of the connect endpoint, or `None` for an accepted connection.
     pub(crate) pipe: Option<u64>,
-    /// What is known; the connection number and a missing routing id are filled in.
+    /// The peer's properties. `attach` fills in the connection number and a missing routing ID.
     pub(crate) info: PeerInfo,
-    /// Random octets for a routing id, should one be needed.
-    pub(crate) spare_id: [u8; 16],
+    /// Random bytes from which a routing ID is generated if the peer has none.
+    pub(crate) random_id: [u8; 16],
 }
 
-/// What a driver waits on.
+/// The notifications that a connection driver waits on.
 #[derive(Debug, Clone)]
-pub(crate) struct Bells {
+pub(crate) struct PipeSignals {
     pub(crate) writer: Arc<Notify>,
     pub(crate) reader: Arc<Notify>,
-    pub(crate) ended: Arc<Notify>,
+    pub(crate) closing: Arc<Notify>,
 }
 
-/// Why a peer stays outside although its handshake was fine.
+/// The reason for rejecting a peer after a successful handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttachError {
-    /// Its routing id is in use; it is to be told, or not.
-    DuplicateRoutingId { tell: bool },
-    /// PAIR has its peer.
+    /// The routing ID is in use. `send_error` selects whether the peer receives an ERROR command.
+    DuplicateRoutingId { send_error: bool },
+    /// The PAIR socket already has a peer.
     SecondPair,
-    /// The socket has as many peers as it may have.
+    /// The socket has reached `max_peers`.
     TooManyPeers,
-    /// Its pipe was disconnected meanwhile.
-    Gone,
+    /// The peer's endpoint was disconnected during the handshake.
+    PipeClosed,
 }
 
-impl Core {
-    /// Makes the pipe of a connect endpoint.
-    pub(crate) fn add_dialed(&mut self, given_id: Option<Bytes>) -> Option<u64> {
+impl SocketCore {
+    /// Creates the pipe of a connect endpoint. Returns `None` if `connect_routing_id` is in use.
+    pub(crate) fn add_connect_pipe(&mut self, connect_routing_id: Option<Bytes>) -> Option<u64> {
         let id = self.next_pipe;
-        if let Some(given) = &given_id {
-            match self.routes.get(given).copied() {
-                Some(owner) if self.is_expected(owner) => self.unname(owner),
+        if let Some(configured_id) = &connect_routing_id {
+            match self.routes.get(configured_id).copied() {
+                Some(owner) if self.awaits_reconnect(owner) => self.release_routing_id(owner),
                 Some(_) => return None,
                 None => {}
             }
-            self.routes.insert(given.clone(), id);
+            self.routes.insert(configured_id.clone(), id);
         }
         self.next_pipe += 1;
         let mut pipe = Pipe::new(true);
-        pipe.given_id = given_id;
+        pipe.connect_routing_id = connect_routing_id;
         self.pipes.insert(id, pipe);
-        self.rota.push(id);
+        self.round_robin.push(id);
         self.writable.notify_waiters();
         Some(id)
     }
 
-    /// What a driver waits on: something to write, room to read, the end.
-    pub(crate) fn bells(&mut self, key: PeerKey) -> Option<Bells> {
-        let pipe = self.current(key)?;
-        Some(Bells {
+    /// Returns the notifications for a connection's driver.
+    pub(crate) fn signals(&mut self, key: PeerKey) -> Option<PipeSignals> {
+        let pipe = self.connected_pipe(key)?;
+        Some(PipeSignals {
             writer: Arc::clone(&pipe.writer),
             reader: Arc::clone(&pipe.reader),
-            ended: Arc::clone(&pipe.ended),
+            closing: Arc::clone(&pipe.closing),
         })
     }
 
-    /// The peer is in this process and takes no larger messages: whoever sends one hears it at once.
-    pub(crate) fn bound(&mut self, key: PeerKey, most_bytes: u64) {
-        if let Some(pipe) = self.current(key) {
-            pipe.most_bytes = usize::try_from(most_bytes).unwrap_or(usize::MAX);
+    /// Sets the maximum message size of an `inproc` peer, so that sending a larger message fails
+    /// immediately.
+    pub(crate) fn set_peer_max_message_bytes(&mut self, key: PeerKey, max_bytes: u64) {
+        if let Some(pipe) = self.connected_pipe(key) {
+            pipe.peer_max_message_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         }
     }
 
-    /// Connected peers.
+    /// Returns the number of connected peers.
     pub(crate) const fn connected(&self) -> usize {
         self.connected
     }
 
-    /// Whether one more peer may come. Those that left and whose messages nobody took yet count too: else somebody who
-    /// comes, floods and goes, again and again, would fill the memory.
-    pub(crate) const fn has_place(&self) -> bool {
-        self.connected + self.unread < self.options.max_peers
+    /// Returns whether another peer may connect. Closed pipes with unread messages count toward the
+    /// limit. Otherwise a peer could exhaust memory by repeatedly connecting, sending and
+    /// disconnecting.
+    pub(crate) const fn can_accept_peer(&self) -> bool {
+        self.connected + self.closed_with_unread < self.options.max_peers
     }
 
-    /// Makes a peer visible to the socket.
+    /// Attaches a connection to its pipe, creating the pipe for an accepted connection.
     pub(crate) fn attach(&mut self, new: NewPeer) -> Result<(PeerKey, Arc<PeerInfo>), AttachError> {
         let NewPeer {
             pipe: dialed,
             mut info,
-            spare_id,
+            random_id,
         } = new;
         if let Some(id) = dialed
-            && self.pipes.get(&id).is_none_or(|pipe| pipe.gone)
+            && self.pipes.get(&id).is_none_or(|pipe| pipe.closed)
         {
-            return Err(AttachError::Gone);
+            return Err(AttachError::PipeClosed);
         }
-        if !self.has_place() {
+        if !self.can_accept_peer() {
             return Err(AttachError::TooManyPeers);
         }
         let is_pair = matches!(self.kind, SocketType::Pair | SocketType::Channel);
@@ -112,46 +114,46 @@ impl Core {
             && self
                 .pipes
                 .iter()
-                .any(|(id, pipe)| !pipe.gone && Some(*id) != dialed)
+                .any(|(id, pipe)| !pipe.closed && Some(*id) != dialed)
         {
             return Err(AttachError::SecondPair);
         }
         let id = dialed.unwrap_or(self.next_pipe);
         if self.kind.addresses_peers() {
-            self.route(id, dialed, &mut info, spare_id)?;
+            self.assign_routing_id(id, dialed, &mut info, random_id)?;
         }
         if dialed.is_none() {
             self.next_pipe += 1;
             self.pipes.insert(id, Pipe::new(false));
-            self.rota.push(id);
+            self.round_robin.push(id);
         }
         let connection = self.next_connection;
         self.next_connection += 1;
         info.connection = connection;
         let info = Arc::new(info);
-        // Options that a type cannot have are refused before, so these need no look at the type.
-        let first = [
+        // Validation rejects options that do not apply to the socket type.
+        let initial_messages = [
             self.options.xpub_welcome_msg.clone(),
             self.options.hello_msg.clone(),
             self.options.probe_router.then(Bytes::new),
         ];
-        // Only subscribers want anything.
-        let subscribe: Vec<Bytes> = self.wanted.keys().cloned().collect();
+        // Empty unless the socket is a subscriber.
+        let subscribe: Vec<Bytes> = self.own_subscriptions.keys().cloned().collect();
         let kind = self.kind;
         let pipe = self.pipes.entry(id).or_insert_with(|| Pipe::new(false));
-        pipe.link = Some(Link {
+        pipe.conn = Some(PipeConnection {
             info: Arc::clone(&info),
-            outlet: None,
+            direct_writer: None,
         });
         pipe.info = Some(Arc::clone(&info));
         pipe.control.clear();
         pipe.pongs = 0;
         pipe.traffic = Traffic::default();
-        for message in first.into_iter().flatten() {
+        for message in initial_messages.into_iter().flatten() {
             pipe.push_control(Control::Message(Frames::one(message)));
         }
         for prefix in subscribe {
-            pipe.push_control(subscription(kind, &info, prefix, true));
+            pipe.push_control(subscription_control(kind, &info, prefix, true));
         }
         self.connected += 1;
         self.writable.notify_waiters();
@@ -164,26 +166,26 @@ impl Core {
         ))
     }
 
-    /// Whether a newcomer may have this routing id, and who has to make room for it. [zmq 8.5]
-    pub(crate) fn incumbent(
+    /// Checks whether a new peer may use `routing_id`, and returns the pipe that it would displace.
+    pub(crate) fn check_routing_id(
         &self,
         routing_id: &[u8],
-        newcomer: Option<u64>,
+        new_pipe: Option<u64>,
         curve_key: Option<[u8; 32]>,
         user_id: Option<&str>,
     ) -> Result<Option<u64>, AttachError> {
         let Some(&owner) = self
             .routes
             .get(routing_id)
-            .filter(|owner| Some(**owner) != newcomer)
+            .filter(|owner| Some(**owner) != new_pipe)
         else {
             return Ok(None);
         };
-        if self.is_expected(owner) {
-            // It comes back on another way than the one we keep open for it.
+        if self.awaits_reconnect(owner) {
+            // The peer reconnects through a different endpoint than the one its pipe is kept for.
             return Ok(Some(owner));
         }
-        let same = self
+        let same_peer = self
             .pipes
             .get(&owner)
             .and_then(|pipe| pipe.info.as_ref())
@@ -193,62 +195,63 @@ impl Core {
             });
         match self.options.router_duplicate {
             DuplicatePolicy::Handover => Ok(Some(owner)),
-            DuplicatePolicy::HandoverIfSameKey if same => Ok(Some(owner)),
-            DuplicatePolicy::RejectNew => Err(AttachError::DuplicateRoutingId { tell: true }),
+            DuplicatePolicy::HandoverIfSameKey if same_peer => Ok(Some(owner)),
+            DuplicatePolicy::RejectNew => Err(AttachError::DuplicateRoutingId { send_error: true }),
             DuplicatePolicy::CloseNew | DuplicatePolicy::HandoverIfSameKey => {
-                Err(AttachError::DuplicateRoutingId { tell: false })
+                Err(AttachError::DuplicateRoutingId { send_error: false })
             }
         }
     }
 
-    /// Finds the routing id of a new peer, and what becomes of an old owner. [zmq 8]
-    fn route(
+    /// Assigns the routing ID of a new peer, and disconnects a previous owner of that ID.
+    fn assign_routing_id(
         &mut self,
         id: u64,
         dialed: Option<u64>,
         info: &mut PeerInfo,
-        spare_id: [u8; 16],
+        random_id: [u8; 16],
     ) -> Result<(), AttachError> {
-        let given = dialed.and_then(|id| self.pipes.get(&id)?.given_id.clone());
-        let is_given = given.is_some();
-        // Where ids are numbers of ours, what the peer claims is none.
-        let claimed = if self.kind == SocketType::Router {
+        let configured_id = dialed.and_then(|id| self.pipes.get(&id)?.connect_routing_id.clone());
+        let is_configured = configured_id.is_some();
+        // Socket types with numeric routing IDs ignore the ID that the peer announced.
+        let announced_id = if self.kind == SocketType::Router {
             info.routing_id.clone()
         } else {
-            self.free_number()
+            self.next_numeric_id()
         };
-        let wanted = given.unwrap_or(claimed);
-        let routing_id = if wanted.is_empty() {
-            let mut made = BytesMut::with_capacity(17);
-            made.put_u8(0);
-            made.put_slice(&spare_id);
-            made.freeze()
+        let requested_id = configured_id.unwrap_or(announced_id);
+        let routing_id = if requested_id.is_empty() {
+            let mut generated = BytesMut::with_capacity(17);
+            generated.put_u8(0);
+            generated.put_slice(&random_id);
+            generated.freeze()
         } else {
-            wanted
+            requested_id
         };
-        if let Some(owner) = self.incumbent(
+        if let Some(owner) = self.check_routing_id(
             &routing_id,
             Some(id),
             info.curve_key,
             info.user_id.as_deref(),
         )? {
-            match self.is_expected(owner) {
-                true => self.unname(owner),
+            match self.awaits_reconnect(owner) {
+                true => self.release_routing_id(owner),
                 false => {
-                    self.end(owner, Ending::Close);
+                    self.close_connection(owner, CloseAction::Close);
                 }
             }
         }
-        if !is_given {
-            // What waits is for whoever had the name before, and proved the same about itself.
-            let same = |old: &Arc<PeerInfo>| {
+        if !is_configured {
+            // Keep queued messages only if the peer has the same routing ID and credentials as the
+            // previous one.
+            let same_peer = |old: &Arc<PeerInfo>| {
                 old.routing_id == routing_id
                     && old.curve_key == info.curve_key
                     && old.user_id == info.user_id
             };
             let last = self.pipes.get(&id).and_then(|pipe| pipe.info.as_ref());
-            if !last.is_some_and(same) {
-                self.unname(id);
+            if !last.is_some_and(same_peer) {
+                self.release_routing_id(id);
             }
         }
         self.routes.insert(routing_id.clone(), id);
@@ -256,89 +259,95 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the pipe is kept for a peer that told us its name and is away: messages for it wait there, and whoever brings the
-    /// name may have it.
-    fn is_expected(&self, id: u64) -> bool {
+    /// Returns whether the pipe queues messages for a disconnected peer that announced its routing
+    /// ID. Any peer that presents this ID may take it over.
+    fn awaits_reconnect(&self, id: u64) -> bool {
         let pipe = self.pipes.get(&id);
-        pipe.is_some_and(|pipe| pipe.link.is_none() && pipe.given_id.is_none())
+        pipe.is_some_and(|pipe| pipe.conn.is_none() && pipe.connect_routing_id.is_none())
     }
 
-    /// The name that a pipe had is not its peer's any more: what waits for it is lost and counted.
-    fn unname(&mut self, id: u64) {
+    /// Removes a pipe's routing ID. Messages queued for it are counted as lost.
+    fn release_routing_id(&mut self, id: u64) {
         if let Some(pipe) = self.pipes.get_mut(&id) {
             self.counters.lost_on_disconnect += pipe.discard_out();
         }
         self.routes.retain(|_, owner| *owner != id);
     }
 
-    /// A number of four octets that addresses nobody yet; never 0.
-    pub(crate) fn free_number(&mut self) -> Bytes {
+    /// Returns an unused, non-zero 4-byte routing ID.
+    pub(crate) fn next_numeric_id(&mut self) -> Bytes {
         loop {
-            self.next_number = self.next_number.checked_add(1).unwrap_or(1);
-            let number = Bytes::copy_from_slice(&self.next_number.to_be_bytes());
+            self.last_numeric_id = self.last_numeric_id.checked_add(1).unwrap_or(1);
+            let number = Bytes::copy_from_slice(&self.last_numeric_id.to_be_bytes());
             if !self.routes.contains_key(&number) {
                 return number;
             }
         }
     }
 
-    /// Tells the driver of a pipe to end its connection; what is queued for the peer is lost and counted.
-    pub(super) fn end(&mut self, id: u64, ending: Ending) -> u64 {
+    /// Signals the pipe's driver to close the connection. Discards the send queue and returns its
+    /// length.
+    pub(super) fn close_connection(&mut self, id: u64, action: CloseAction) -> u64 {
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return 0;
         };
         let lost = pipe.discard_out();
-        if matches!(ending, Ending::Close) {
+        if matches!(action, CloseAction::Close) {
             self.counters.lost_on_disconnect += lost;
         }
         pipe.control.clear();
-        pipe.ending = Some(ending);
+        pipe.close_action = Some(action);
         pipe.wake_writer();
         pipe.reader.notify_one();
-        pipe.ended.notify_one();
+        pipe.closing.notify_one();
         lost
     }
 
-    /// Takes a connection off its pipe. What was received stays readable.
+    /// Detaches a connection from its pipe. Received messages stay readable.
     pub(crate) fn detach(&mut self, key: PeerKey, in_flight: u64) {
         self.counters.lost_in_flight += in_flight;
-        let personal =
+        let is_addressed =
             self.kind == SocketType::Rep || self.kind.addresses_peers() || self.admission;
-        let keeps_names = self.kind == SocketType::Router && !self.options.immediate;
-        let Some(pipe) = self.current(key) else {
+        let keeps_routing_ids = self.kind == SocketType::Router && !self.options.immediate;
+        let Some(pipe) = self.connected_pipe(key) else {
             return;
         };
-        pipe.link = None;
-        (pipe.parked, pipe.lent, pipe.awaited) = (false, false, false);
-        let begun = matches!(pipe.control.front(), Some(Control::Rest(_)));
+        pipe.conn = None;
+        (
+            pipe.parked,
+            pipe.direct_write_active,
+            pipe.wake_after_direct_write,
+        ) = (false, false, false);
+        let partly_written = matches!(pipe.control.front(), Some(Control::Remainder(_)));
         pipe.control.clear();
-        pipe.ending = None;
-        let dialed = pipe.dialed && !pipe.gone;
-        // A queue survives its connections where one knows for whom it is. An answer is for who asked: the next one at the same
-        // endpoint may be somebody else. [zmq 5]
-        let named = keeps_names && dialed && !pipe.answers && pipe.has_own_name();
-        let lost = if personal && pipe.given_id.is_none() && !named {
+        pipe.close_action = None;
+        let dialed = pipe.is_outbound && !pipe.closed;
+        // A send queue survives a reconnect only if the peer can be identified. Replies are always
+        // discarded, because the next peer at the same endpoint may be a different one.
+        let keeps_queue =
+            keeps_routing_ids && dialed && !pipe.holds_replies && pipe.has_announced_id();
+        let lost = if is_addressed && pipe.connect_routing_id.is_none() && !keeps_queue {
             pipe.discard_out()
         } else {
             0
         };
         self.counters.lost_on_disconnect += lost;
-        self.counters.lost_in_flight += u64::from(begun);
+        self.counters.lost_in_flight += u64::from(partly_written);
         self.connected = self.connected.saturating_sub(1);
-        self.forget_subscriptions(key.pipe);
-        self.tell_of_the_end(key.pipe, dialed);
+        self.remove_subscriptions(key.pipe);
+        self.queue_disconnect_notice(key.pipe, dialed);
         let unsent_request = self.has_pending(key.pipe);
-        if let Some(asked) = &mut self.asked
-            && asked.pipe == key.pipe
+        if let Some(request) = &mut self.pending_request
+            && request.pipe == key.pipe
             && !unsent_request
         {
-            asked.lost = true;
+            request.lost = true;
         }
         if !dialed {
             self.drop_pipe(key.pipe);
         } else if let Some(pipe) = self.pipes.get(&key.pipe)
-            && pipe.given_id.is_none()
-            && !named
+            && pipe.connect_routing_id.is_none()
+            && !keeps_queue
         {
             self.routes.retain(|_, owner| *owner != key.pipe);
         }
@@ -346,41 +355,42 @@ impl Core {
         self.writable.notify_waiters();
     }
 
-    /// Sends nothing more to a pipe, but keeps what was received until it is taken.
+    /// Closes a pipe for sending. It is removed once its received messages have been read.
     pub(crate) fn drop_pipe(&mut self, id: u64) {
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return;
         };
         self.counters.lost_on_disconnect += pipe.discard_out();
-        let was_gone = std::mem::replace(&mut pipe.gone, true);
+        let was_gone = std::mem::replace(&mut pipe.closed, true);
         if pipe.inbox.is_empty() {
             self.pipes.remove(&id);
-            self.unread -= usize::from(was_gone);
+            self.closed_with_unread -= usize::from(was_gone);
         } else if !was_gone {
-            self.unread += 1;
+            self.closed_with_unread += 1;
         }
-        if let Some(at) = self.rota.iter().position(|known| *known == id) {
-            self.rota.remove(at);
-            if at < self.rota_next {
-                self.rota_next -= 1;
+        if let Some(index) = self.round_robin.iter().position(|other| *other == id) {
+            self.round_robin.remove(index);
+            if index < self.round_robin_next {
+                self.round_robin_next -= 1;
             }
         }
         self.routes.retain(|_, owner| *owner != id);
         self.writable.notify_waiters();
     }
 
-    /// No new messages for a pipe that is being disconnected; what is queued may still go.
-    pub(crate) fn retire(&mut self, id: u64) {
-        if let Some(at) = self.rota.iter().position(|known| *known == id) {
-            self.rota.remove(at);
-            if at < self.rota_next {
-                self.rota_next -= 1;
+    /// Stops queueing new messages on a pipe that is being disconnected. Queued messages are still
+    /// sent.
+    pub(crate) fn stop_sending(&mut self, id: u64) {
+        if let Some(index) = self.round_robin.iter().position(|other| *other == id) {
+            self.round_robin.remove(index);
+            if index < self.round_robin_next {
+                self.round_robin_next -= 1;
             }
         }
     }
 
-    /// Queues what the application wants to read when a connection has ended. [zmq 7]
-    fn tell_of_the_end(&mut self, id: u64, dialed: bool) {
+    /// Queues `hiccup_msg` or `disconnect_msg` for the application after a connection has closed.
+    fn queue_disconnect_notice(&mut self, id: u64, dialed: bool) {
         let message = if dialed {
             &self.options.hiccup_msg
         } else {
@@ -389,17 +399,18 @@ impl Core {
         let Some(message) = message.clone().map(Frames::one) else {
             return;
         };
-        // One that waits says it all: an endpoint that breaks again and again fills nothing.
-        let told = self.pipes.get(&id).is_none_or(
+        // Do not repeat an unread notice, so that a flapping endpoint cannot fill the queue.
+        let is_duplicate = self.pipes.get(&id).is_none_or(
             |pipe| matches!(pipe.inbox.back(), Some(Inbound::Message(last)) if *last == message),
         );
-        if !told || !dialed {
-            self.queue_in(id, Inbound::Message(message));
+        if !is_duplicate || !dialed {
+            self.enqueue_inbound(id, Inbound::Message(message));
         }
     }
 
-    /// Queues what a publisher hears when a peer leaves.
-    pub(super) fn forget_subscriptions(&mut self, id: u64) {
+    /// Removes a departed peer's subscriptions, and queues the unsubscribe events of an XPUB
+    /// socket.
+    pub(super) fn remove_subscriptions(&mut self, id: u64) {
         if !self.kind.is_publisher() && self.kind != SocketType::Radio {
             return;
         }
@@ -407,25 +418,25 @@ impl Core {
             return;
         };
         let prefixes = std::mem::take(&mut pipe.prefixes);
-        let asked = std::mem::take(&mut pipe.asked);
-        let mut left = Vec::new();
+        let requested = std::mem::take(&mut pipe.requested_prefixes);
+        let mut removed = Vec::new();
         for prefix in prefixes {
             let last = self
                 .subscriptions
                 .remove(&prefix, id, true)
                 .is_some_and(|(_, last)| last);
             if last || self.options.xpub_verboser {
-                left.push(prefix);
+                removed.push(prefix);
             }
         }
         if self.kind != SocketType::XPub {
             return;
         }
         if self.is_manual() {
-            left = asked.into_iter().collect();
+            removed = requested.into_iter().collect();
         }
-        for prefix in left {
-            self.queue_in(id, Inbound::Unsubscribe(prefix));
+        for prefix in removed {
+            self.enqueue_inbound(id, Inbound::Unsubscribe(prefix));
         }
     }
 
@@ -434,23 +445,29 @@ impl Core {
     }
 }
 
-/// SUBSCRIBE or CANCEL in the dialect of the peer, or what DISH says for them. [zmq 2.5]
-pub(super) fn subscription(kind: SocketType, info: &PeerInfo, prefix: Bytes, on: bool) -> Control {
+/// Builds a SUBSCRIBE or CANCEL in the form of the peer's ZMTP version, or a JOIN or LEAVE for
+/// DISH.
+pub(super) fn subscription_control(
+    kind: SocketType,
+    info: &PeerInfo,
+    prefix: Bytes,
+    subscribe: bool,
+) -> Control {
     if kind == SocketType::Dish {
-        Control::Command(if on {
+        Control::Command(if subscribe {
             Command::Join(prefix)
         } else {
             Command::Leave(prefix)
         })
-    } else if info.speaks_3_1 {
-        Control::Command(if on {
+    } else if info.is_zmtp_3_1 {
+        Control::Command(if subscribe {
             Command::Subscribe(prefix)
         } else {
             Command::Cancel(prefix)
         })
     } else {
         let mut frame = BytesMut::with_capacity(prefix.len() + 1);
-        frame.put_u8(u8::from(on));
+        frame.put_u8(u8::from(subscribe));
         frame.put_slice(&prefix);
         Control::Message(Frames::one(frame.freeze()))
     }
@@ -458,8 +475,8 @@ pub(super) fn subscription(kind: SocketType, info: &PeerInfo, prefix: Bytes, on:
 
 #[cfg(test)]
 impl NewPeer {
-    /// Somebody of whom nothing is known, for a dialled pipe or a new one.
-    pub(crate) fn anybody(pipe: Option<u64>) -> Self {
+    /// Returns an anonymous peer for the given connect pipe, or for a new pipe.
+    pub(crate) fn anonymous(pipe: Option<u64>) -> Self {
         Self {
             pipe,
             info: PeerInfo {
@@ -471,9 +488,9 @@ impl NewPeer {
                 remote_address: None,
                 metadata: crate::zmtp::Metadata::new(),
                 endpoint: String::new(),
-                speaks_3_1: true,
+                is_zmtp_3_1: true,
             },
-            spare_id: [0; 16],
+            random_id: [0; 16],
         }
     }
 }
@@ -483,59 +500,64 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::core::{Received, Take};
+    use crate::core::{OutboundStatus, Received};
     use crate::options::SocketOptions;
 
     #[test]
-    fn an_answer_is_not_for_the_next_peer_at_the_same_endpoint() {
+    fn reply_is_not_sent_to_the_next_peer_at_the_endpoint() {
         for kind in [SocketType::Router, SocketType::Rep] {
-            let bell = || Arc::new(Notify::new());
-            let mut core = Core::new(kind, SocketOptions::default(), bell(), bell());
-            let pipe = core.add_dialed(None);
-            let (key, _) = core.attach(NewPeer::anybody(pipe)).unwrap();
-            let question = Frames::many(vec![Bytes::new(), Bytes::from_static(b"question")]);
-            core.deliver(key, &mut VecDeque::from([question])).unwrap();
-            let Some(Received::Message(question)) = core.recv().unwrap() else {
+            let notify = || Arc::new(Notify::new());
+            let mut core = SocketCore::new(kind, SocketOptions::default(), notify(), notify());
+            let pipe = core.add_connect_pipe(None);
+            let (key, _) = core.attach(NewPeer::anonymous(pipe)).unwrap();
+            let request = Frames::many(vec![Bytes::new(), Bytes::from_static(b"question")]);
+            core.deliver(key, &mut VecDeque::from([request])).unwrap();
+            let Some(Received::Message(request)) = core.recv().unwrap() else {
                 panic!("{kind:?} did not receive the request");
             };
-            core.send(question.frames).unwrap();
+            core.send(request.frames).unwrap();
             assert!(core.has_pending(key.pipe), "{kind:?}");
 
             core.detach(key, 0);
             assert_eq!(core.counters.lost_on_disconnect, 1, "{kind:?}");
-            let (next, _) = core.attach(NewPeer::anybody(pipe)).unwrap();
+            let (next, _) = core.attach(NewPeer::anonymous(pipe)).unwrap();
             let (mut control, mut batch) = (Vec::new(), VecDeque::new());
-            let take = core.take_out(next, &mut control, &mut batch, usize::MAX);
-            assert!(matches!(take, Take::Idle), "{kind:?}: {batch:?}");
+            let status = core.take_outbound(next, &mut control, &mut batch, usize::MAX);
+            assert!(
+                matches!(status, OutboundStatus::Idle),
+                "{kind:?}: {batch:?}"
+            );
         }
     }
 
-    fn named(pipe: Option<u64>, name: &'static str) -> NewPeer {
-        let mut new = NewPeer::anybody(pipe);
+    fn with_routing_id(pipe: Option<u64>, name: &'static str) -> NewPeer {
+        let mut new = NewPeer::anonymous(pipe);
         new.info.routing_id = Bytes::from_static(name.as_bytes());
         new
     }
 
-    fn waiting(core: &mut Core, key: PeerKey) -> usize {
+    fn queued_count(core: &mut SocketCore, key: PeerKey) -> usize {
         let (mut control, mut batch) = (Vec::new(), VecDeque::new());
-        core.take_out(key, &mut control, &mut batch, usize::MAX);
+        core.take_outbound(key, &mut control, &mut batch, usize::MAX);
         batch.len()
     }
 
-    /// The queue of a connect endpoint survives its connections, for the peer that it was meant for. [zmq 5] [zmq 8.7]
     #[test]
-    fn zmq_5_what_a_dialling_router_queues_waits_for_the_name() {
-        let bell = || Arc::new(Notify::new());
+    fn connecting_router_keeps_its_queue_for_the_same_routing_id() {
+        let notify = || Arc::new(Notify::new());
         let options = SocketOptions {
             router_mandatory: true,
             ..SocketOptions::default()
         };
-        // Who comes next: the same one, another one at the endpoint, or the same one by its own connection.
-        for (name, dials, gets) in [("ann", false, 2), ("bob", false, 0), ("ann", true, 0)] {
-            let mut core = Core::new(SocketType::Router, options.clone(), bell(), bell());
-            let pipe = core.add_dialed(None);
-            let (key, _) = core.attach(named(pipe, "ann")).unwrap();
-            let send = |core: &mut Core, name: &'static str| {
+        // The next peer is the same one, a different one at the endpoint, or the same one on an
+        // accepted connection.
+        for (name, peer_connects, expected) in
+            [("ann", false, 2), ("bob", false, 0), ("ann", true, 0)]
+        {
+            let mut core = SocketCore::new(SocketType::Router, options.clone(), notify(), notify());
+            let pipe = core.add_connect_pipe(None);
+            let (key, _) = core.attach(with_routing_id(pipe, "ann")).unwrap();
+            let send = |core: &mut SocketCore, name: &'static str| {
                 let frames = vec![Bytes::from_static(name.as_bytes()), Bytes::new()];
                 core.send(Frames::many(frames)).map_err(|(error, _)| error)
             };
@@ -544,16 +566,22 @@ mod tests {
             send(&mut core, "ann").unwrap();
             assert_eq!(core.counters.lost_on_disconnect, 0);
 
-            let (next, _) = core.attach(named(pipe.filter(|_| !dials), name)).unwrap();
-            assert_eq!(waiting(&mut core, next), gets, "{name} {dials}");
-            assert_eq!(core.counters.lost_on_disconnect, 2 - gets as u64);
+            let (next, _) = core
+                .attach(with_routing_id(pipe.filter(|_| !peer_connects), name))
+                .unwrap();
+            assert_eq!(
+                queued_count(&mut core, next),
+                expected,
+                "{name} {peer_connects}"
+            );
+            assert_eq!(core.counters.lost_on_disconnect, 2 - expected as u64);
             let reached = send(&mut core, "ann").is_ok();
             assert_eq!(
                 reached,
                 name == "ann",
                 "the old routing ID must be unreachable"
             );
-            assert_eq!(waiting(&mut core, next), usize::from(reached));
+            assert_eq!(queued_count(&mut core, next), usize::from(reached));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What peers send, and what the application takes.
+//! The receive path: queues messages and commands from peers, and returns them to the application.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use bytes::Bytes;
 
 use super::pipe::{Control, Inbound, MAX_PONGS};
 use super::prefixes::visit_prefixes;
-use super::{Core, Envelope, PeerKey};
+use super::{PeerKey, ReplyEnvelope, SocketCore};
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::options::SubOverflow;
 use crate::zmtp::{Command, Frames, SocketType, Violation};
 
-/// Most frames before the empty one of a request.
+/// Maximum number of frames before the empty delimiter frame of a request.
 const MAX_ENVELOPE_FRAMES: usize = 16;
 
-/// Something the application takes.
+/// A message or subscription event for the application.
 #[derive(Debug)]
 pub(crate) enum Received {
     Message(Message),
@@ -33,8 +33,9 @@ pub(crate) enum Received {
     },
 }
 
-impl Core {
-    /// Takes messages off a batch until it is empty or the pipe is full; says whether it is empty.
+impl SocketCore {
+    /// Moves messages from `batch` to the pipe until the pipe is full. Returns whether `batch` is
+    /// now empty.
     pub(crate) fn deliver(
         &mut self,
         key: PeerKey,
@@ -44,17 +45,17 @@ impl Core {
             self.counters.lost_unread += batch.drain(..).len() as u64;
             return Ok(true);
         }
-        if self.takes_all() {
+        if self.accepts_all() {
             return Ok(self.deliver_all(key, batch));
         }
-        let mut any = false;
+        let mut became_readable = false;
         loop {
-            let Some(pipe) = self.current(key) else {
+            let Some(pipe) = self.connected_pipe(key) else {
                 batch.clear();
                 break;
             };
-            if pipe.ending.is_some() {
-                // Nothing that a refused peer still says is heard.
+            if pipe.close_action.is_some() {
+                // Discard input from a peer that is being disconnected.
                 batch.clear();
                 break;
             }
@@ -71,99 +72,106 @@ impl Core {
             let Some(frames) = batch.pop_front() else {
                 break;
             };
-            any |= self.message_in(key.pipe, frames)?;
+            became_readable |= self.handle_message(key.pipe, frames)?;
         }
-        if any {
+        if became_readable {
             self.readable.notify_waiters();
         }
         Ok(batch.is_empty())
     }
 
-    /// Whether every message of any peer is queued as it is, and nothing dropped.
-    fn takes_all(&self) -> bool {
+    /// Returns whether all messages are queued unchanged, without filtering or dropping.
+    fn accepts_all(&self) -> bool {
         let kind = match self.kind {
             SocketType::Pull | SocketType::Dealer | SocketType::Pair => true,
             SocketType::XSub => self.options.sub_overflow == SubOverflow::Backpressure,
             SocketType::Sub => {
                 !self.options.invert_matching
                     && self.options.sub_overflow == SubOverflow::Backpressure
-                    && self.wanted.contains_key(&[][..])
+                    && self.own_subscriptions.contains_key(&[][..])
             }
             _ => false,
         };
         kind && !self.options.conflate
     }
 
-    /// As `deliver`, with everything that is the same for all messages done once.
+    /// Fast path of `deliver` for sockets that accept all messages.
     fn deliver_all(&mut self, key: PeerKey, batch: &mut VecDeque<Frames>) -> bool {
         let (hwm, max_bytes) = (self.options.recv_hwm, self.options.queue_bytes);
-        let Some(pipe) = self.current(key).filter(|pipe| pipe.ending.is_none()) else {
+        let Some(pipe) = self
+            .connected_pipe(key)
+            .filter(|pipe| pipe.close_action.is_none())
+        else {
             batch.clear();
             return true;
         };
-        let (count, octets) = pipe.take_in(batch, hwm, max_bytes);
+        let (count, bytes) = pipe.push_in_batch(batch, hwm, max_bytes);
         pipe.traffic.received += count as u64;
-        pipe.traffic.received_bytes += octets as u64;
+        pipe.traffic.received_bytes += bytes as u64;
         self.counters.received += count as u64;
         if count > 0 {
-            self.line_up(key.pipe);
+            self.mark_ready(key.pipe);
             self.readable.notify_waiters();
         }
         batch.is_empty()
     }
 
-    /// How many messages a pipe would take now; for transports without a buffer of their own.
-    pub(crate) fn room(&mut self, key: PeerKey) -> usize {
+    /// Returns how many messages the pipe can accept. Used by transports that have no buffer of
+    /// their own.
+    pub(crate) fn recv_capacity(&mut self, key: PeerKey) -> usize {
         let hwm = self.options.recv_hwm;
         let conflate = self.options.conflate;
-        match self.current(key) {
+        match self.connected_pipe(key) {
             None => 0,
             Some(pipe) if pipe.in_full => 0,
             Some(_) if hwm == 0 || conflate => 256,
-            Some(pipe) => hwm.saturating_sub(pipe.waiting()),
+            Some(pipe) => hwm.saturating_sub(pipe.unread_len()),
         }
     }
 
-    /// Applies the rule of the type; says whether something became readable.
-    fn message_in(&mut self, id: u64, frames: Frames) -> Result<bool, Violation> {
+    /// Applies the socket type's receive rules to a message. Returns whether anything became
+    /// readable.
+    fn handle_message(&mut self, id: u64, frames: Frames) -> Result<bool, Violation> {
         match self.kind {
-            SocketType::Pub | SocketType::XPub => return self.publisher_in(id, frames),
+            SocketType::Pub | SocketType::XPub => {
+                return self.handle_subscriber_message(id, frames);
+            }
             SocketType::Push | SocketType::Scatter | SocketType::Radio => {
                 self.counters.dropped_unwanted += 1;
                 return Ok(false);
             }
             SocketType::Sub => {
-                let mut wanted = false;
-                visit_prefixes(&self.wanted, frames.first(), |_| {
-                    wanted = true;
+                let mut matched = false;
+                visit_prefixes(&self.own_subscriptions, frames.first(), |_| {
+                    matched = true;
                     false
                 });
-                if wanted == self.options.invert_matching {
+                if matched == self.options.invert_matching {
                     self.counters.dropped_unwanted += 1;
                     return Ok(false);
                 }
             }
             SocketType::Rep => match frames.as_slice().iter().position(Bytes::is_empty) {
-                Some(at) if at > MAX_ENVELOPE_FRAMES => {
-                    return Err(Violation::Misplaced {
-                        fact: "request envelope has more than 16 frames",
+                Some(index) if index > MAX_ENVELOPE_FRAMES => {
+                    return Err(Violation::InvalidForSocketType {
+                        reason: "request envelope has more than 16 frames",
                     });
                 }
-                // Nothing behind the envelope is no request: so a peer with `probe_router` says that it is there.
-                Some(at) if at + 1 < frames.len() => {}
+                // An envelope without a body is not a request. Peers with `probe_router` send one.
+                Some(index) if index + 1 < frames.len() => {}
                 _ => {
                     self.counters.dropped_malformed += 1;
                     return Ok(false);
                 }
             },
-            SocketType::Req => return self.reply_in(id, frames),
+            SocketType::Req => return self.handle_reply(id, frames),
             SocketType::Dish => {
                 // A group that was left a moment ago may still arrive.
                 if frames.len() != 2 {
                     self.counters.dropped_malformed += 1;
                     return Ok(false);
                 }
-                if !self.wanted.contains_key(frames.first()) {
+                if !self.own_subscriptions.contains_key(frames.first()) {
                     self.counters.dropped_unwanted += 1;
                     return Ok(false);
                 }
@@ -174,37 +182,37 @@ impl Core {
             }
             _ => {}
         }
-        self.message_for_us(id, frames);
+        self.accept_message(id, frames);
         Ok(true)
     }
 
     /// Queues a message for the application and counts it.
-    pub(super) fn message_for_us(&mut self, id: u64, frames: Frames) {
+    pub(super) fn accept_message(&mut self, id: u64, frames: Frames) {
         self.counters.received += 1;
         if let Some(pipe) = self.pipes.get_mut(&id) {
             pipe.traffic.received += 1;
             pipe.traffic.received_bytes += frames.bytes() as u64;
         }
-        self.queue_in(id, Inbound::Message(frames));
+        self.enqueue_inbound(id, Inbound::Message(frames));
     }
 
-    fn reply_in(&mut self, id: u64, mut frames: Frames) -> Result<bool, Violation> {
-        let no_delimiter = Violation::Misplaced {
-            fact: "reply has no empty delimiter frame",
+    fn handle_reply(&mut self, id: u64, mut frames: Frames) -> Result<bool, Violation> {
+        let no_delimiter = Violation::InvalidForSocketType {
+            reason: "reply has no empty delimiter frame",
         };
-        let Some(asked) = self
-            .asked
+        let Some(request) = self
+            .pending_request
             .as_ref()
-            .filter(|asked| asked.pipe == id && !asked.lost)
+            .filter(|request| request.pipe == id && !request.lost)
         else {
             self.counters.dropped_unwanted += 1;
             return Ok(false);
         };
         if self.options.req_correlate {
-            let wanted = asked.request_id.to_be_bytes();
+            let expected_id = request.request_id.to_be_bytes();
             match frames.pop_front() {
-                Some(request_id) if request_id[..] == wanted => {}
-                Some(request_id) if request_id.len() == wanted.len() => {
+                Some(request_id) if request_id[..] == expected_id => {}
+                Some(request_id) if request_id.len() == expected_id.len() => {
                     self.counters.dropped_unwanted += 1;
                     return Ok(false);
                 }
@@ -220,11 +228,11 @@ impl Core {
             self.counters.dropped_unwanted += 1;
             return Ok(false);
         }
-        self.message_for_us(id, frames);
+        self.accept_message(id, frames);
         Ok(true)
     }
 
-    pub(super) fn queue_in(&mut self, id: u64, item: Inbound) {
+    pub(super) fn enqueue_inbound(&mut self, id: u64, item: Inbound) {
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return;
         };
@@ -234,28 +242,33 @@ impl Core {
             self.options.queue_bytes,
             self.options.conflate,
         );
-        self.line_up(id);
+        self.mark_ready(id);
     }
 
-    /// Gives a pipe with something received its turn.
-    fn line_up(&mut self, id: u64) {
+    /// Adds a pipe that has received something to the fair queue.
+    fn mark_ready(&mut self, id: u64) {
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return;
         };
-        if !pipe.queued && !pipe.is_held() {
-            pipe.queued = true;
+        if !pipe.in_fair_queue && !pipe.is_paused() {
+            pipe.in_fair_queue = true;
             self.ready.push_back(id);
-            if self.drawn_from.is_some_and(|from| from != id) {
-                self.recall.store(true, Ordering::Relaxed);
+            if self.prefetched_from.is_some_and(|from| from != id) {
+                self.prefetch_stale.store(true, Ordering::Relaxed);
             }
         }
     }
 
-    /// Handles a command of a peer; says whether the reader may go on, or must wait for the writer.
-    pub(crate) fn command(&mut self, key: PeerKey, command: Command) -> Result<bool, Violation> {
+    /// Handles a command from a peer. Returns `false` if the reader must wait for the writer and
+    /// retry.
+    pub(crate) fn handle_command(
+        &mut self,
+        key: PeerKey,
+        command: Command,
+    ) -> Result<bool, Violation> {
         match command {
             Command::Ping { context, .. } => {
-                let Some(pipe) = self.current(key) else {
+                let Some(pipe) = self.connected_pipe(key) else {
                     return Ok(true);
                 };
                 if pipe.pongs >= MAX_PONGS {
@@ -265,20 +278,20 @@ impl Core {
                 pipe.push_control(Control::Command(Command::Pong(context)));
             }
             Command::Subscribe(_) | Command::Cancel(_) if !self.kind.is_publisher() => {
-                return Err(Violation::Misplaced {
-                    fact: "SUBSCRIBE or CANCEL sent to a socket that is not PUB or XPUB",
+                return Err(Violation::InvalidForSocketType {
+                    reason: "SUBSCRIBE or CANCEL sent to a socket that is not PUB or XPUB",
                 });
             }
             Command::Join(_) | Command::Leave(_) if self.kind != SocketType::Radio => {
-                return Err(Violation::Misplaced {
-                    fact: "JOIN or LEAVE sent to a socket that is not RADIO",
+                return Err(Violation::InvalidForSocketType {
+                    reason: "JOIN or LEAVE sent to a socket that is not RADIO",
                 });
             }
             Command::Subscribe(prefix) | Command::Join(prefix) => {
-                self.subscribed(key.pipe, prefix)?;
+                self.handle_subscribe(key.pipe, prefix)?;
             }
             Command::Cancel(prefix) | Command::Leave(prefix) => {
-                self.cancelled(key.pipe, &prefix)?;
+                self.handle_cancel(key.pipe, &prefix)?;
             }
             Command::Error(reason) => return Err(Violation::PeerError { reason }),
             _ => {}
@@ -286,40 +299,40 @@ impl Core {
         Ok(true)
     }
 
-    /// Whether the reader of a pipe must wait before it takes more from the wire.
+    /// Returns whether the pipe's receive queue is full, so that its driver must stop reading.
     pub(crate) fn is_full(&mut self, key: PeerKey) -> bool {
-        self.current(key).is_some_and(|pipe| pipe.in_full)
+        self.connected_pipe(key).is_some_and(|pipe| pipe.in_full)
     }
 
-    /// Takes the next thing received, in turn over the peers; `None` when there is none.
+    /// Returns the next received item, fair-queued across peers, or `None` if all queues are empty.
     pub(crate) fn recv(&mut self) -> Result<Option<Received>, Error> {
         if self.terminated {
             return Err(Error::Terminated);
         }
         match self.kind {
             SocketType::Req => {
-                let Some(asked) = &self.asked else {
+                let Some(request) = &self.pending_request else {
                     return Err(Error::State);
                 };
-                let (pipe, lost) = (asked.pipe, asked.lost);
-                let answered = self
+                let (pipe, lost) = (request.pipe, request.lost);
+                let has_reply = self
                     .pipes
                     .get(&pipe)
                     .is_some_and(|pipe| !pipe.inbox.is_empty());
-                if lost && !answered && self.options.req_fail_on_disconnect {
-                    self.asked = None;
+                if lost && !has_reply && self.options.req_fail_on_disconnect {
+                    self.pending_request = None;
                     return Err(Error::PeerLost);
                 }
             }
             SocketType::Rep if self.reply_to.is_some() => return Err(Error::State),
             _ => {}
         }
-        let Some((key, item, peer)) = self.next_in() else {
+        let Some((key, item, peer)) = self.pop_inbound() else {
             let Some(refusal) = self.refusal() else {
                 return Ok(None);
             };
-            // A pending request will never be answered, so REQ may send again.
-            self.asked = None;
+            // The pending request cannot get a reply, so REQ may send again.
+            self.pending_request = None;
             return Err(refusal);
         };
         let Some(peer) = peer else {
@@ -331,7 +344,7 @@ impl Core {
             }
             Inbound::Unsubscribe(prefix) => Received::Unsubscribe { prefix, peer, key },
             Inbound::Message(frames) => {
-                let frames = self.shown(key, frames, &peer);
+                let frames = self.prepare_for_recv(key, frames, &peer);
                 Received::Message(Message {
                     frames,
                     peer: Some(peer),
@@ -340,24 +353,25 @@ impl Core {
         }))
     }
 
-    /// What the application sees of a message.
-    fn shown(&mut self, key: PeerKey, mut frames: Frames, peer: &PeerInfo) -> Frames {
+    /// Adds the routing ID (ROUTER) or removes the envelope (REP), and updates the request-reply
+    /// state.
+    fn prepare_for_recv(&mut self, key: PeerKey, mut frames: Frames, peer: &PeerInfo) -> Frames {
         match self.kind {
             SocketType::Router => frames.push_front(peer.routing_id.clone()),
-            SocketType::Req => self.asked = None,
+            SocketType::Req => self.pending_request = None,
             SocketType::Rep => {
                 let mut envelope = frames.into_vec();
                 let end = envelope
                     .iter()
                     .position(Bytes::is_empty)
-                    .map_or(0, |at| at + 1);
+                    .map_or(0, |index| index + 1);
                 let body = if end + 1 == envelope.len() {
-                    // The usual case leaves its place to the reply.
+                    // Common case: keep the vector's allocation for the reply.
                     Frames::one(envelope.pop().unwrap_or_default())
                 } else {
                     Frames::many(envelope.split_off(end))
                 };
-                self.reply_to = Some(Envelope {
+                self.reply_to = Some(ReplyEnvelope {
                     peer: key,
                     frames: envelope,
                 });
@@ -368,30 +382,30 @@ impl Core {
         frames
     }
 
-    fn next_in(&mut self) -> Option<(PeerKey, Inbound, Option<Arc<PeerInfo>>)> {
+    fn pop_inbound(&mut self) -> Option<(PeerKey, Inbound, Option<Arc<PeerInfo>>)> {
         while let Some(id) = self.ready.pop_front() {
             let Some(pipe) = self.pipes.get_mut(&id) else {
                 continue;
             };
-            if pipe.is_held() {
-                pipe.queued = false;
+            if pipe.is_paused() {
+                pipe.in_fair_queue = false;
                 continue;
             }
             let Some(item) = pipe.pop_in(self.options.recv_hwm, self.options.queue_bytes) else {
-                pipe.queued = false;
-                if pipe.gone {
+                pipe.in_fair_queue = false;
+                if pipe.closed {
                     self.pipes.remove(&id);
-                    self.unread -= 1;
+                    self.closed_with_unread -= 1;
                 }
                 continue;
             };
             let peer = pipe.info.clone();
             let connection = peer.as_ref().map_or(0, |peer| peer.connection);
             if pipe.inbox.is_empty() {
-                pipe.queued = false;
-                if pipe.gone {
+                pipe.in_fair_queue = false;
+                if pipe.closed {
                     self.pipes.remove(&id);
-                    self.unread -= 1;
+                    self.closed_with_unread -= 1;
                 }
             } else {
                 self.ready.push_back(id);

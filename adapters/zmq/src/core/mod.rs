@@ -1,18 +1,19 @@
-//! Floor 3: the state of one socket: its peers, their queues, and the rules of its type.
+//! The state of one socket: its pipes (per-peer queues) and the routing rules of its socket type.
 //!
-//! Everything here happens under the lock of the socket, in short steps that never wait. Drivers move whole batches
-//! in and out, so the lock is taken once per batch there and once per message by the application.
+//! This module does no I/O. All methods run under the socket's lock and never block. Connection
+//! drivers move whole batches, so they lock once per batch; the application locks at most once per
+//! message.
 
-mod attach;
 #[cfg(feature = "bridge")]
-mod bridged;
-mod hand;
+mod adapter_ext;
+mod attach;
+mod direct_write;
 mod inbound;
 mod outbound;
 pub(crate) mod pipe;
+mod prefetch;
 mod prefixes;
 mod refusals;
-mod short;
 mod subscribe;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -23,106 +24,107 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-pub(crate) use attach::{AttachError, Bells, NewPeer};
 #[cfg(feature = "bridge")]
-pub(crate) use bridged::Copies;
-pub(crate) use hand::Hand;
+pub(crate) use adapter_ext::PublishCounts;
+pub(crate) use attach::{AttachError, NewPeer, PipeSignals};
+pub(crate) use direct_write::{DirectWrite, DirectWriter};
 pub(crate) use inbound::Received;
-pub(crate) use outbound::Take;
+pub(crate) use outbound::OutboundStatus;
 use pipe::Pipe;
 pub use pipe::Traffic;
-use prefixes::Subscriptions;
-pub(crate) use refusals::{Refusals, Source};
-pub(crate) use short::{Loan, Outlet};
+pub(crate) use prefetch::PrefetchBuffer;
+use prefixes::PrefixTable;
+pub(crate) use refusals::{PeerOrigin, RefusalTracker};
 
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::options::{LiveOption, SocketOptions};
 use crate::zmtp::SocketType;
 
-/// What a socket has counted since it was made. [zmq 9]
+/// Message and error counters of a socket since its creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Counters {
-    /// Messages handed to connections.
+    /// Messages passed to connections for writing.
     pub sent: u64,
-    /// Messages received from peers and kept.
+    /// Messages received from peers and queued.
     pub received: u64,
     /// Messages dropped because a queue was full.
     pub dropped_hwm: u64,
-    /// ROUTER messages for nobody.
+    /// Messages dropped because the addressed peer is unknown or disconnected.
     pub dropped_unroutable: u64,
-    /// Messages of peers that do not fit the socket type.
+    /// Received messages whose structure is invalid for the socket type.
     pub dropped_malformed: u64,
-    /// Replies and messages of peers that nobody asked for.
+    /// Received messages that match no subscription or pending request.
     pub dropped_unwanted: u64,
-    /// Queued messages lost because their peer left or linger ended.
+    /// Queued messages lost because their peer disconnected or the linger period expired.
     pub lost_on_disconnect: u64,
     /// Messages that were being written when the connection broke.
     pub lost_in_flight: u64,
     /// Queued messages of refused peers.
     pub lost_on_refuse: u64,
-    /// Messages that nobody took before the socket closed, or before their peer was refused.
+    /// Received messages that were not read before the socket closed or their peer was refused.
     pub lost_unread: u64,
     /// Peers refused.
     pub refused: u64,
-    /// CANCEL of prefixes that were never subscribed.
+    /// CANCEL commands for prefixes that were never subscribed.
     pub unknown_cancels: u64,
     /// Unknown commands ignored.
     pub unknown_commands: u64,
 }
 
-/// Names one connection of one pipe.
+/// Identifies one connection of one pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct PeerKey {
     pub(crate) pipe: u64,
     pub(crate) connection: u64,
 }
 
-/// Where a request was sent and what its reply must show.
+/// The request of a REQ socket that awaits its reply.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct PendingRequest {
     pipe: u64,
     request_id: u32,
     lost: bool,
 }
 
-/// Where a reply goes.
+/// The peer and envelope for the next reply of a REP socket.
 #[derive(Debug)]
-pub(crate) struct Envelope {
+pub(crate) struct ReplyEnvelope {
     peer: PeerKey,
     frames: Vec<Bytes>,
 }
 
 /// State of one socket.
 #[derive(Debug)]
-pub(crate) struct Core {
+pub(crate) struct SocketCore {
     kind: SocketType,
     pub(crate) options: SocketOptions,
     pipes: HashMap<u64, Pipe, BuildHasherDefault<IdHasher>>,
     next_pipe: u64,
     next_connection: u64,
-    /// The last routing id that is a number.
-    next_number: u32,
-    /// Pipes with something received, in turn.
+    /// The last numeric routing ID that was generated.
+    last_numeric_id: u32,
+    /// Fair queue of the pipes that have received messages.
     ready: VecDeque<u64>,
-    /// Pipes that can be sent to, in turn.
-    rota: Vec<u64>,
-    rota_next: usize,
+    /// Pipes that can be sent to, in round-robin order.
+    round_robin: Vec<u64>,
+    round_robin_next: usize,
     routes: HashMap<Bytes, u64>,
-    /// What peers want from us.
-    subscriptions: Subscriptions,
-    /// What we want from peers, counted.
-    wanted: BTreeMap<Bytes, usize>,
-    asked: Option<Asked>,
+    /// The subscriptions of the peers.
+    subscriptions: PrefixTable,
+    /// This socket's own subscriptions, with reference counts.
+    own_subscriptions: BTreeMap<Bytes, usize>,
+    pending_request: Option<PendingRequest>,
     next_request: u32,
-    reply_to: Option<Envelope>,
-    last_value: Option<PeerKey>,
-    last_event: Option<PeerKey>,
+    reply_to: Option<ReplyEnvelope>,
+    last_value_peer: Option<PeerKey>,
+    last_subscriber: Option<PeerKey>,
     /// Whether this XPUB was created by `with_admission`.
     pub(crate) admission: bool,
-    pub(crate) refusals: Refusals,
-    /// Set while every endpoint has failed permanently and at least one of them refused us.
+    pub(crate) refusals: RefusalTracker,
+    /// Set while every endpoint has failed permanently and at least one of them refused this
+    /// socket.
     refused: Option<Error>,
     /// Whether the owner reconnects failed endpoints itself, so calls wait instead of failing.
     pub(crate) owner_reconnects: bool,
@@ -131,20 +133,20 @@ pub(crate) struct Core {
     pub(crate) counters: Counters,
     pub(crate) terminated: bool,
     connected: usize,
-    /// Pipes without a connection whose messages were not taken yet.
-    unread: usize,
+    /// Number of closed pipes that still hold unread messages.
+    closed_with_unread: usize,
     scratch: Vec<u64>,
-    /// Whom the last request or reply was queued for; its driver does not know yet.
-    queued_for: Option<u64>,
-    /// The pipe whose messages the application has in hand.
-    drawn_from: Option<u64>,
-    /// Asks the application to look here before it takes the next one in hand.
-    recall: Arc<AtomicBool>,
+    /// The pipe for which the last request or reply was queued without waking its driver.
+    deferred_wake: Option<u64>,
+    /// The pipe from which the prefetch buffer was filled.
+    prefetched_from: Option<u64>,
+    /// Set when the application must take the lock before it reads from the prefetch buffer again.
+    prefetch_stale: Arc<AtomicBool>,
     readable: Arc<Notify>,
     writable: Arc<Notify>,
 }
 
-impl Core {
+impl SocketCore {
     pub(crate) fn new(
         kind: SocketType,
         options: SocketOptions,
@@ -157,49 +159,49 @@ impl Core {
             pipes: HashMap::default(),
             next_pipe: 1,
             next_connection: 1,
-            next_number: 0,
+            last_numeric_id: 0,
             ready: VecDeque::new(),
-            rota: Vec::new(),
-            rota_next: 0,
+            round_robin: Vec::new(),
+            round_robin_next: 0,
             routes: HashMap::new(),
-            subscriptions: Subscriptions::default(),
-            wanted: BTreeMap::new(),
-            asked: None,
+            subscriptions: PrefixTable::default(),
+            own_subscriptions: BTreeMap::new(),
+            pending_request: None,
             next_request: 1,
             reply_to: None,
-            last_value: None,
-            last_event: None,
+            last_value_peer: None,
+            last_subscriber: None,
             admission: false,
-            refusals: Refusals::default(),
+            refusals: RefusalTracker::default(),
             refused: None,
             owner_reconnects: false,
             truncates: false,
             counters: Counters::default(),
             terminated: false,
             connected: 0,
-            unread: 0,
+            closed_with_unread: 0,
             scratch: Vec::new(),
-            queued_for: None,
-            drawn_from: None,
-            recall: Arc::default(),
+            deferred_wake: None,
+            prefetched_from: None,
+            prefetch_stale: Arc::default(),
             readable,
             writable,
         }
     }
 
-    /// Connected peers with the depths of their queues, to send and received, and what has passed.
+    /// Returns each connected peer with its send queue length, receive queue length and traffic.
     pub(crate) fn peers(&self) -> Vec<(Arc<PeerInfo>, usize, usize, Traffic)> {
         self.pipes
             .values()
             .filter_map(|pipe| {
-                let info = Arc::clone(&pipe.link.as_ref()?.info);
+                let info = Arc::clone(&pipe.conn.as_ref()?.info);
                 Some((info, pipe.out.len(), pipe.inbox.len(), pipe.traffic))
             })
             .collect()
     }
 
-    /// Changes an option of a living socket; what is queued already obeys new marks. [zmq 11]
-    pub(crate) fn change(&mut self, option: LiveOption) -> Result<(), Error> {
+    /// Changes an option of an open socket. New high-water marks also apply to queued messages.
+    pub(crate) fn set_option(&mut self, option: LiveOption) -> Result<(), Error> {
         let mut options = self.options.clone();
         option.apply(&mut options);
         options.validate(self.kind)?;
@@ -208,39 +210,40 @@ impl Core {
             return Ok(());
         }
         let (send, recv) = (self.options.send_hwm, self.options.recv_hwm);
-        let mut room = false;
+        let mut became_writable = false;
         for pipe in self.pipes.values_mut() {
-            room |= pipe.remark(send, recv, self.options.queue_bytes);
+            became_writable |= pipe.set_high_water_marks(send, recv, self.options.queue_bytes);
         }
-        if room {
+        if became_writable {
             self.writable.notify_waiters();
         }
         Ok(())
     }
 
-    /// The pipe, if this is still its connection.
-    fn current(&mut self, key: PeerKey) -> Option<&mut Pipe> {
+    /// Returns the pipe if `key` refers to its current connection.
+    fn connected_pipe(&mut self, key: PeerKey) -> Option<&mut Pipe> {
         let pipe = self.pipes.get_mut(&key.pipe)?;
-        match &pipe.link {
+        match &pipe.conn {
             Some(link) if link.connection() == key.connection => Some(pipe),
             _ => None,
         }
     }
 
-    /// What is set when the messages in hand are not the next ones any more.
-    pub(crate) fn recall(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.recall)
+    /// Returns the flag that invalidates the prefetch buffer.
+    pub(crate) fn prefetch_stale(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.prefetch_stale)
     }
 
-    /// Wakes everybody who waits: the socket will not come back. What nobody took is lost, with what was in hand.
-    pub(crate) fn terminate(&mut self, hand: &mut Hand) {
+    /// Terminates the socket and wakes all waiting calls. Unread and prefetched messages are
+    /// counted as lost.
+    pub(crate) fn terminate(&mut self, prefetched: &mut PrefetchBuffer) {
         self.terminated = true;
-        self.want_nothing();
-        self.counters.lost_unread += hand.discard();
+        self.unsubscribe_all();
+        self.counters.lost_unread += prefetched.discard();
         for pipe in self.pipes.values_mut() {
             self.counters.lost_unread += pipe.discard_in();
         }
-        self.recall.store(true, Ordering::Relaxed);
+        self.prefetch_stale.store(true, Ordering::Relaxed);
         self.readable.notify_waiters();
         self.writable.notify_waiters();
     }
@@ -256,26 +259,27 @@ impl Core {
 
     /// Returns the error for a call that would otherwise wait forever for a peer.
     pub(crate) fn refusal(&self) -> Option<Error> {
-        let hopeless = self.connected == 0 && !self.owner_reconnects;
-        self.refused.as_ref().filter(|_| hopeless).cloned()
+        let is_permanent = self.connected == 0 && !self.owner_reconnects;
+        self.refused.as_ref().filter(|_| is_permanent).cloned()
     }
 
-    /// The application has seen this peer subscribe.
-    pub(crate) const fn note_event(&mut self, key: PeerKey) {
-        self.last_event = Some(key);
+    /// Records the peer of the subscription that the application received last.
+    pub(crate) const fn set_last_subscriber(&mut self, key: PeerKey) {
+        self.last_subscriber = Some(key);
     }
 
-    /// Whose subscription the application saw last.
-    pub(crate) const fn last_event(&self) -> Option<PeerKey> {
-        self.last_event
+    /// Returns the peer of the subscription that the application received last.
+    pub(crate) const fn last_subscriber(&self) -> Option<PeerKey> {
+        self.last_subscriber
     }
 
-    /// Whether a peer is being ended already.
-    pub(crate) fn is_ending(&mut self, key: PeerKey) -> bool {
-        self.current(key).is_none_or(|pipe| pipe.ending.is_some())
+    /// Returns whether the peer's connection is closing or closed.
+    pub(crate) fn is_closing(&mut self, key: PeerKey) -> bool {
+        self.connected_pipe(key)
+            .is_none_or(|pipe| pipe.close_action.is_some())
     }
 
-    /// Whether anything waits to be sent through this pipe.
+    /// Returns whether the pipe has messages to send.
     pub(crate) fn has_pending(&self, pipe: u64) -> bool {
         self.pipes
             .get(&pipe)
@@ -283,7 +287,7 @@ impl Core {
     }
 }
 
-/// Ids are counters; hashing them would only cost.
+/// A cheap hasher for pipe IDs, which are sequential and not controlled by peers.
 #[derive(Debug, Default)]
 pub(crate) struct IdHasher(u64);
 
@@ -299,7 +303,7 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, value: u64) {
-        // Spreads consecutive ids over the upper bits, which the table looks at first.
+        // Spread consecutive IDs over the upper bits, which `HashMap` uses as a tag.
         self.0 = value.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     }
 }

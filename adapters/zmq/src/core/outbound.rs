@@ -1,74 +1,75 @@
-//! What the application sends, and what drivers take.
+//! The send path: queues the application's messages by the socket type's rules, and passes them to
+//! connection drivers in batches.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::pipe::{Control, Ending};
-use super::{Asked, Core, PeerKey};
+use super::pipe::{CloseAction, Control};
+use super::{PeerKey, PendingRequest, SocketCore};
 use crate::error::Error;
 use crate::zmtp::{Frames, SocketType};
 
-/// Most messages a driver takes at a time.
+/// Maximum number of messages in a write batch.
 const BATCH_MESSAGES: usize = 1024;
-/// Octets after which a driver takes no further message.
+/// A write batch ends after this many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// What a driver got.
+/// The result of polling a pipe for data to write.
 #[derive(Debug)]
-pub(crate) enum Take {
-    /// Something to write.
-    Some,
-    /// Nothing; the driver will be woken.
+pub(crate) enum OutboundStatus {
+    /// The batch contains data.
+    Ready,
+    /// The queue is empty. The driver is woken when that changes.
     Idle,
-    /// A sender writes at this moment; the driver will be woken.
-    Lent,
-    /// End the connection.
-    End(Ending),
-    /// This is no longer the pipe's connection.
+    /// A direct write is in progress. The driver is woken when it finishes.
+    DirectWrite,
+    /// The driver must close the connection.
+    Close(CloseAction),
+    /// The pipe no longer belongs to this connection.
     Stale,
 }
 
-impl Core {
-    /// Queues a message by the rule of the type, or gives it back with the reason. `lend` must follow: it says who writes requests
-    /// and replies.
+impl SocketCore {
+    /// Queues a message by the socket type's rules, or returns it with the error. The caller must
+    /// then call `begin_direct_write`, which wakes the driver for requests and replies.
     pub(crate) fn send(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
         if self.terminated {
             return Err((Error::Terminated, frames));
         }
         match self.kind {
             SocketType::Push | SocketType::Dealer | SocketType::Pair => {
-                self.take_turns(frames).map(|_| ())
+                self.send_round_robin(frames).map(|_| ())
             }
             SocketType::Pub | SocketType::XPub | SocketType::Radio => self.publish(frames),
             SocketType::XSub => {
                 self.send_to_all(&frames);
                 Ok(())
             }
-            kind if kind.addresses_peers() => self.send_to(frames),
-            SocketType::Req => self.ask(frames),
-            SocketType::Rep => self.reply(frames),
-            _ => self.take_turns(frames).map(|_| ()),
+            kind if kind.addresses_peers() => self.send_routed(frames),
+            SocketType::Req => self.send_request(frames),
+            SocketType::Rep => self.send_rep_reply(frames),
+            _ => self.send_round_robin(frames).map(|_| ()),
         }
     }
 
-    /// Queues for the next peer with room; says which.
+    /// Queues a message for the next peer with room, round-robin, and returns the pipe's ID.
     #[inline(always)]
-    fn take_turns(&mut self, frames: Frames) -> Result<u64, (Error, Frames)> {
-        let count = self.rota.len();
+    fn send_round_robin(&mut self, frames: Frames) -> Result<u64, (Error, Frames)> {
+        let count = self.round_robin.len();
         let conflate = self.options.conflate;
-        let mut at = self.rota_next;
+        let mut index = self.round_robin_next;
         for _ in 0..count {
-            if at >= count {
-                at = 0;
+            if index >= count {
+                index = 0;
             }
-            let id = self.rota[at];
-            at += 1;
+            let id = self.round_robin[index];
+            index += 1;
             let Some(pipe) = self.pipes.get_mut(&id) else {
                 continue;
             };
-            if pipe.takes(self.options.immediate) && (conflate || !pipe.out_full) {
-                if let Some(error) = pipe.refuses(|| frames.bytes()) {
+            if pipe.accepts_messages(self.options.immediate) && (conflate || !pipe.out_full) {
+                if let Some(error) = pipe.check_size(|| frames.bytes()) {
                     return Err((error, frames));
                 }
                 pipe.queue_out(
@@ -80,35 +81,35 @@ impl Core {
                 if self.kind != SocketType::Req {
                     pipe.wake_writer();
                 }
-                self.rota_next = at;
+                self.round_robin_next = index;
                 return Ok(id);
             }
         }
         Err((self.refusal().unwrap_or(Error::Again), frames))
     }
 
-    fn ask(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
-        if self.asked.is_some() && !self.options.req_relaxed {
+    fn send_request(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
+        if self.pending_request.is_some() && !self.options.req_relaxed {
             return Err((Error::State, frames));
         }
         let request_id = self.next_request;
-        let mut whole = frames.clone();
-        whole.push_front(Bytes::new());
+        let mut full_message = frames.clone();
+        full_message.push_front(Bytes::new());
         if self.options.req_correlate {
-            whole.push_front(Bytes::copy_from_slice(&request_id.to_be_bytes()));
+            full_message.push_front(Bytes::copy_from_slice(&request_id.to_be_bytes()));
         }
         let pipe = self
-            .take_turns(whole)
+            .send_round_robin(full_message)
             .map_err(|(error, _)| (error, frames))?;
-        if let Some(old) = self.asked.take()
+        if let Some(old) = self.pending_request.take()
             && let Some(pipe) = self.pipes.get_mut(&old.pipe)
         {
-            // The answer to the request that was given up.
+            // Discard the reply to the abandoned request.
             pipe.discard_in();
         }
-        self.queued_for = Some(pipe);
+        self.deferred_wake = Some(pipe);
         self.next_request = self.next_request.wrapping_add(1);
-        self.asked = Some(Asked {
+        self.pending_request = Some(PendingRequest {
             pipe,
             request_id,
             lost: false,
@@ -116,35 +117,36 @@ impl Core {
         Ok(())
     }
 
-    /// Gives a pending request up, so that the next send is legal; only for relaxed sockets.
-    fn reply(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
+    /// Queues a REP socket's reply. It is dropped if the requester has disconnected or its queue is
+    /// full.
+    fn send_rep_reply(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
         let Some(envelope) = self.reply_to.take() else {
             return Err((Error::State, frames));
         };
         let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
-        match self.current(envelope.peer) {
-            Some(pipe) if !pipe.out_full && pipe.ending.is_none() => {
-                if let Some(error) = pipe.refuses(|| frames.bytes()) {
+        match self.connected_pipe(envelope.peer) {
+            Some(pipe) if !pipe.out_full && pipe.close_action.is_none() => {
+                if let Some(error) = pipe.check_size(|| frames.bytes()) {
                     self.reply_to = Some(envelope);
                     return Err((error, frames));
                 }
-                let mut whole = envelope.frames;
-                frames.append_to(&mut whole);
-                pipe.queue_out(Frames::many(whole), hwm, max_bytes, false);
-                self.queued_for = Some(envelope.peer.pipe);
+                let mut full_message = envelope.frames;
+                frames.append_to(&mut full_message);
+                pipe.queue_out(Frames::many(full_message), hwm, max_bytes, false);
+                self.deferred_wake = Some(envelope.peer.pipe);
             }
             _ => self.counters.dropped_unroutable += 1,
         }
         Ok(())
     }
 
-    fn send_to(&mut self, mut frames: Frames) -> Result<(), (Error, Frames)> {
-        // Only ROUTER may lose its messages without a word.
+    fn send_routed(&mut self, mut frames: Frames) -> Result<(), (Error, Frames)> {
+        // Only ROUTER may drop unroutable messages silently.
         let mandatory = self.options.router_mandatory || self.kind != SocketType::Router;
         let target = self.routes.get(frames.first()).copied();
         let pipe = target
             .and_then(|id| self.pipes.get_mut(&id))
-            .filter(|pipe| pipe.takes(false));
+            .filter(|pipe| pipe.accepts_messages(false));
         let Some(pipe) = pipe else {
             if mandatory {
                 return Err((Error::HostUnreachable, frames));
@@ -159,11 +161,11 @@ impl Core {
             self.counters.dropped_hwm += 1;
             return Ok(());
         }
-        if let Some(error) = pipe.refuses(|| frames.bytes() - frames.first().len()) {
+        if let Some(error) = pipe.check_size(|| frames.bytes() - frames.first().len()) {
             return Err((error, frames));
         }
         if frames.pop_front().is_none() {
-            // Only an address: there is nothing to send.
+            // The message consists only of the routing ID.
             self.counters.dropped_malformed += 1;
             return Ok(());
         }
@@ -179,16 +181,17 @@ impl Core {
     fn publish(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
         let mut targets = std::mem::take(&mut self.scratch);
         targets.clear();
-        if let Some(key) = self.last_value {
+        if let Some(key) = self.last_value_peer {
             if self.admission {
                 self.subscriptions.matching(frames.first(), &mut targets);
                 targets.retain(|id| *id == key.pipe);
                 targets.dedup();
-            } else if self.current(key).is_some() {
+            } else if self.connected_pipe(key).is_some() {
                 targets.push(key.pipe);
             }
         } else if self.kind == SocketType::Radio {
-            self.subscriptions.exactly(frames.first(), &mut targets);
+            self.subscriptions
+                .matching_exactly(frames.first(), &mut targets);
         } else {
             self.subscriptions.matching(frames.first(), &mut targets);
             if targets.len() > 1 {
@@ -198,7 +201,7 @@ impl Core {
             if self.options.invert_matching {
                 let matched = std::mem::take(&mut targets);
                 targets = self
-                    .rota
+                    .round_robin
                     .iter()
                     .copied()
                     .filter(|id| matched.binary_search(id).is_err())
@@ -206,34 +209,38 @@ impl Core {
             }
         }
         let conflate = self.options.conflate;
-        let full = |core: &Self| {
+        let any_full = |core: &Self| {
             targets.iter().any(|id| {
                 core.pipes
                     .get(id)
-                    .is_some_and(|pipe| pipe.takes(true) && pipe.out_full)
+                    .is_some_and(|pipe| pipe.accepts_messages(true) && pipe.out_full)
             })
         };
-        if self.options.xpub_nodrop && !conflate && full(self) {
+        if self.options.xpub_nodrop && !conflate && any_full(self) {
             self.scratch = targets;
             return Err((Error::Again, frames));
         }
-        self.last_value = None;
+        self.last_value_peer = None;
         for id in &targets {
-            self.copy_to(*id, &frames);
+            self.send_copy(*id, &frames);
         }
         self.scratch = targets;
         Ok(())
     }
 
     fn send_to_all(&mut self, frames: &Frames) {
-        for at in 0..self.rota.len() {
-            self.copy_to(self.rota[at], frames);
+        for index in 0..self.round_robin.len() {
+            self.send_copy(self.round_robin[index], frames);
         }
     }
 
-    fn copy_to(&mut self, id: u64, frames: &Frames) {
+    fn send_copy(&mut self, id: u64, frames: &Frames) {
         let conflate = self.options.conflate;
-        let Some(pipe) = self.pipes.get_mut(&id).filter(|pipe| pipe.takes(true)) else {
+        let Some(pipe) = self
+            .pipes
+            .get_mut(&id)
+            .filter(|pipe| pipe.accepts_messages(true))
+        else {
             return;
         };
         if pipe.out_full && !conflate {
@@ -249,48 +256,48 @@ impl Core {
         );
     }
 
-    /// Moves what is to be written into the driver's empty hands.
-    pub(crate) fn take_out(
+    /// Moves pending commands and up to `max_messages` messages into the driver's empty buffers.
+    pub(crate) fn take_outbound(
         &mut self,
         key: PeerKey,
         control: &mut Vec<Control>,
         batch: &mut VecDeque<Frames>,
-        most: usize,
-    ) -> Take {
+        max_messages: usize,
+    ) -> OutboundStatus {
         let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
-        let Some(pipe) = self.current(key) else {
-            return Take::Stale;
+        let Some(pipe) = self.connected_pipe(key) else {
+            return OutboundStatus::Stale;
         };
-        if pipe.lent {
-            pipe.awaited = true;
-            return Take::Lent;
+        if pipe.direct_write_active {
+            pipe.wake_after_direct_write = true;
+            return OutboundStatus::DirectWrite;
         }
-        if let Some(ending) = &pipe.ending {
-            return Take::End(ending.clone());
+        if let Some(ending) = &pipe.close_action {
+            return OutboundStatus::Close(ending.clone());
         }
         control.extend(pipe.control.drain(..));
         if pipe.pongs > 0 {
             pipe.pongs = 0;
             pipe.reader.notify_one();
         }
-        let bytes = pipe.move_out(batch, BATCH_MESSAGES.min(most), BATCH_BYTES);
+        let bytes = pipe.move_out(batch, BATCH_MESSAGES.min(max_messages), BATCH_BYTES);
         if control.is_empty() && batch.is_empty() {
             pipe.parked = true;
-            return Take::Idle;
+            return OutboundStatus::Idle;
         }
         pipe.traffic.sent += batch.len() as u64;
         pipe.traffic.sent_bytes += bytes as u64;
-        let freed = pipe.drained(hwm, max_bytes);
+        let freed = pipe.update_out_full(hwm, max_bytes);
         self.counters.sent += batch.len() as u64;
         if freed {
             self.writable.notify_waiters();
         }
-        Take::Some
+        OutboundStatus::Ready
     }
 
     /// Queues a command for one peer.
     pub(crate) fn push_control(&mut self, key: PeerKey, control: Control) {
-        if let Some(pipe) = self.current(key) {
+        if let Some(pipe) = self.connected_pipe(key) {
             pipe.push_control(control);
         }
     }

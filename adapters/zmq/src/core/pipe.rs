@@ -1,4 +1,4 @@
-//! One peer's queues.
+//! The pipe: the send and receive queues of one peer, with their high-water marks.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -7,24 +7,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::short::Outlet;
+use super::direct_write::DirectWriter;
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::zmtp::{Command, Frames};
 
-/// Most PONGs waiting to be written for one peer.
+/// Maximum number of PONG commands queued for one peer.
 pub(crate) const MAX_PONGS: usize = 16;
 
-/// What a frame is charged beside its octets, so that `queue_bytes` bounds empty ones too.
+/// Overhead charged per frame, so that `queue_bytes` also bounds empty frames.
 const FRAME_COST: usize = 64;
 
-/// What a message takes of `queue_bytes`.
+/// Returns the size that a message counts toward `queue_bytes`.
 #[inline]
 fn cost(frames: &Frames) -> usize {
     frames.bytes() + FRAME_COST * frames.len()
 }
 
-/// Something received and not taken.
+/// An item in the receive queue.
 #[derive(Debug)]
 pub(crate) enum Inbound {
     Message(Frames),
@@ -45,168 +45,175 @@ impl Inbound {
     }
 }
 
-/// Something that overtakes queued messages, at a message border.
+/// An item that is written ahead of queued messages, at a message boundary.
 #[derive(Debug)]
 pub(crate) enum Control {
     Command(Command),
-    /// A message outside the queue's count: welcome, probe.
+    /// A message that does not count toward the high-water mark, such as a welcome or probe
+    /// message.
     Message(Frames),
-    /// What is left of a message whose beginning was written already.
-    Rest(Bytes),
+    /// The unwritten remainder of a partly written message.
+    Remainder(Bytes),
 }
 
-/// Why a connection is to be ended by its driver.
+/// The way in which a driver must close its connection.
 #[derive(Debug, Clone)]
-pub(crate) enum Ending {
-    /// Say ERROR with this reason, after this delay.
+pub(crate) enum CloseAction {
+    /// Send ERROR with `reason` after `delay`.
     Refuse { reason: String, delay: Duration },
-    /// Close at once.
+    /// Close immediately.
     Close,
 }
 
 /// The established connection of a pipe.
 #[derive(Debug, Clone)]
-pub(crate) struct Link {
+pub(crate) struct PipeConnection {
     pub(crate) info: Arc<PeerInfo>,
-    /// The short way out, where there is one.
-    pub(crate) outlet: Option<Weak<dyn Outlet>>,
+    /// The handle for direct writes, if the transport supports them.
+    pub(crate) direct_writer: Option<Weak<dyn DirectWriter>>,
 }
 
-impl Link {
+impl PipeConnection {
     pub(crate) fn connection(&self) -> u64 {
         self.info.connection
     }
 }
 
+/// The queues of one peer. The pipe of a connect endpoint outlives its connections.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     pub(crate) out: VecDeque<Frames>,
-    pub(crate) out_bytes: usize,
-    /// Octets of their frames alone.
-    pub(crate) out_octets: usize,
+    pub(crate) out_cost: usize,
+    /// Size of the queued frames, without the per-frame overhead.
+    pub(crate) out_payload_bytes: usize,
     pub(crate) out_full: bool,
     pub(crate) control: VecDeque<Control>,
     pub(crate) pongs: usize,
     pub(crate) inbox: VecDeque<Inbound>,
     pub(crate) in_bytes: usize,
-    /// Messages in the application's hand; they and their octets count as waiting until they are settled.
-    pub(crate) drawn: usize,
-    pub(crate) drawn_bytes: usize,
+    /// Number of messages in the prefetch buffer. They count toward the high-water mark until
+    /// `finish_prefetch`.
+    pub(crate) prefetched: usize,
+    pub(crate) prefetched_bytes: usize,
     pub(crate) in_full: bool,
-    /// The connection whose messages wait until the application has room for more of this peer.
-    pub(crate) held: Option<u64>,
-    /// Stands in the fair queue.
-    pub(crate) queued: bool,
-    pub(crate) link: Option<Link>,
-    /// The last peer, also when it is gone.
+    /// The connection from which receiving is paused.
+    pub(crate) paused: Option<u64>,
+    /// Whether the pipe is in the fair queue.
+    pub(crate) in_fair_queue: bool,
+    pub(crate) conn: Option<PipeConnection>,
+    /// The most recent peer, kept after it disconnects.
     pub(crate) info: Option<Arc<PeerInfo>>,
-    /// Belongs to a connect endpoint and survives its connections.
-    pub(crate) dialed: bool,
-    /// Takes nothing any more; only its inbox is left.
-    pub(crate) gone: bool,
-    /// The driver waits for something to send.
+    /// Whether the pipe belongs to a connect endpoint and survives reconnects.
+    pub(crate) is_outbound: bool,
+    /// Whether the pipe is closed and only kept for its unread messages.
+    pub(crate) closed: bool,
+    /// Whether the driver is waiting for data to send.
     pub(crate) parked: bool,
-    /// Somebody else writes to the connection at this moment, and whether the driver waits for that.
-    pub(crate) lent: bool,
-    pub(crate) awaited: bool,
+    /// Whether a direct write is in progress.
+    pub(crate) direct_write_active: bool,
+    /// Whether the driver must be woken when the direct write finishes.
+    pub(crate) wake_after_direct_write: bool,
     pub(crate) writer: Arc<Notify>,
     pub(crate) reader: Arc<Notify>,
-    /// Fires when `ending` is set, also while the driver writes.
-    pub(crate) ended: Arc<Notify>,
-    /// What the peer is subscribed to here.
+    /// Notified when `close_action` is set, so that it can interrupt a blocked write.
+    pub(crate) closing: Arc<Notify>,
+    /// The peer's active subscriptions.
     pub(crate) prefixes: BTreeSet<Bytes>,
-    /// What it asked a manual publisher for and did not take back.
-    pub(crate) asked: BTreeSet<Bytes>,
-    pub(crate) ending: Option<Ending>,
-    /// The id under which we address whoever answers at the endpoint.
-    pub(crate) given_id: Option<Bytes>,
-    /// Largest message that the peer takes, where that is known: it is in this process.
-    pub(crate) most_bytes: usize,
-    /// What is sent here answers a connection, and no other one may read it.
-    pub(crate) answers: bool,
+    /// The subscriptions that the peer requested from a manual XPUB and has not cancelled.
+    pub(crate) requested_prefixes: BTreeSet<Bytes>,
+    pub(crate) close_action: Option<CloseAction>,
+    /// The routing ID assigned to the connect endpoint (`ZMQ_CONNECT_ROUTING_ID`).
+    pub(crate) connect_routing_id: Option<Bytes>,
+    /// The peer's maximum message size. Only known for `inproc` peers.
+    pub(crate) peer_max_message_bytes: usize,
+    /// Whether the send queue holds replies, which must not reach a later connection.
+    pub(crate) holds_replies: bool,
     pub(crate) traffic: Traffic,
 }
 
-/// What passed between us and one peer.
+/// Message counters of one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// Messages handed to the connection.
+    /// Messages passed to the connection for writing.
     pub sent: u64,
-    /// Octets of their frames.
+    /// Total size of the sent messages in bytes.
     pub sent_bytes: u64,
-    /// Messages received and kept.
+    /// Messages received and queued.
     pub received: u64,
-    /// Octets of their frames.
+    /// Total size of the received messages in bytes.
     pub received_bytes: u64,
     /// Messages dropped because the queue to this peer was full.
     pub dropped_hwm: u64,
 }
 
 impl Pipe {
-    pub(crate) fn new(dialed: bool) -> Self {
+    pub(crate) fn new(is_outbound: bool) -> Self {
         Self {
             out: VecDeque::new(),
-            out_bytes: 0,
-            out_octets: 0,
+            out_cost: 0,
+            out_payload_bytes: 0,
             out_full: false,
             control: VecDeque::new(),
             pongs: 0,
             inbox: VecDeque::new(),
             in_bytes: 0,
-            drawn: 0,
-            drawn_bytes: 0,
+            prefetched: 0,
+            prefetched_bytes: 0,
             in_full: false,
-            held: None,
-            queued: false,
-            link: None,
+            paused: None,
+            in_fair_queue: false,
+            conn: None,
             info: None,
-            dialed,
-            gone: false,
+            is_outbound,
+            closed: false,
             parked: false,
-            lent: false,
-            awaited: false,
+            direct_write_active: false,
+            wake_after_direct_write: false,
             writer: Arc::new(Notify::new()),
             reader: Arc::new(Notify::new()),
-            ended: Arc::new(Notify::new()),
+            closing: Arc::new(Notify::new()),
             prefixes: BTreeSet::new(),
-            asked: BTreeSet::new(),
-            ending: None,
-            given_id: None,
-            most_bytes: usize::MAX,
-            answers: false,
+            requested_prefixes: BTreeSet::new(),
+            close_action: None,
+            connect_routing_id: None,
+            peer_max_message_bytes: usize::MAX,
+            holds_replies: false,
             traffic: Traffic::default(),
         }
     }
 
-    /// Whether what it brought is not to be taken now.
-    pub(crate) fn is_held(&self) -> bool {
+    /// Returns whether receiving from this pipe is paused.
+    pub(crate) fn is_paused(&self) -> bool {
         let connection = self.info.as_ref().map(|info| info.connection);
-        self.held.is_some() && self.held == connection
+        self.paused.is_some() && self.paused == connection
     }
 
-    /// Whether the last peer said what it is called; a name of our making ends with its connection.
-    pub(crate) fn has_own_name(&self) -> bool {
-        let name = self.info.as_ref().map(|info| &info.routing_id);
-        name.is_some_and(|name| name.first().is_some_and(|first| *first != 0))
+    /// Returns whether the last peer announced a routing ID. A generated ID is only valid for one
+    /// connection.
+    pub(crate) fn has_announced_id(&self) -> bool {
+        let routing_id = self.info.as_ref().map(|info| &info.routing_id);
+        routing_id.is_some_and(|routing_id| routing_id.first().is_some_and(|first| *first != 0))
     }
 
-    /// Why a message of that size is not to be queued: its peer would not take it.
+    /// Returns an error if a message of this size exceeds the peer's limit.
     #[inline]
-    pub(crate) fn refuses(&self, octets: impl FnOnce() -> usize) -> Option<Error> {
-        if self.most_bytes == usize::MAX {
+    pub(crate) fn check_size(&self, size: impl FnOnce() -> usize) -> Option<Error> {
+        if self.peer_max_message_bytes == usize::MAX {
             return None;
         }
-        let octets = octets();
-        (octets > self.most_bytes).then_some(Error::MessageTooLarge {
-            got_bytes: octets as u64,
-            max_bytes: self.most_bytes as u64,
+        let size = size();
+        (size > self.peer_max_message_bytes).then_some(Error::MessageTooLarge {
+            got_bytes: size as u64,
+            max_bytes: self.peer_max_message_bytes as u64,
         })
     }
 
-    /// Whether new messages may be queued at all.
-    pub(crate) fn takes(&self, immediate: bool) -> bool {
-        !self.gone && self.ending.is_none() && (self.link.is_some() || (self.dialed && !immediate))
+    /// Returns whether new messages may be queued, regardless of the high-water mark.
+    pub(crate) fn accepts_messages(&self, immediate: bool) -> bool {
+        !self.closed
+            && self.close_action.is_none()
+            && (self.conn.is_some() || (self.is_outbound && !immediate))
     }
 
     #[inline]
@@ -221,7 +228,7 @@ impl Pipe {
         self.wake_writer();
     }
 
-    /// As `push_out`, and the driver is not told.
+    /// Like `push_out`, but does not wake the driver.
     #[inline]
     pub(crate) fn queue_out(
         &mut self,
@@ -232,63 +239,63 @@ impl Pipe {
     ) {
         if conflate {
             self.out.clear();
-            (self.out_bytes, self.out_octets) = (0, 0);
+            (self.out_cost, self.out_payload_bytes) = (0, 0);
         }
-        let octets = frames.bytes();
-        self.out_octets += octets;
-        self.out_bytes += octets + FRAME_COST * frames.len();
+        let size = frames.bytes();
+        self.out_payload_bytes += size;
+        self.out_cost += size + FRAME_COST * frames.len();
         self.out.push_back(frames);
-        if !conflate && ((hwm > 0 && self.out.len() >= hwm) || self.out_bytes >= max_bytes) {
+        if !conflate && ((hwm > 0 && self.out.len() >= hwm) || self.out_cost >= max_bytes) {
             self.out_full = true;
         }
     }
 
     pub(crate) fn pop_out(&mut self) -> Option<Frames> {
         let frames = self.out.pop_front()?;
-        self.out_bytes -= cost(&frames);
-        self.out_octets -= frames.bytes();
+        self.out_cost -= cost(&frames);
+        self.out_payload_bytes -= frames.bytes();
         Some(frames)
     }
 
-    /// Puts the message back that was taken last.
+    /// Returns a message to the front of the send queue.
     pub(crate) fn return_out(&mut self, frames: Frames) {
-        self.out_bytes += cost(&frames);
-        self.out_octets += frames.bytes();
+        self.out_cost += cost(&frames);
+        self.out_payload_bytes += frames.bytes();
         self.out.push_front(frames);
     }
 
-    /// Moves messages into an empty batch until it has so many messages or octets; says how many octets. When all of them go,
-    /// nothing is moved one by one.
+    /// Moves messages into an empty batch until it reaches either limit, and returns their size in
+    /// bytes. If all messages fit, the queues are swapped.
     pub(crate) fn move_out(
         &mut self,
         batch: &mut VecDeque<Frames>,
-        most: usize,
-        octets: usize,
+        max_messages: usize,
+        max_bytes: usize,
     ) -> usize {
-        if self.out.len() <= most && self.out_octets <= octets {
+        if self.out.len() <= max_messages && self.out_payload_bytes <= max_bytes {
             std::mem::swap(&mut self.out, batch);
-            self.out_bytes = 0;
-            return std::mem::take(&mut self.out_octets);
+            self.out_cost = 0;
+            return std::mem::take(&mut self.out_payload_bytes);
         }
-        let before = self.out_octets;
-        while batch.len() < most
-            && before - self.out_octets < octets
+        let before = self.out_payload_bytes;
+        while batch.len() < max_messages
+            && before - self.out_payload_bytes < max_bytes
             && let Some(frames) = self.pop_out()
         {
             batch.push_back(frames);
         }
-        before - self.out_octets
+        before - self.out_payload_bytes
     }
 
-    /// Ends the full state below the low-water mark; says whether it just ended.
-    pub(crate) fn drained(&mut self, hwm: usize, max_bytes: usize) -> bool {
+    /// Clears `out_full` at the low-water mark. Returns whether it was cleared.
+    pub(crate) fn update_out_full(&mut self, hwm: usize, max_bytes: usize) -> bool {
         let low = hwm.div_ceil(2);
-        let ended =
-            self.out_full && (hwm == 0 || self.out.len() <= low) && self.out_bytes <= max_bytes / 2;
-        if ended {
+        let cleared =
+            self.out_full && (hwm == 0 || self.out.len() <= low) && self.out_cost <= max_bytes / 2;
+        if cleared {
             self.out_full = false;
         }
-        ended
+        cleared
     }
 
     pub(crate) fn push_control(&mut self, control: Control) {
@@ -300,8 +307,8 @@ impl Pipe {
         if self.parked {
             self.parked = false;
             self.writer.notify_one();
-        } else if self.lent {
-            self.awaited = true;
+        } else if self.direct_write_active {
+            self.wake_after_direct_write = true;
         }
     }
 
@@ -314,12 +321,13 @@ impl Pipe {
         self.in_bytes += item.cost();
         self.inbox.push_back(item);
         if !conflate {
-            self.fill(hwm, max_bytes);
+            self.update_in_full(hwm, max_bytes);
         }
     }
 
-    /// Takes messages off a batch until it is empty or a mark is reached; says how many, and the octets of their frames.
-    pub(crate) fn take_in(
+    /// Moves messages from `batch` until the receive queue is full. Returns their number and size
+    /// in bytes.
+    pub(crate) fn push_in_batch(
         &mut self,
         batch: &mut VecDeque<Frames>,
         hwm: usize,
@@ -330,13 +338,13 @@ impl Pipe {
         }
         let room = match hwm {
             0 => batch.len(),
-            hwm => hwm.saturating_sub(self.waiting()).max(1),
+            hwm => hwm.saturating_sub(self.unread_len()).max(1),
         };
-        let (mut count, mut octets) = (0, 0);
+        let (mut count, mut total_bytes) = (0, 0);
         for frames in batch.iter().take(room) {
             count += 1;
             let bytes = frames.bytes();
-            octets += bytes;
+            total_bytes += bytes;
             self.in_bytes += bytes + FRAME_COST * frames.len();
             if self.in_bytes >= max_bytes {
                 break;
@@ -344,67 +352,79 @@ impl Pipe {
         }
         self.inbox
             .extend(batch.drain(..count).map(Inbound::Message));
-        self.fill(hwm, max_bytes);
-        (count, octets)
+        self.update_in_full(hwm, max_bytes);
+        (count, total_bytes)
     }
 
-    /// Moves messages from the front of the queue into an empty hand, at most so many and of at most this cost together. They count as
-    /// waiting until they are settled.
-    pub(crate) fn draw(&mut self, hand: &mut VecDeque<Inbound>, most: usize, max_cost: usize) {
-        if self.inbox.len() <= most && self.in_bytes <= max_cost {
-            // Nothing is in hand, so all that is counted is here.
-            std::mem::swap(&mut self.inbox, hand);
-            self.drawn_bytes = self.in_bytes;
+    /// Moves messages from the front of the queue into an empty prefetch buffer, within both
+    /// limits. They count as queued until `finish_prefetch`.
+    pub(crate) fn prefetch(
+        &mut self,
+        buffer: &mut VecDeque<Inbound>,
+        max_messages: usize,
+        max_cost: usize,
+    ) {
+        if self.inbox.len() <= max_messages && self.in_bytes <= max_cost {
+            // The buffer is empty, so `in_bytes` covers exactly the inbox.
+            std::mem::swap(&mut self.inbox, buffer);
+            self.prefetched_bytes = self.in_bytes;
         } else {
-            let mut left = max_cost;
-            while hand.len() < most
-                && let Some(item) = self.inbox.pop_front_if(|item| item.cost() <= left)
+            let mut budget = max_cost;
+            while buffer.len() < max_messages
+                && let Some(item) = self.inbox.pop_front_if(|item| item.cost() <= budget)
             {
-                left -= item.cost();
-                hand.push_back(item);
+                budget -= item.cost();
+                buffer.push_back(item);
             }
-            self.drawn_bytes = max_cost - left;
+            self.prefetched_bytes = max_cost - budget;
         }
-        self.drawn = hand.len();
+        self.prefetched = buffer.len();
     }
 
-    /// Begins the full state when a mark is reached.
-    pub(crate) fn fill(&mut self, hwm: usize, max_bytes: usize) {
-        if (hwm > 0 && self.waiting() >= hwm) || self.in_bytes >= max_bytes {
+    /// Sets `in_full` if a high-water mark is reached.
+    pub(crate) fn update_in_full(&mut self, hwm: usize, max_bytes: usize) {
+        if (hwm > 0 && self.unread_len() >= hwm) || self.in_bytes >= max_bytes {
             self.in_full = true;
         }
     }
 
-    /// Received and not taken, as the high-water mark counts.
-    pub(crate) fn waiting(&self) -> usize {
-        self.inbox.len() + self.drawn
+    /// Returns the number of unread messages, including prefetched ones.
+    pub(crate) fn unread_len(&self) -> usize {
+        self.inbox.len() + self.prefetched
     }
 
-    /// What was drawn is taken, but for what comes back to the front of the queue.
-    pub(crate) fn settle(&mut self, left: &mut VecDeque<Inbound>, hwm: usize, max_bytes: usize) {
-        self.in_bytes = self.in_bytes.saturating_sub(self.drawn_bytes);
-        (self.drawn, self.drawn_bytes) = (0, 0);
-        while let Some(item) = left.pop_back() {
+    /// Ends a prefetch, and returns the `unread` messages to the front of the queue.
+    pub(crate) fn finish_prefetch(
+        &mut self,
+        unread: &mut VecDeque<Inbound>,
+        hwm: usize,
+        max_bytes: usize,
+    ) {
+        self.in_bytes = self.in_bytes.saturating_sub(self.prefetched_bytes);
+        (self.prefetched, self.prefetched_bytes) = (0, 0);
+        while let Some(item) = unread.pop_back() {
             self.in_bytes += item.cost();
             self.inbox.push_front(item);
         }
-        self.relieve(hwm, max_bytes);
+        self.resume_reading(hwm, max_bytes);
     }
 
-    /// Throws away what was received and not taken; says how many messages that were.
+    /// Discards the receive queue and returns the number of messages in it.
     pub(crate) fn discard_in(&mut self) -> u64 {
         let is_message = |item: &Inbound| matches!(item, Inbound::Message(_));
         let lost = self.inbox.drain(..).filter(is_message).count();
-        self.in_bytes = self.drawn_bytes;
+        self.in_bytes = self.prefetched_bytes;
         if std::mem::take(&mut self.in_full) {
             self.reader.notify_one();
         }
         lost as u64
     }
 
-    /// Ends the full state below the low-water mark and lets the connection be read again.
-    fn relieve(&mut self, hwm: usize, max_bytes: usize) {
-        if self.in_full && (hwm == 0 || self.waiting() <= hwm / 2) && self.in_bytes <= max_bytes / 2
+    /// Clears `in_full` at the low-water mark and wakes the reader.
+    fn resume_reading(&mut self, hwm: usize, max_bytes: usize) {
+        if self.in_full
+            && (hwm == 0 || self.unread_len() <= hwm / 2)
+            && self.in_bytes <= max_bytes / 2
         {
             self.in_full = false;
             self.reader.notify_one();
@@ -414,26 +434,33 @@ impl Pipe {
     pub(crate) fn pop_in(&mut self, hwm: usize, max_bytes: usize) -> Option<Inbound> {
         let item = self.inbox.pop_front()?;
         self.in_bytes -= item.cost();
-        self.relieve(hwm, max_bytes);
+        self.resume_reading(hwm, max_bytes);
         Some(item)
     }
 
-    /// Other marks hold for what is queued already; says whether there is room to send again.
-    pub(crate) fn remark(&mut self, send_hwm: usize, recv_hwm: usize, max_bytes: usize) -> bool {
-        let (out_was, in_was) = (self.out_full, self.in_full);
-        self.out_full = (send_hwm > 0 && self.out.len() >= send_hwm) || self.out_bytes >= max_bytes;
-        self.in_full = (recv_hwm > 0 && self.waiting() >= recv_hwm) || self.in_bytes >= max_bytes;
-        if in_was && !self.in_full {
+    /// Applies new high-water marks to the queued messages. Returns whether the pipe became
+    /// writable.
+    pub(crate) fn set_high_water_marks(
+        &mut self,
+        send_hwm: usize,
+        recv_hwm: usize,
+        max_bytes: usize,
+    ) -> bool {
+        let (was_out_full, was_in_full) = (self.out_full, self.in_full);
+        self.out_full = (send_hwm > 0 && self.out.len() >= send_hwm) || self.out_cost >= max_bytes;
+        self.in_full =
+            (recv_hwm > 0 && self.unread_len() >= recv_hwm) || self.in_bytes >= max_bytes;
+        if was_in_full && !self.in_full {
             self.reader.notify_one();
         }
-        out_was && !self.out_full
+        was_out_full && !self.out_full
     }
 
-    /// Throws queued messages away and says how many.
+    /// Discards the send queue and returns the number of messages in it.
     pub(crate) fn discard_out(&mut self) -> u64 {
         let count = self.out.len() as u64;
         self.out.clear();
-        (self.out_bytes, self.out_octets) = (0, 0);
+        (self.out_cost, self.out_payload_bytes) = (0, 0);
         self.out_full = false;
         count
     }

@@ -1,14 +1,16 @@
-//! Binary prefixes and who wants them. [zmq 6.1]
+//! Prefix matching for subscriptions.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// Calls `visit` for every key of the map that is a prefix of `topic`, longest first, until it says stop.
+/// Calls `visit` for each key of `map` that is a prefix of `topic`, longest first, until it returns
+/// `false`.
 ///
-/// The greatest key not above the topic is either a prefix of it, or shares some octets and then differs; every
-/// prefix still missing is then no longer than what they share. So each step shortens the search.
+/// The greatest key that is not above the topic is either a prefix of it, or shares some leading
+/// bytes and then differs. In the second case, no remaining prefix is longer than the shared part.
+/// Each step therefore shortens the search key.
 pub(crate) fn visit_prefixes<V>(
     map: &BTreeMap<Bytes, V>,
     topic: &[u8],
@@ -39,18 +41,19 @@ pub(crate) fn visit_prefixes<V>(
     }
 }
 
-/// Subscriptions of a publisher: prefix to peers with their counts.
+/// The subscriptions of a publisher: maps each prefix to pipe IDs and their reference counts.
 #[derive(Debug, Default)]
-pub(crate) struct Subscriptions {
+pub(crate) struct PrefixTable {
     map: BTreeMap<Bytes, Vec<(u64, u32)>>,
 }
 
-impl Subscriptions {
-    /// Adds one; says whether the peer is new on this prefix, and whether it is the first peer.
+impl PrefixTable {
+    /// Adds a subscription. Returns whether the peer is new on this prefix, and whether it is the
+    /// first peer.
     pub(crate) fn add(&mut self, prefix: &Bytes, pipe: u64, counted: bool) -> (bool, bool) {
         let peers = self.map.entry(prefix.clone()).or_default();
         let first = peers.is_empty();
-        if let Some((_, count)) = peers.iter_mut().find(|(known, _)| *known == pipe) {
+        if let Some((_, count)) = peers.iter_mut().find(|(id, _)| *id == pipe) {
             if counted {
                 *count = count.saturating_add(1);
             }
@@ -60,16 +63,16 @@ impl Subscriptions {
         (true, first)
     }
 
-    /// Takes one back; `None` when the peer had none. Says whether the peer has left the prefix, and whether it was
-    /// the last one.
+    /// Removes a subscription. Returns whether the peer has left the prefix and whether it was the
+    /// last peer, or `None` if it was not subscribed.
     pub(crate) fn remove(&mut self, prefix: &[u8], pipe: u64, all: bool) -> Option<(bool, bool)> {
         let peers = self.map.get_mut(prefix)?;
-        let at = peers.iter().position(|(known, _)| *known == pipe)?;
-        if !all && peers[at].1 > 1 {
-            peers[at].1 -= 1;
+        let index = peers.iter().position(|(id, _)| *id == pipe)?;
+        if !all && peers[index].1 > 1 {
+            peers[index].1 -= 1;
             return Some((false, false));
         }
-        peers.swap_remove(at);
+        peers.swap_remove(index);
         let last = peers.is_empty();
         if last {
             self.map.remove(prefix);
@@ -77,7 +80,7 @@ impl Subscriptions {
         Some((true, last))
     }
 
-    /// Appends everybody whose prefix fits, possibly more than once.
+    /// Appends the pipes with a prefix of `topic`. A pipe may be appended more than once.
     pub(crate) fn matching(&self, topic: &[u8], found: &mut Vec<u64>) {
         visit_prefixes(&self.map, topic, |peers| {
             found.extend(peers.iter().map(|(pipe, _)| *pipe));
@@ -85,19 +88,19 @@ impl Subscriptions {
         });
     }
 
-    /// Appends everybody whose prefix is the topic itself.
-    pub(crate) fn exactly(&self, topic: &[u8], found: &mut Vec<u64>) {
+    /// Appends the pipes that subscribed to exactly `topic`.
+    pub(crate) fn matching_exactly(&self, topic: &[u8], found: &mut Vec<u64>) {
         let peers = self.map.get(topic).into_iter().flatten();
         found.extend(peers.map(|(pipe, _)| *pipe));
     }
 
-    /// Distinct prefixes.
+    /// Returns the number of distinct prefixes.
     pub(crate) fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// Peers on exactly this prefix.
-    pub(crate) fn peers_on(&self, prefix: &[u8]) -> usize {
+    /// Returns the number of peers subscribed to exactly `prefix`.
+    pub(crate) fn subscriber_count(&self, prefix: &[u8]) -> usize {
         self.map.get(prefix).map_or(0, Vec::len)
     }
 }
@@ -109,9 +112,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The walk finds exactly the keys that a plain scan finds.
         #[test]
-        fn zmq_6_1_matching_is_prefix_matching(
+        fn prefix_search_agrees_with_a_linear_scan(
             keys in proptest::collection::btree_set(proptest::collection::vec(0u8..3, 0..6), 0..40),
             topic in proptest::collection::vec(0u8..3, 0..8),
         ) {
@@ -121,16 +123,16 @@ mod tests {
                 found.push(key.clone());
                 true
             });
-            let mut wanted: Vec<_> = keys.iter().filter(|key| topic.starts_with(key)).cloned().collect();
-            wanted.reverse();
-            prop_assert_eq!(found, wanted);
+            let mut expected: Vec<_> = keys.iter().filter(|key| topic.starts_with(key)).cloned().collect();
+            expected.reverse();
+            prop_assert_eq!(found, expected);
         }
     }
 
     #[test]
-    fn counts_and_sets() {
+    fn subscriptions_are_counted_or_deduplicated() {
         let a = Bytes::from_static(b"A");
-        let mut set = Subscriptions::default();
+        let mut set = PrefixTable::default();
         assert_eq!(set.add(&a, 1, false), (true, true));
         assert_eq!(set.add(&a, 1, false), (false, false));
         assert_eq!(set.add(&a, 2, false), (true, false));

@@ -1,4 +1,5 @@
-//! Who was refused lately, so that peers that come back at once do not spin. [zmq 14]
+//! Tracks recently refused peers and delays repeated refusals, so that peers that reconnect
+//! immediately cannot cause a busy loop.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -6,88 +7,88 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Core, PeerKey};
+use super::{PeerKey, SocketCore};
 use crate::error::RefuseError;
 use crate::zmtp::command::printable_reason;
 
-/// Most sources remembered; the longest unseen goes first.
-const MAX_SOURCES: usize = 4096;
-/// Most connections held idle at a time.
+/// Maximum number of tracked origins. The oldest entry is evicted first.
+const MAX_ORIGINS: usize = 4096;
+/// Maximum number of connections that are held open to delay their refusal.
 const MAX_TARPIT: usize = 128;
 const WINDOW: Duration = Duration::from_secs(10);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
-/// Whom a refusal is remembered for.
+/// The key under which refusals are tracked: CURVE key, user ID or IP address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Source {
+pub(crate) enum PeerOrigin {
     Key([u8; 32]),
     User(String),
     Address(IpAddr),
 }
 
 #[derive(Debug)]
-struct Record {
+struct RefusalRecord {
     count: u32,
     last: Instant,
     reason: String,
 }
 
-/// Table of refused sources.
+/// Recent refusals by origin.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
-    table: HashMap<Source, Record>,
-    order: VecDeque<Source>,
+pub(crate) struct RefusalTracker {
+    table: HashMap<PeerOrigin, RefusalRecord>,
+    order: VecDeque<PeerOrigin>,
     tarpit: usize,
 }
 
-impl Core {
-    /// Ends a peer with ERROR, and the slower the more often its source was refused lately. Says whether it can be told the
-    /// reason.
-    pub(crate) fn refuse_slower(
+impl SocketCore {
+    /// Refuses a peer with ERROR, after a delay that grows with the recent refusals of its origin.
+    /// Returns whether the peer can receive the reason.
+    pub(crate) fn refuse_with_backoff(
         &mut self,
         key: PeerKey,
         reason: &str,
         now: Instant,
     ) -> Result<bool, RefuseError> {
-        let peer = self.peer(key).ok_or(RefuseError::NoPeer)?;
-        let source = match (peer.curve_key, &peer.user_id, peer.remote_address) {
-            (Some(key), ..) => Some(Source::Key(key)),
-            (None, Some(user), _) => Some(Source::User(user.clone())),
-            (None, None, Some(remote)) => Some(Source::Address(remote.ip().to_canonical())),
+        let peer = self.peer_info(key).ok_or(RefuseError::NoPeer)?;
+        let origin = match (peer.curve_key, &peer.user_id, peer.remote_address) {
+            (Some(key), ..) => Some(PeerOrigin::Key(key)),
+            (None, Some(user), _) => Some(PeerOrigin::User(user.clone())),
+            (None, None, Some(remote)) => Some(PeerOrigin::Address(remote.ip().to_canonical())),
             (None, None, None) => None,
         };
-        // Only a refusal that happens counts against the source.
-        if self.is_ending(key) {
+        // Do not count a peer that is already being disconnected.
+        if self.is_closing(key) {
             return Err(RefuseError::NoPeer);
         }
-        let delay = source.map_or(Duration::ZERO, |source| {
-            self.refusals.note(source, &printable_reason(reason), now)
+        let delay = origin.map_or(Duration::ZERO, |origin| {
+            self.refusals.record(origin, &printable_reason(reason), now)
         });
         self.refuse(key, reason, delay)
     }
 }
 
-impl Refusals {
-    /// Notes a refusal and says how long the connection is to be held before it is closed.
+impl RefusalTracker {
+    /// Records a refusal and returns how long to hold the connection open before closing it.
     ///
-    /// The first two within 10 s cost nothing, then 1 s, 2 s, 4 s up to 30 s. A source that keeps coming back is
-    /// never forgiven while its own delay runs.
-    pub(crate) fn note(&mut self, source: Source, reason: &str, now: Instant) -> Duration {
-        if !self.table.contains_key(&source) {
-            if self.table.len() >= MAX_SOURCES
+    /// The first two refusals are not delayed. Later ones wait 1 s, 2 s, 4 s and so on, up to 30 s.
+    /// The count resets after 10 s without a refusal, measured from the end of the last delay.
+    pub(crate) fn record(&mut self, origin: PeerOrigin, reason: &str, now: Instant) -> Duration {
+        if !self.table.contains_key(&origin) {
+            if self.table.len() >= MAX_ORIGINS
                 && let Some(oldest) = self.order.pop_front()
             {
                 self.table.remove(&oldest);
             }
-            self.order.push_back(source.clone());
+            self.order.push_back(origin.clone());
         }
-        let record = self.table.entry(source).or_insert_with(|| Record {
+        let record = self.table.entry(origin).or_insert_with(|| RefusalRecord {
             count: 0,
             last: now,
             reason: String::new(),
         });
-        let quiet = now.duration_since(record.last);
-        if quiet > WINDOW.max(delay_of(record.count) + WINDOW) {
+        let elapsed = now.duration_since(record.last);
+        if elapsed > WINDOW.max(delay_of(record.count) + WINDOW) {
             record.count = 0;
         }
         record.count = record.count.saturating_add(1);
@@ -96,24 +97,24 @@ impl Refusals {
         delay_of(record.count)
     }
 
-    /// The reason to repeat to a source in the handshake.
-    pub(crate) fn held(
+    /// Returns the reason of the origin's last refusal if it is less than `hold_down` ago.
+    pub(crate) fn hold_down_reason(
         &self,
-        source: &Source,
+        origin: &PeerOrigin,
         hold_down: Duration,
         now: Instant,
     ) -> Option<String> {
-        let record = self.table.get(source)?;
+        let record = self.table.get(origin)?;
         (now.duration_since(record.last) < hold_down).then(|| record.reason.clone())
     }
 
-    /// Whether one more connection may be held idle.
+    /// Reserves a slot to hold a connection open. Returns `false` if all slots are in use.
     pub(crate) fn enter_tarpit(&mut self) -> bool {
-        let room = self.tarpit < MAX_TARPIT;
-        if room {
+        let has_slot = self.tarpit < MAX_TARPIT;
+        if has_slot {
             self.tarpit += 1;
         }
-        room
+        has_slot
     }
 
     pub(crate) fn leave_tarpit(&mut self) {
@@ -133,33 +134,33 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn zmq_14_the_third_refusal_within_ten_seconds_is_delayed() {
-        let mut refusals = Refusals::default();
-        let source = Source::User("ann".to_owned());
+    async fn repeated_refusals_back_off_exponentially() {
+        let mut refusals = RefusalTracker::default();
+        let origin = PeerOrigin::User("ann".to_owned());
         let start = Instant::now();
         let delays: Vec<u64> = (0..9)
             .map(|n| {
                 refusals
-                    .note(source.clone(), "no", start + Duration::from_secs(n))
+                    .record(origin.clone(), "no", start + Duration::from_secs(n))
                     .as_secs()
             })
             .collect();
         assert_eq!(delays, [0, 0, 1, 2, 4, 8, 16, 30, 30]);
-        let other = Source::User("bob".to_owned());
-        assert_eq!(refusals.note(other, "no", start), Duration::ZERO);
+        let other = PeerOrigin::User("bob".to_owned());
+        assert_eq!(refusals.record(other, "no", start), Duration::ZERO);
         let later = start + Duration::from_secs(60);
         assert_eq!(
-            refusals.note(source.clone(), "no", later),
+            refusals.record(origin.clone(), "no", later),
             Duration::ZERO,
             "the count has reset"
         );
         assert_eq!(
-            refusals.held(&source, Duration::from_secs(5), later),
+            refusals.hold_down_reason(&origin, Duration::from_secs(5), later),
             Some("no".to_owned())
         );
         assert_eq!(
-            refusals.held(
-                &source,
+            refusals.hold_down_reason(
+                &origin,
                 Duration::from_secs(5),
                 later + Duration::from_secs(5)
             ),
@@ -168,17 +169,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn zmq_16_the_table_of_refused_sources_is_bounded() {
-        let mut refusals = Refusals::default();
+    async fn refusal_table_is_bounded() {
+        let mut refusals = RefusalTracker::default();
         let now = Instant::now();
         for n in 0..5000 {
-            refusals.note(Source::User(n.to_string()), "no", now);
+            refusals.record(PeerOrigin::User(n.to_string()), "no", now);
         }
-        assert_eq!(refusals.table.len(), MAX_SOURCES);
-        assert_eq!(refusals.order.len(), MAX_SOURCES);
+        assert_eq!(refusals.table.len(), MAX_ORIGINS);
+        assert_eq!(refusals.order.len(), MAX_ORIGINS);
         assert!(
             refusals
-                .held(&Source::User("0".to_owned()), WINDOW, now)
+                .hold_down_reason(&PeerOrigin::User("0".to_owned()), WINDOW, now)
                 .is_none()
         );
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The verdict on a peer before it is visible to the socket. [zmq 4]
+//! Authenticates a peer during the handshake, using built-in credential lists or ZAP (27/ZAP).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,62 +7,62 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::stream::Stream;
-use super::{Shared, inproc};
+use super::{SharedSocket, inproc};
 use crate::context::{Context, lock};
-use crate::core::Source;
+use crate::core::PeerOrigin;
 use crate::message::Message;
 use crate::options::{CurveAuth, PlainAuth, Security};
 use crate::socket::DealerSocket;
 use crate::zap::{ZAP_ENDPOINT, ZapReply, ZapRequest, decode_reply};
 use crate::zmtp::{Credentials, Metadata, ProtocolCode};
 
-/// What became of a peer.
+/// The result of authenticating a peer.
 #[derive(Debug)]
-pub(crate) enum Verdict {
-    Admitted {
+pub(crate) enum AuthResult {
+    Accepted {
         user_id: Option<String>,
         metadata: Metadata,
     },
     /// ZAP status 300, 400 or 500.
     Refused(u16),
-    /// The handler answered with something that is no answer.
+    /// The ZAP handler's reply was malformed or missing.
     Invalid(ProtocolCode),
-    /// Refused lately, with the same reason.
+    /// The peer was refused recently and is refused again with the same reason.
     HeldDown(String),
 }
 
-/// Whether a NULL handshake has to wait for a verdict.
-pub(crate) fn null_needs_verdict(shared: &Shared) -> bool {
+/// Returns whether peers must be authenticated even with the NULL mechanism.
+pub(crate) fn null_requires_auth(shared: &SharedSocket) -> bool {
     !shared.options.zap_domain.is_empty() || shared.options.refuse_hold_down.is_some()
 }
 
-/// Judges a peer. Waits only for the handler.
-pub(crate) async fn judge(
-    shared: &Shared,
+/// Authenticates a peer. Waits only if a ZAP handler is called.
+pub(crate) async fn authenticate(
+    shared: &SharedSocket,
     stream: &Stream,
     remote: Option<SocketAddr>,
     identity: Bytes,
     credentials: Credentials,
-) -> Verdict {
+) -> AuthResult {
     let key = match &credentials {
         Credentials::Curve(key) => Some(key.0),
         _ => None,
     };
-    if let Some(reason) = held(shared, key, None, remote) {
-        return Verdict::HeldDown(reason);
+    if let Some(reason) = hold_down_reason(shared, key, None, remote) {
+        return AuthResult::HeldDown(reason);
     }
-    let admitted = |user_id| Verdict::Admitted {
+    let accepted = |user_id| AuthResult::Accepted {
         user_id,
         metadata: Metadata::new(),
     };
-    let verdict = match (&shared.options.security, &credentials) {
+    let result = match (&shared.options.security, &credentials) {
         (Security::PlainServer(PlainAuth::Users(users)), Credentials::Plain { user, password }) => {
-            // A missing user costs as much as a wrong password.
-            let known = users.get(&user[..]).map_or(&[][..], |known| known);
-            if same(known, password) && users.contains_key(&user[..]) {
-                admitted(Some(String::from_utf8_lossy(user).into_owned()))
+            // Compare even for an unknown user, so that timing does not reveal which users exist.
+            let expected = users.get(&user[..]).map_or(&[][..], |expected| expected);
+            if constant_time_eq(expected, password) && users.contains_key(&user[..]) {
+                accepted(Some(String::from_utf8_lossy(user).into_owned()))
             } else {
-                Verdict::Refused(400)
+                AuthResult::Refused(400)
             }
         }
         (
@@ -71,7 +71,7 @@ pub(crate) async fn judge(
                 ..
             },
             Credentials::Curve(_),
-        ) => admitted(None),
+        ) => accepted(None),
         (
             Security::CurveServer {
                 auth: CurveAuth::Keys(keys),
@@ -80,103 +80,106 @@ pub(crate) async fn judge(
             Credentials::Curve(key),
         ) => {
             if keys.contains(key) {
-                admitted(None)
+                accepted(None)
             } else {
-                Verdict::Refused(400)
+                AuthResult::Refused(400)
             }
         }
         (Security::Null, Credentials::Null) if shared.options.zap_domain.is_empty() => {
-            admitted(None)
+            accepted(None)
         }
-        _ => ask(shared, stream.origin(), identity, credentials).await,
+        _ => call_zap_handler(shared, stream.zap_address(), identity, credentials).await,
     };
-    if let Verdict::Admitted {
+    if let AuthResult::Accepted {
         user_id: Some(user),
         ..
-    } = &verdict
-        && let Some(reason) = held(shared, key, Some(user), remote)
+    } = &result
+        && let Some(reason) = hold_down_reason(shared, key, Some(user), remote)
     {
-        return Verdict::HeldDown(reason);
+        return AuthResult::HeldDown(reason);
     }
-    verdict
+    result
 }
 
-async fn ask(
-    shared: &Shared,
+async fn call_zap_handler(
+    shared: &SharedSocket,
     address: String,
     identity: Bytes,
     credentials: Credentials,
-) -> Verdict {
+) -> AuthResult {
     let request = ZapRequest {
         domain: shared.options.zap_domain.clone(),
         address,
         identity,
         credentials,
     };
-    let reply = match shared.context.handler() {
+    let reply = match shared.context.zap_handler() {
         Some(handler) => handler.authenticate(request).await,
         None if inproc::is_bound(&shared.context, ZAP_ENDPOINT) => {
-            match ask_socket(shared, &request).await {
+            match call_zap_socket(shared, &request).await {
                 Ok(reply) => reply,
-                Err(code) => return Verdict::Invalid(code),
+                Err(code) => return AuthResult::Invalid(code),
             }
         }
         None => ZapReply::Failure,
     };
     match reply {
-        ZapReply::Accept { user_id, metadata } => Verdict::Admitted {
+        ZapReply::Accept { user_id, metadata } => AuthResult::Accepted {
             user_id: (!user_id.is_empty()).then_some(user_id),
             metadata,
         },
-        ZapReply::TryLater => Verdict::Refused(300),
-        ZapReply::Deny => Verdict::Refused(400),
-        ZapReply::Failure => Verdict::Refused(500),
+        ZapReply::TryLater => AuthResult::Refused(300),
+        ZapReply::Deny => AuthResult::Refused(400),
+        ZapReply::Failure => AuthResult::Refused(500),
     }
 }
 
-/// Asks the handler that is bound to the name of the standard.
-async fn ask_socket(shared: &Shared, request: &ZapRequest) -> Result<ZapReply, ProtocolCode> {
+/// Sends the request to the ZAP handler socket that is bound to `ZAP_ENDPOINT`.
+async fn call_zap_socket(
+    shared: &SharedSocket,
+    request: &ZapRequest,
+) -> Result<ZapReply, ProtocolCode> {
     let context = Context {
         inner: Arc::clone(&shared.context),
     };
-    let broken = |_| ProtocolCode::ZAP_UNSPECIFIED;
-    let dealer = DealerSocket::new(&context).map_err(broken)?;
-    dealer.connect(ZAP_ENDPOINT).map_err(broken)?;
+    let zap_error = |_| ProtocolCode::ZAP_UNSPECIFIED;
+    let dealer = DealerSocket::new(&context).map_err(zap_error)?;
+    dealer.connect(ZAP_ENDPOINT).map_err(zap_error)?;
     let request_id = Bytes::copy_from_slice(&rand::random::<[u8; 8]>());
     dealer
         .send(Message::multipart(request.to_frames(&request_id)))
         .await
-        .map_err(broken)?;
-    let reply = dealer.recv().await.map_err(broken)?;
+        .map_err(zap_error)?;
+    let reply = dealer.recv().await.map_err(zap_error)?;
     decode_reply(reply.frames(), &request_id)
 }
 
-/// The reason of a refusal that is still repeated to this source. [zmq 14]
-fn held(
-    shared: &Shared,
+/// Returns the reason of the peer's last refusal while `refuse_hold_down` applies to it.
+fn hold_down_reason(
+    shared: &SharedSocket,
     key: Option<[u8; 32]>,
     user: Option<&str>,
     remote: Option<SocketAddr>,
 ) -> Option<String> {
     let hold_down = shared.options.refuse_hold_down?;
-    let source = match (key, user, remote) {
-        (Some(key), ..) => Source::Key(key),
-        (None, Some(user), _) => Source::User(user.to_owned()),
+    let origin = match (key, user, remote) {
+        (Some(key), ..) => PeerOrigin::Key(key),
+        (None, Some(user), _) => PeerOrigin::User(user.to_owned()),
         (None, None, Some(remote)) if shared.options.refuse_hold_down_by_ip => {
-            Source::Address(remote.ip().to_canonical())
+            PeerOrigin::Address(remote.ip().to_canonical())
         }
         _ => return None,
     };
     lock(&shared.core)
         .refusals
-        .held(&source, hold_down, Instant::now())
+        .hold_down_reason(&origin, hold_down, Instant::now())
 }
 
-/// Compares in a time that depends only on the length of what was presented.
-fn same(known: &[u8], presented: &[u8]) -> bool {
-    let mut difference = u8::from(known.len() != presented.len());
-    for (at, octet) in presented.iter().enumerate() {
-        difference |= octet ^ known.get(at).copied().unwrap_or(0);
+/// Compares two passwords in a time that depends only on the length of `presented`.
+fn constant_time_eq(expected: &[u8], presented: &[u8]) -> bool {
+    let mut difference = u8::from(expected.len() != presented.len());
+    for (index, byte) in presented.iter().enumerate() {
+        difference |= byte ^ expected.get(index).copied().unwrap_or(0);
     }
     std::hint::black_box(difference) == 0
 }

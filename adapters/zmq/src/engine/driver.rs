@@ -1,5 +1,5 @@
-//! One connection from its first octet to its last: handshake, then reading, writing and heartbeats side by side in
-//! one task.
+//! The connection driver: one task that performs the handshake and then runs the read, write and
+//! heartbeat loops concurrently.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -13,98 +13,110 @@ use bytes::BytesMut;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::handshake::{self, Passed};
-use super::heartbeat::Pulse;
+use super::handshake::{self, HandshakeSuccess};
+use super::heartbeat::HeartbeatMonitor;
 use super::stream::Stream;
 use super::write::Writer;
-use super::{CLOSE_GRACE, Phase, Shared, Turn, cut, is_lingering, lingers};
+use super::{
+    CLOSE_GRACE, EndpointPhase, SharedSocket, YieldCounter, is_lingering, linger_expired,
+    linger_started,
+};
 use crate::context::lock;
-use crate::core::pipe::{Control, Ending};
-use crate::core::{AttachError, Bells, NewPeer, Outlet, PeerKey, Take};
+use crate::core::pipe::{CloseAction, Control};
+use crate::core::{AttachError, DirectWriter, NewPeer, OutboundStatus, PeerKey, PipeSignals};
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
-use crate::zmtp::curve::CurveOpen;
-use crate::zmtp::{Command, Frames, Incoming, Limits, SocketType, TrafficDecoder, Violation};
+use crate::zmtp::curve::CurveDecryptor;
+use crate::zmtp::{
+    Command, Frames, Incoming, MessageLimits, SocketType, TrafficDecoder, Violation,
+};
 
-/// First read, and what reads of little come back to; `read_bytes` is the largest. An allocator has such a piece at hand.
+/// Initial and minimum read size, small enough for the allocator's fast path. The size grows up to
+/// `read_bytes`.
 const FIRST_READ_BYTES: usize = 1000;
-/// Messages decoded before the socket's lock is taken.
-const BATCH: usize = 512;
+/// Maximum number of messages decoded before the socket's lock is taken.
+const DECODE_BATCH: usize = 512;
 
 /// A connection before its handshake.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedSocket>,
     pub(crate) stream: Arc<Stream>,
     pub(crate) endpoint: String,
     pub(crate) pipe: Option<u64>,
-    pub(crate) phase: watch::Receiver<Phase>,
+    pub(crate) phase: watch::Receiver<EndpointPhase>,
 }
 
-/// How a connection ended, for whoever may dial again.
+/// The way a connection ended, which determines whether to reconnect.
 #[derive(Debug)]
-pub(crate) enum Outcome {
-    /// Before the peer was visible.
+pub(crate) enum ConnectionOutcome {
+    /// The handshake failed. `fatal` holds the reason if retrying is pointless.
     HandshakeFailed { fatal: Option<String> },
-    /// After this time in traffic, with or without having received something.
+    /// An established connection closed after `duration`.
     Disconnected {
-        after: Duration,
-        heard: bool,
+        duration: Duration,
+        received_any: bool,
         fatal: Option<String>,
     },
-    /// By our own wish.
+    /// The local endpoint was closed.
     Stopped,
 }
 
-enum End {
+/// The reason why a connection's loops stopped.
+enum StopReason {
     Eof,
     Io,
-    Silent(&'static str),
+    HeartbeatExpired(&'static str),
     Violation(Violation),
     Drained,
-    Ending(Ending),
+    Close(CloseAction),
     Stale,
-    Cut,
+    LingerExpired,
 }
 
 impl Connection {
-    /// Drives the connection; `handshaken` is called once the handshake is over, either way.
-    pub(crate) async fn run(self, handshaken: impl FnOnce()) -> Outcome {
+    /// Drives the connection until it closes. `on_handshake_done` is called when the handshake
+    /// succeeds or fails.
+    pub(crate) async fn run(self, on_handshake_done: impl FnOnce()) -> ConnectionOutcome {
         let remote = self.stream.remote_address();
-        let passed = tokio::select! {
+        let handshake_result = tokio::select! {
             biased;
-            () = idle_or_cut(&self.shared, self.pipe, self.phase.clone()) => return Outcome::Stopped,
-            passed = handshake::run(&self.shared, &self.stream, &self.endpoint, remote, self.pipe.is_none()) => passed,
+            () = should_stop(&self.shared, self.pipe, self.phase.clone()) => return ConnectionOutcome::Stopped,
+            handshake_result = handshake::run(&self.shared, &self.stream, &self.endpoint, remote, self.pipe.is_none()) => handshake_result,
         };
-        handshaken();
-        let passed = match passed {
-            Ok(passed) => passed,
-            Err(failed) => {
+        on_handshake_done();
+        let handshake_result = match handshake_result {
+            Ok(handshake_result) => handshake_result,
+            Err(failure) => {
                 self.shared.emit(
                     EventKind::Disconnected,
                     &self.endpoint,
                     0,
                     "handshake failed",
                 );
-                return Outcome::HandshakeFailed {
-                    fatal: failed.fatal,
+                return ConnectionOutcome::HandshakeFailed {
+                    fatal: failure.fatal,
                 };
             }
         };
-        self.traffic(passed, remote).await
+        self.run_established(handshake_result, remote).await
     }
 
-    async fn traffic(&self, passed: Passed, remote: Option<SocketAddr>) -> Outcome {
-        let Passed {
+    async fn run_established(
+        &self,
+        handshake_result: HandshakeSuccess,
+        remote: Option<SocketAddr>,
+    ) -> ConnectionOutcome {
+        let HandshakeSuccess {
             established,
             user_id,
             metadata,
             rest,
-        } = passed;
-        let mut all = established.metadata.clone();
+        } = handshake_result;
+        let mut properties = established.metadata.clone();
         for (name, value) in metadata.iter() {
-            // Above the limit of properties the handler's last ones are left out.
-            let pushed = all.push(name, value.clone());
+            // Properties from the ZAP handler that exceed the limit are omitted.
+            let pushed = properties.push(name, value.clone());
             drop(pushed);
         }
         let info = PeerInfo {
@@ -114,23 +126,24 @@ impl Connection {
             user_id,
             curve_key: established.curve_key.map(|key| key.0),
             remote_address: remote,
-            metadata: all,
+            metadata: properties,
             endpoint: self.endpoint.clone(),
-            speaks_3_1: established.speaks_3_1,
+            is_zmtp_3_1: established.is_zmtp_3_1,
         };
-        let claimed = info.routing_id.clone();
+        let announced_id = info.routing_id.clone();
         let new = NewPeer {
             pipe: self.pipe,
             info,
-            spare_id: rand::random(),
+            random_id: rand::random(),
         };
-        // One request or one reply is on its way at a time, and a sealed one needs the driver's counter.
-        let alternates = matches!(self.shared.kind, SocketType::Req | SocketType::Rep);
-        let short = alternates && established.seal.is_none();
+        // Direct writes suit REQ and REP, which have one message in flight at a time. CURVE is
+        // excluded because the driver owns the nonce counter.
+        let is_lock_step = matches!(self.shared.kind, SocketType::Req | SocketType::Rep);
+        let direct_writes = is_lock_step && established.encryptor.is_none();
         let in_flight = AtomicU64::new(0);
         let mut writer = Writer::new(
             &self.stream,
-            established.seal,
+            established.encryptor,
             self.shared.options.write_bytes,
             &in_flight,
         );
@@ -138,8 +151,9 @@ impl Connection {
         let (key, info) = match attached {
             Ok(attached) => attached,
             Err(error) => {
-                let claim = (&claimed[..], remote);
-                return outside(&self.shared, &self.endpoint, claim, error, &mut writer).await;
+                let peer = (&announced_id[..], remote);
+                return reject_unattached(&self.shared, &self.endpoint, peer, error, &mut writer)
+                    .await;
             }
         };
         self.shared.emit_peer(
@@ -149,40 +163,40 @@ impl Connection {
             "",
             Some(Arc::clone(&info)),
         );
-        let Some(bells) = lock(&self.shared.core).bells(key) else {
-            return Outcome::Stopped;
+        let Some(signals) = lock(&self.shared.core).signals(key) else {
+            return ConnectionOutcome::Stopped;
         };
-        if short {
-            let outlet: Arc<dyn Outlet> = Arc::<Stream>::clone(&self.stream);
-            lock(&self.shared.core).open_short_way(key, &outlet);
+        if direct_writes {
+            let direct_writer: Arc<dyn DirectWriter> = Arc::<Stream>::clone(&self.stream);
+            lock(&self.shared.core).enable_direct_writes(key, &direct_writer);
         }
         let start = Instant::now();
-        let pulse = Pulse::new();
+        let heartbeat = HeartbeatMonitor::new();
         let reader = Reader {
             shared: &self.shared,
             stream: &self.stream,
             key,
-            bells: &bells,
-            pulse: &pulse,
-            heard: AtomicU64::new(0),
-            turn: Turn::default(),
+            signals: &signals,
+            heartbeat: &heartbeat,
+            received_any: AtomicU64::new(0),
+            yield_counter: YieldCounter::default(),
         };
         let ping = |command| lock(&self.shared.core).push_control(key, Control::Command(command));
-        let end = tokio::select! {
+        let stop_reason = tokio::select! {
             biased;
-            () = cut(self.phase.clone()) => End::Cut,
-            end = write_loop(&self.shared, key, &bells, &mut writer, self.phase.clone()) => end,
-            end = reader.run(established.open, rest) => end,
-            why = pulse.watch(&self.shared.options, info.speaks_3_1, ping) => End::Silent(why),
+            () = linger_expired(self.phase.clone()) => StopReason::LingerExpired,
+            stop_reason = write_loop(&self.shared, key, &signals, &mut writer, self.phase.clone()) => stop_reason,
+            stop_reason = reader.run(established.decryptor, rest) => stop_reason,
+            reason = heartbeat.run(&self.shared.options, info.is_zmtp_3_1, ping) => StopReason::HeartbeatExpired(reason),
         };
-        let heard = reader.heard.load(Ordering::Relaxed) > 0;
-        let after = start.elapsed();
-        let outcome = self.finish(end, key, &info, &mut writer).await;
+        let received_any = reader.received_any.load(Ordering::Relaxed) > 0;
+        let duration = start.elapsed();
+        let outcome = self.finish(stop_reason, key, &info, &mut writer).await;
         lock(&self.shared.core).detach(key, in_flight.load(Ordering::Relaxed));
         let (detail, fatal) = match &outcome {
-            Finish::Stopped => (String::new(), None),
-            Finish::Closed(detail) => (detail.clone(), None),
-            Finish::Fatal(detail) => (format!("peer error: {detail}"), Some(detail.clone())),
+            CloseReason::Stopped => (String::new(), None),
+            CloseReason::Closed(detail) => (detail.clone(), None),
+            CloseReason::Fatal(detail) => (format!("peer error: {detail}"), Some(detail.clone())),
         };
         self.shared.emit_peer(
             EventKind::Disconnected,
@@ -192,10 +206,10 @@ impl Connection {
             Some(info),
         );
         match outcome {
-            Finish::Stopped => Outcome::Stopped,
-            _ => Outcome::Disconnected {
-                after,
-                heard,
+            CloseReason::Stopped => ConnectionOutcome::Stopped,
+            _ => ConnectionOutcome::Disconnected {
+                duration,
+                received_any,
                 fatal,
             },
         }
@@ -203,62 +217,64 @@ impl Connection {
 
     async fn finish(
         &self,
-        end: End,
+        stop_reason: StopReason,
         key: PeerKey,
         info: &Arc<PeerInfo>,
         writer: &mut Writer<'_>,
-    ) -> Finish {
+    ) -> CloseReason {
         let event = |kind, value, detail: &str| {
             self.shared
                 .emit_peer(kind, &self.endpoint, value, detail, Some(Arc::clone(info)));
         };
-        match end {
-            End::Eof => Finish::Closed("closed by the peer".to_owned()),
-            End::Io => Finish::Closed("connection lost".to_owned()),
-            End::Silent(why) => Finish::Closed(why.to_owned()),
-            End::Stale => Finish::Closed(String::new()),
-            End::Cut => Finish::Stopped,
-            End::Violation(Violation::PeerError { reason }) => {
+        match stop_reason {
+            StopReason::Eof => CloseReason::Closed("closed by the peer".to_owned()),
+            StopReason::Io => CloseReason::Closed("connection lost".to_owned()),
+            StopReason::HeartbeatExpired(reason) => CloseReason::Closed(reason.to_owned()),
+            StopReason::Stale => CloseReason::Closed(String::new()),
+            StopReason::LingerExpired => CloseReason::Stopped,
+            StopReason::Violation(Violation::PeerError { reason }) => {
                 event(EventKind::PeerError, 0, &reason);
-                Finish::Fatal(reason)
+                CloseReason::Fatal(reason)
             }
-            End::Violation(violation) => {
+            StopReason::Violation(violation) => {
                 event(
                     EventKind::PeerViolation,
                     violation.code().value(),
                     &violation.to_string(),
                 );
-                Finish::Closed(violation.to_string())
+                CloseReason::Closed(violation.to_string())
             }
-            End::Drained => {
+            StopReason::Drained => {
                 self.stream.shutdown_write();
-                // Closing with unread octets would throw away what the peer has not read yet.
-                let closed = timeout(CLOSE_GRACE, self.stream.discard()).await;
+                // Closing with unread input would send a TCP reset and discard data that the peer
+                // has not read yet.
+                let closed = timeout(CLOSE_GRACE, self.stream.discard_input()).await;
                 drop(closed);
-                Finish::Stopped
+                CloseReason::Stopped
             }
-            End::Ending(Ending::Close) => {
-                Finish::Closed("routing id taken over by a new connection".to_owned())
+            StopReason::Close(CloseAction::Close) => {
+                CloseReason::Closed("routing id taken over by a new connection".to_owned())
             }
-            End::Ending(Ending::Refuse { reason, delay }) => {
+            StopReason::Close(CloseAction::Refuse { reason, delay }) => {
                 event(EventKind::PeerRefused, 0, &reason);
-                // The peer is out of every table; what follows concerns only its stream.
+                // Detach now, so that only the stream remains during the delay.
                 lock(&self.shared.core).detach(key, 0);
-                self.say_no(&reason, delay, info.speaks_3_1, writer).await;
-                Finish::Closed(format!("refused: {reason}"))
+                self.send_error_and_close(&reason, delay, info.is_zmtp_3_1, writer)
+                    .await;
+                CloseReason::Closed(format!("refused: {reason}"))
             }
         }
     }
 
-    /// ERROR, then for those who come back too often an idle while, then the end. [zmq 14]
-    async fn say_no(
+    /// Sends ERROR, holds the connection open for `delay`, and closes it.
+    async fn send_error_and_close(
         &self,
         reason: &str,
         delay: Duration,
-        speaks_3_1: bool,
+        is_zmtp_3_1: bool,
         writer: &mut Writer<'_>,
     ) {
-        if speaks_3_1 {
+        if is_zmtp_3_1 {
             let error = Command::Error(reason.to_owned());
             if !matches!(
                 timeout(CLOSE_GRACE, writer.write_command(&error)).await,
@@ -271,35 +287,35 @@ impl Connection {
             let mut phase = self.phase.clone();
             tokio::select! {
                 () = sleep(delay) => {}
-                () = self.stream.discard() => {}
-                () = lingers(&mut phase) => {}
+                () = self.stream.discard_input() => {}
+                () = linger_started(&mut phase) => {}
             }
             lock(&self.shared.core).refusals.leave_tarpit();
         }
         self.stream.shutdown_write();
-        let closed = timeout(CLOSE_GRACE, self.stream.discard()).await;
+        let closed = timeout(CLOSE_GRACE, self.stream.discard_input()).await;
         drop(closed);
     }
 }
 
-enum Finish {
+enum CloseReason {
     Stopped,
     Closed(String),
     Fatal(String),
 }
 
-/// A peer that passed its handshake and still has no place.
-async fn outside(
-    shared: &Shared,
+/// Rejects a peer that completed its handshake but could not be attached.
+async fn reject_unattached(
+    shared: &SharedSocket,
     endpoint: &str,
-    (claimed, remote): (&[u8], Option<SocketAddr>),
+    (announced_id, remote): (&[u8], Option<SocketAddr>),
     error: AttachError,
     writer: &mut Writer<'_>,
-) -> Outcome {
+) -> ConnectionOutcome {
     match error {
-        AttachError::DuplicateRoutingId { tell } => {
-            handshake::duplicate(shared, endpoint, claimed, remote);
-            if tell {
+        AttachError::DuplicateRoutingId { send_error } => {
+            handshake::report_duplicate_id(shared, endpoint, announced_id, remote);
+            if send_error {
                 let error = Command::Error("routing id in use".to_owned());
                 let sent = timeout(CLOSE_GRACE, writer.write_command(&error)).await;
                 drop(sent);
@@ -316,7 +332,7 @@ async fn outside(
         AttachError::TooManyPeers => {
             shared.emit(EventKind::AcceptFailed, endpoint, 0, "too many peers");
         }
-        AttachError::Gone => return Outcome::Stopped,
+        AttachError::PipeClosed => return ConnectionOutcome::Stopped,
     }
     shared.emit(
         EventKind::Disconnected,
@@ -324,74 +340,79 @@ async fn outside(
         0,
         "rejected after the handshake",
     );
-    Outcome::HandshakeFailed { fatal: None }
+    ConnectionOutcome::HandshakeFailed { fatal: None }
 }
 
-/// Resolves when the endpoint leaves and nothing waits to be sent, or when its linger has passed.
-async fn idle_or_cut(shared: &Shared, pipe: Option<u64>, mut phase: watch::Receiver<Phase>) {
-    lingers(&mut phase).await;
+/// Resolves when the endpoint is closing and either its send queue is empty or its linger has
+/// expired.
+async fn should_stop(
+    shared: &SharedSocket,
+    pipe: Option<u64>,
+    mut phase: watch::Receiver<EndpointPhase>,
+) {
+    linger_started(&mut phase).await;
     if pipe.is_some_and(|pipe| lock(&shared.core).has_pending(pipe)) {
-        cut(phase).await;
+        linger_expired(phase).await;
     }
 }
 
 async fn write_loop(
-    shared: &Shared,
+    shared: &SharedSocket,
     key: PeerKey,
-    bells: &Bells,
+    signals: &PipeSignals,
     writer: &mut Writer<'_>,
-    mut phase: watch::Receiver<Phase>,
-) -> End {
+    mut phase: watch::Receiver<EndpointPhase>,
+) -> StopReason {
     let mut control = Vec::new();
     let mut batch = VecDeque::new();
-    let turn = Turn::default();
+    let yield_counter = YieldCounter::default();
     loop {
-        let taken = lock(&shared.core).take_out(key, &mut control, &mut batch, usize::MAX);
-        match taken {
-            Take::Some => {
+        let status = lock(&shared.core).take_outbound(key, &mut control, &mut batch, usize::MAX);
+        match status {
+            OutboundStatus::Ready => {
                 let written = tokio::select! {
                     written = writer.write(&mut control, &mut batch) => written,
-                    () = ended(bells) => Err(io::ErrorKind::TimedOut.into()),
+                    () = close_timeout(signals) => Err(io::ErrorKind::TimedOut.into()),
                 };
                 if written.is_err() {
-                    return End::Io;
+                    return StopReason::Io;
                 }
-                turn.step().await;
+                yield_counter.tick().await;
             }
-            Take::Idle if is_lingering(&phase) => return End::Drained,
-            Take::Idle => {
-                writer.rest();
+            OutboundStatus::Idle if is_lingering(&phase) => return StopReason::Drained,
+            OutboundStatus::Idle => {
+                writer.release_buffer();
                 tokio::select! {
-                    () = bells.writer.notified() => {}
-                    () = lingers(&mut phase) => {}
+                    () = signals.writer.notified() => {}
+                    () = linger_started(&mut phase) => {}
                 }
             }
-            Take::Lent => bells.writer.notified().await,
-            Take::End(ending) => return End::Ending(ending),
-            Take::Stale => return End::Stale,
+            OutboundStatus::DirectWrite => signals.writer.notified().await,
+            OutboundStatus::Close(action) => return StopReason::Close(action),
+            OutboundStatus::Stale => return StopReason::Stale,
         }
     }
 }
 
-/// Resolves when a peer that is to be ended has not taken what is being written either.
-async fn ended(bells: &Bells) {
-    bells.ended.notified().await;
+/// Resolves `CLOSE_GRACE` after the connection is marked for closing, to abort a blocked write.
+async fn close_timeout(signals: &PipeSignals) {
+    signals.closing.notified().await;
     sleep(CLOSE_GRACE).await;
 }
 
 struct Reader<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedSocket,
     stream: &'a Stream,
     key: PeerKey,
-    bells: &'a Bells,
-    pulse: &'a Pulse,
-    heard: AtomicU64,
-    turn: Turn,
+    signals: &'a PipeSignals,
+    heartbeat: &'a HeartbeatMonitor,
+    received_any: AtomicU64,
+    yield_counter: YieldCounter,
 }
 
 impl Reader<'_> {
-    async fn run(&self, open: Option<CurveOpen>, mut buffer: BytesMut) -> End {
-        let limits = Limits {
+    async fn run(&self, open: Option<CurveDecryptor>, mut buffer: BytesMut) -> StopReason {
+        let limits = MessageLimits {
             max_message_bytes: self.shared.options.max_message_bytes,
             max_frames: self.shared.options.max_frames,
         };
@@ -400,16 +421,16 @@ impl Reader<'_> {
             decoder = decoder.truncating();
         }
         let mut batch = VecDeque::new();
-        let most = self.shared.options.read_bytes;
-        let mut size = FIRST_READ_BYTES.min(most);
+        let max_size = self.shared.options.read_bytes;
+        let mut size = FIRST_READ_BYTES.min(max_size);
         loop {
             if let Err(violation) = self.decode(&mut decoder, &mut buffer, &mut batch).await {
-                return End::Violation(violation);
+                return StopReason::Violation(violation);
             }
-            match self.fill(&mut buffer, &mut size, most).await {
-                Ok(0) => return End::Eof,
-                Ok(_) => self.pulse.beat(),
-                Err(_) => return End::Io,
+            match self.fill(&mut buffer, &mut size, max_size).await {
+                Ok(0) => return StopReason::Eof,
+                Ok(_) => self.heartbeat.record_activity(),
+                Err(_) => return StopReason::Io,
             }
         }
     }
@@ -418,7 +439,7 @@ impl Reader<'_> {
         &self,
         buffer: &mut BytesMut,
         size: &mut usize,
-        most: usize,
+        max_size: usize,
     ) -> io::Result<usize> {
         loop {
             poll_fn(|context| {
@@ -435,9 +456,9 @@ impl Reader<'_> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Ok(count) => {
                     if count >= *size {
-                        *size = (*size * 2).min(most);
+                        *size = (*size * 2).min(max_size);
                     } else if count < *size / 8 {
-                        *size = (*size / 2).max(FIRST_READ_BYTES.min(most));
+                        *size = (*size / 2).max(FIRST_READ_BYTES.min(max_size));
                     }
                     return Ok(count);
                 }
@@ -446,7 +467,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Hands over everything that has arrived whole.
+    /// Decodes and delivers all complete messages and commands in `buffer`.
     async fn decode(
         &self,
         decoder: &mut TrafficDecoder,
@@ -457,13 +478,13 @@ impl Reader<'_> {
             let unknown = decoder.unknown_commands();
             let incoming = decoder.decode(buffer);
             if decoder.unknown_commands() != unknown {
-                let more = u64::from(decoder.unknown_commands() - unknown);
-                lock(&self.shared.core).counters.unknown_commands += more;
+                let added = u64::from(decoder.unknown_commands() - unknown);
+                lock(&self.shared.core).counters.unknown_commands += added;
             }
             match incoming {
                 Ok(Some(Incoming::Message(frames))) => {
                     batch.push_back(frames);
-                    if batch.len() >= BATCH {
+                    if batch.len() >= DECODE_BATCH {
                         self.deliver(batch).await?;
                     }
                 }
@@ -484,11 +505,11 @@ impl Reader<'_> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.heard.store(1, Ordering::Relaxed);
+        self.received_any.store(1, Ordering::Relaxed);
         while !lock(&self.shared.core).deliver(self.key, batch)? {
-            self.wait().await;
+            self.wait_for_capacity().await;
         }
-        self.turn.step().await;
+        self.yield_counter.tick().await;
         Ok(())
     }
 
@@ -497,21 +518,21 @@ impl Reader<'_> {
             ttl_deciseconds, ..
         } = &command
         {
-            self.pulse.peer_ttl(*ttl_deciseconds);
+            self.heartbeat.set_peer_ttl(*ttl_deciseconds);
         }
-        while !lock(&self.shared.core).command(self.key, command.clone())? {
-            self.wait().await;
+        while !lock(&self.shared.core).handle_command(self.key, command.clone())? {
+            self.wait_for_capacity().await;
         }
-        // Events of a publisher fill its queue like messages.
+        // Subscription events count toward the receive high-water mark, like messages.
         while lock(&self.shared.core).is_full(self.key) {
-            self.wait().await;
+            self.wait_for_capacity().await;
         }
         Ok(())
     }
 
-    async fn wait(&self) {
-        self.pulse.pause(true);
-        self.bells.reader.notified().await;
-        self.pulse.pause(false);
+    async fn wait_for_capacity(&self) {
+        self.heartbeat.set_paused(true);
+        self.signals.reader.notified().await;
+        self.heartbeat.set_paused(false);
     }
 }

@@ -1,4 +1,4 @@
-//! A handshake over a stream.
+//! Runs the ZMTP handshake state machine over a stream.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, timeout_at};
 
-use super::Shared;
-use super::auth::{self, Verdict};
+use super::SharedSocket;
+use super::auth::{self, AuthResult};
 use super::stream::Stream;
 use crate::context::lock;
 use crate::core::AttachError;
@@ -19,28 +19,28 @@ use crate::zmtp::{
     SocketType, Violation,
 };
 
-/// A peer that has passed.
+/// The result of a successful handshake.
 #[derive(Debug)]
-pub(crate) struct Passed {
+pub(crate) struct HandshakeSuccess {
     pub(crate) established: Box<Established>,
     pub(crate) user_id: Option<String>,
     pub(crate) metadata: Metadata,
-    /// What arrived behind the handshake.
+    /// Bytes that were read past the end of the handshake.
     pub(crate) rest: BytesMut,
 }
 
-/// A handshake that did not get there.
+/// A failed handshake.
 #[derive(Debug)]
-pub(crate) struct Failed {
-    /// Set when dialling again is pointless.
+pub(crate) struct HandshakeFailure {
+    /// The reason, if reconnecting would fail in the same way.
     pub(crate) fatal: Option<String>,
 }
 
-fn mechanism(shared: &Shared) -> Mechanism {
+fn mechanism(shared: &SharedSocket) -> Mechanism {
     let random = || CurveRandom::generate(&mut rand::rng());
     match &shared.options.security {
         Security::Null => Mechanism::Null {
-            authenticate: auth::null_needs_verdict(shared),
+            authenticate: auth::null_requires_auth(shared),
         },
         Security::PlainClient { user, password } => Mechanism::PlainClient {
             user: user.clone(),
@@ -59,7 +59,7 @@ fn mechanism(shared: &Shared) -> Mechanism {
     }
 }
 
-fn local(shared: &Shared, options: &SocketOptions, accepted: bool) -> LocalPeer {
+fn local_peer(shared: &SharedSocket, options: &SocketOptions, accepted: bool) -> LocalPeer {
     LocalPeer {
         socket_type: shared.kind,
         identity: options.routing_id.clone(),
@@ -69,25 +69,28 @@ fn local(shared: &Shared, options: &SocketOptions, accepted: bool) -> LocalPeer 
     }
 }
 
-/// Runs the handshake within `handshake_ivl`, and reports how it ended.
+/// Runs the handshake within `handshake_ivl`, and emits a monitor event if it fails.
 pub(crate) async fn run(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedSocket>,
     stream: &Stream,
     endpoint: &str,
     remote: Option<SocketAddr>,
     accepted: bool,
-) -> Result<Passed, Failed> {
+) -> Result<HandshakeSuccess, HandshakeFailure> {
     let deadline = Instant::now() + shared.options.handshake_ivl;
-    let mut handshake = Handshake::new(local(shared, &shared.options, accepted), mechanism(shared));
-    let result = timeout_at(deadline, steps(shared, stream, remote, &mut handshake)).await;
+    let mut handshake = Handshake::new(
+        local_peer(shared, &shared.options, accepted),
+        mechanism(shared),
+    );
+    let result = timeout_at(deadline, drive(shared, stream, remote, &mut handshake)).await;
     let violation = match result {
-        Ok(Ok(passed)) => return Ok(passed),
-        Ok(Err(Stop::Violation(violation))) => violation,
-        Ok(Err(Stop::HeldDown(reason))) => {
+        Ok(Ok(success)) => return Ok(success),
+        Ok(Err(HandshakeError::Violation(violation))) => violation,
+        Ok(Err(HandshakeError::HeldDown(reason))) => {
             shared.emit(EventKind::PeerRefused, endpoint, 0, reason);
-            return Err(Failed { fatal: None });
+            return Err(HandshakeFailure { fatal: None });
         }
-        Ok(Err(Stop::Zap(code))) => {
+        Ok(Err(HandshakeError::Zap(code))) => {
             let detail = "invalid or missing reply from the authentication handler";
             shared.emit(
                 EventKind::HandshakeFailedProtocol,
@@ -95,24 +98,24 @@ pub(crate) async fn run(
                 code.value(),
                 detail,
             );
-            return Err(Failed { fatal: None });
+            return Err(HandshakeFailure { fatal: None });
         }
-        Ok(Err(Stop::Duplicate(routing_id))) => {
-            duplicate(shared, endpoint, &routing_id, remote);
-            return Err(Failed { fatal: None });
+        Ok(Err(HandshakeError::DuplicateRoutingId(routing_id))) => {
+            report_duplicate_id(shared, endpoint, &routing_id, remote);
+            return Err(HandshakeFailure { fatal: None });
         }
-        Ok(Err(Stop::Io(detail))) => {
+        Ok(Err(HandshakeError::Io(detail))) => {
             shared.emit(EventKind::HandshakeFailedNoDetail, endpoint, 0, detail);
-            return Err(Failed { fatal: None });
+            return Err(HandshakeFailure { fatal: None });
         }
         Err(_) => {
             shared.emit(EventKind::HandshakeFailedNoDetail, endpoint, 110, "timeout");
-            return Err(Failed { fatal: None });
+            return Err(HandshakeFailure { fatal: None });
         }
     };
-    report(shared, endpoint, &violation);
-    Err(Failed {
-        fatal: violation.stops_dialling().then(|| fatal_reason(violation)),
+    report_violation(shared, endpoint, &violation);
+    Err(HandshakeFailure {
+        fatal: violation.is_permanent().then(|| fatal_reason(violation)),
     })
 }
 
@@ -126,7 +129,7 @@ fn fatal_reason(violation: Violation) -> String {
     }
 }
 
-fn report(shared: &Shared, endpoint: &str, violation: &Violation) {
+fn report_violation(shared: &SharedSocket, endpoint: &str, violation: &Violation) {
     let detail = violation.to_string();
     match violation {
         Violation::AuthenticationRefused { status } => {
@@ -153,34 +156,34 @@ fn report(shared: &Shared, endpoint: &str, violation: &Violation) {
     }
 }
 
-enum Stop {
+enum HandshakeError {
     Violation(Violation),
     HeldDown(String),
-    Duplicate(Bytes),
+    DuplicateRoutingId(Bytes),
     Zap(ProtocolCode),
     Io(&'static str),
 }
 
-impl From<Violation> for Stop {
+impl From<Violation> for HandshakeError {
     fn from(violation: Violation) -> Self {
         Self::Violation(violation)
     }
 }
 
-async fn flush(stream: &Stream, handshake: &mut Handshake) -> Result<(), Stop> {
+async fn flush(stream: &Stream, handshake: &mut Handshake) -> Result<(), HandshakeError> {
     let out = handshake.take_output();
     stream
         .write_all(&out, &[])
         .await
-        .map_err(|_| Stop::Io("connection lost"))
+        .map_err(|_| HandshakeError::Io("connection lost"))
 }
 
-async fn steps(
-    shared: &Shared,
+async fn drive(
+    shared: &SharedSocket,
     stream: &Stream,
     remote: Option<SocketAddr>,
     handshake: &mut Handshake,
-) -> Result<Passed, Stop> {
+) -> Result<HandshakeSuccess, HandshakeError> {
     let mut buffer = BytesMut::with_capacity(512);
     let mut user_id = None;
     let mut metadata = Metadata::new();
@@ -188,7 +191,7 @@ async fn steps(
         let progress = match handshake.advance(&mut buffer) {
             Ok(progress) => progress,
             Err(violation) => {
-                // The last word is best effort: the peer broke the protocol.
+                // Sending ERROR is best effort, because the peer has violated the protocol.
                 let sent = flush(stream, handshake).await;
                 drop(sent);
                 return Err(violation.into());
@@ -199,54 +202,54 @@ async fn steps(
                 flush(stream, handshake).await?;
                 buffer.reserve(512);
                 match stream.read(&mut buffer).await {
-                    Ok(0) => return Err(Stop::Io("closed by the peer")),
+                    Ok(0) => return Err(HandshakeError::Io("closed by the peer")),
                     Ok(_) => {}
-                    Err(_) => return Err(Stop::Io("connection lost")),
+                    Err(_) => return Err(HandshakeError::Io("connection lost")),
                 }
                 continue;
             }
             Progress::Done(established) => Some(established),
-            Progress::Admit => {
+            Progress::CheckIdentity => {
                 check_identity(shared, stream, handshake, None, user_id.as_deref()).await?;
-                Some(handshake.admit()?)
+                Some(handshake.accept_identity()?)
             }
             Progress::Authenticate(credentials) => {
                 flush(stream, handshake).await?;
                 let identity = handshake
-                    .claimed_identity()
+                    .announced_identity()
                     .cloned()
                     .unwrap_or_else(Bytes::new);
                 let key = match &credentials {
                     Credentials::Curve(key) => Some(key.0),
                     _ => None,
                 };
-                match auth::judge(shared, stream, remote, identity, credentials).await {
-                    Verdict::Admitted {
+                match auth::authenticate(shared, stream, remote, identity, credentials).await {
+                    AuthResult::Accepted {
                         user_id: user,
-                        metadata: more,
+                        metadata: zap_metadata,
                     } => {
                         user_id = user;
-                        metadata = more;
+                        metadata = zap_metadata;
                         check_identity(shared, stream, handshake, key, user_id.as_deref()).await?;
                         handshake.accept()?
                     }
-                    Verdict::Refused(status) => {
+                    AuthResult::Refused(status) => {
                         let violation = handshake.refuse(status);
                         flush(stream, handshake).await?;
                         return Err(violation.into());
                     }
-                    Verdict::Invalid(code) => return Err(Stop::Zap(code)),
-                    Verdict::HeldDown(reason) => {
+                    AuthResult::Invalid(code) => return Err(HandshakeError::Zap(code)),
+                    AuthResult::HeldDown(reason) => {
                         handshake.refuse_with(&reason);
                         flush(stream, handshake).await?;
-                        return Err(Stop::HeldDown(reason));
+                        return Err(HandshakeError::HeldDown(reason));
                     }
                 }
             }
         };
         if let Some(established) = established {
             flush(stream, handshake).await?;
-            return Ok(Passed {
+            return Ok(HandshakeSuccess {
                 established,
                 user_id,
                 metadata,
@@ -256,52 +259,53 @@ async fn steps(
     }
 }
 
-/// Ends the handshake of a peer whose routing id is in use, where that is the policy; others pass.
+/// Fails the handshake if the peer's routing ID is in use and `router_duplicate` forbids a
+/// handover.
 async fn check_identity(
-    shared: &Shared,
+    shared: &SharedSocket,
     stream: &Stream,
     handshake: &mut Handshake,
     key: Option<[u8; 32]>,
     user_id: Option<&str>,
-) -> Result<(), Stop> {
+) -> Result<(), HandshakeError> {
     if shared.kind != SocketType::Router {
         return Ok(());
     }
     let Some(routing_id) = handshake
-        .claimed_identity()
+        .announced_identity()
         .filter(|id| !id.is_empty())
         .cloned()
     else {
         return Ok(());
     };
-    let judged = lock(&shared.core).incumbent(&routing_id, None, key, user_id);
-    let Err(error) = judged else {
+    let result = lock(&shared.core).check_routing_id(&routing_id, None, key, user_id);
+    let Err(error) = result else {
         return Ok(());
     };
-    if let AttachError::DuplicateRoutingId { tell: true } = error {
+    if let AttachError::DuplicateRoutingId { send_error: true } = error {
         handshake.refuse_with("routing id in use");
         flush(stream, handshake).await?;
     }
-    Err(Stop::Duplicate(routing_id))
+    Err(HandshakeError::DuplicateRoutingId(routing_id))
 }
 
-/// The event for a peer whose routing id is in use. It may be the same one that came back, or somebody else: both addresses
-/// are told. [zmq 15]
-pub(crate) fn duplicate(
-    shared: &Shared,
+/// Emits the event for a duplicate routing ID. It names both addresses, so that an operator can
+/// distinguish a reconnecting peer from a different one.
+pub(crate) fn report_duplicate_id(
+    shared: &SharedSocket,
     endpoint: &str,
     routing_id: &[u8],
     remote: Option<SocketAddr>,
 ) {
     let peers = lock(&shared.core).peers();
-    let incumbent = peers.iter().find(|it| it.0.routing_id == routing_id);
-    let shown = |address: Option<SocketAddr>| {
-        address.map_or_else(|| "a local peer".to_owned(), |it| it.to_string())
+    let owner = peers.iter().find(|peer| peer.0.routing_id == routing_id);
+    let display_address = |address: Option<SocketAddr>| {
+        address.map_or_else(|| "a local peer".to_owned(), |address| address.to_string())
     };
     let detail = format!(
         "duplicate routing id, claimed by {} and in use by {}: {:?}",
-        shown(remote),
-        shown(incumbent.and_then(|it| it.0.remote_address)),
+        display_address(remote),
+        display_address(owner.and_then(|peer| peer.0.remote_address)),
         Bytes::copy_from_slice(routing_id),
     );
     let code = ProtocolCode::UNSPECIFIED.value();

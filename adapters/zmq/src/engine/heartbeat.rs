@@ -1,4 +1,4 @@
-//! Signs of life. [zmq 10.5]
+//! ZMTP heartbeats: sends PING commands and detects unresponsive peers (37/ZMTP).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,27 +10,29 @@ use tokio::time::{Instant, sleep_until};
 use crate::options::SocketOptions;
 use crate::zmtp::Command;
 
-/// What reader and clock of one connection tell each other.
+/// Heartbeat state shared by a connection's reader and its timer.
 #[derive(Debug)]
-pub(crate) struct Pulse {
+pub(crate) struct HeartbeatMonitor {
     start: Instant,
-    /// Milliseconds after `start` of the last octet received; kept only where the peer's silence has an end.
-    heard: AtomicU64,
-    /// Counts the times something was received: an answer may come within the same millisecond.
-    beats: AtomicU64,
-    /// The reader does not read: silence proves nothing.
+    /// Time of the last received byte in milliseconds since `start`. Only updated if the peer set a
+    /// TTL.
+    last_received: AtomicU64,
+    /// Number of reads. A timestamp is not enough, because a PONG can arrive within the same
+    /// millisecond.
+    reads: AtomicU64,
+    /// Whether the reader is paused by backpressure. Timeouts are suspended meanwhile.
     paused: AtomicBool,
-    /// What the peer said about our silence, in milliseconds; 0 says nothing.
+    /// The TTL from the peer's last PING in milliseconds, or 0 for none.
     ttl: AtomicU64,
     changed: Notify,
 }
 
-impl Pulse {
+impl HeartbeatMonitor {
     pub(crate) fn new() -> Self {
         Self {
             start: Instant::now(),
-            heard: AtomicU64::new(0),
-            beats: AtomicU64::new(0),
+            last_received: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
             paused: AtomicBool::new(false),
             ttl: AtomicU64::new(0),
             changed: Notify::new(),
@@ -41,38 +43,39 @@ impl Pulse {
         u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// An octet has arrived.
-    pub(crate) fn beat(&self) {
+    /// Records that data was received.
+    pub(crate) fn record_activity(&self) {
         if self.ttl.load(Ordering::Relaxed) > 0 {
-            self.heard.store(self.now(), Ordering::Relaxed);
+            self.last_received.store(self.now(), Ordering::Relaxed);
         }
-        self.beats.fetch_add(1, Ordering::Relaxed);
+        self.reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn pause(&self, paused: bool) {
+    pub(crate) fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::Relaxed);
         if !paused {
-            self.beat();
+            self.record_activity();
         }
     }
 
-    /// The peer allows itself this silence.
-    pub(crate) fn peer_ttl(&self, deciseconds: u16) {
+    /// Sets the TTL from the peer's PING.
+    pub(crate) fn set_peer_ttl(&self, deciseconds: u16) {
         let millis = u64::from(deciseconds) * 100;
-        self.heard.store(self.now(), Ordering::Relaxed);
+        self.last_received.store(self.now(), Ordering::Relaxed);
         if self.ttl.swap(millis, Ordering::Relaxed) != millis {
             self.changed.notify_one();
         }
     }
 
-    /// Sends PINGs through `ping` and returns when the peer has been silent for too long.
-    pub(crate) async fn watch(
+    /// Sends PINGs through `ping`. Returns the cause when the heartbeat timeout or the peer's TTL
+    /// expires.
+    pub(crate) async fn run(
         &self,
         options: &SocketOptions,
-        speaks_3_1: bool,
+        is_zmtp_3_1: bool,
         ping: impl Fn(Command),
     ) -> &'static str {
-        let interval = if speaks_3_1 {
+        let interval = if is_zmtp_3_1 {
             options.heartbeat_ivl
         } else {
             Duration::ZERO
@@ -81,26 +84,26 @@ impl Pulse {
         let deciseconds =
             u16::try_from(options.heartbeat_ttl.as_millis() / 100).unwrap_or(u16::MAX);
         let mut next_ping = (!interval.is_zero()).then(|| self.now() + millis(interval));
-        // When the PING that waits for an answer was sent, and what was counted then.
-        let mut asked: Option<(u64, u64)> = None;
+        // The send time of the outstanding PING, and the read count at that time.
+        let mut outstanding_ping: Option<(u64, u64)> = None;
         loop {
             let ttl = self.ttl.load(Ordering::Relaxed);
-            let heard = self.heard.load(Ordering::Relaxed);
-            let beats = self.beats.load(Ordering::Relaxed);
+            let last_received = self.last_received.load(Ordering::Relaxed);
+            let reads = self.reads.load(Ordering::Relaxed);
             let now = self.now();
             if self.paused.load(Ordering::Relaxed) {
-                asked = None;
-                self.beat();
-            } else if asked.is_some_and(|(_, counted)| beats != counted) {
-                asked = None;
-            } else if asked.is_some_and(|(at, _)| now >= at + timeout) {
+                outstanding_ping = None;
+                self.record_activity();
+            } else if outstanding_ping.is_some_and(|(_, reads_at_ping)| reads != reads_at_ping) {
+                outstanding_ping = None;
+            } else if outstanding_ping.is_some_and(|(time, _)| now >= time + timeout) {
                 return "heartbeat timeout";
-            } else if ttl > 0 && now >= heard + ttl {
+            } else if ttl > 0 && now >= last_received + ttl {
                 return "heartbeat TTL expired";
             }
-            if next_ping.is_some_and(|at| now >= at) {
-                if asked.is_none() {
-                    asked = Some((now, beats));
+            if next_ping.is_some_and(|time| now >= time) {
+                if outstanding_ping.is_none() {
+                    outstanding_ping = Some((now, reads));
                     ping(Command::Ping {
                         ttl_deciseconds: deciseconds,
                         context: Bytes::new(),
@@ -108,21 +111,21 @@ impl Pulse {
                 }
                 next_ping = Some(now + millis(interval));
             }
-            let heard = self.heard.load(Ordering::Relaxed);
+            let last_received = self.last_received.load(Ordering::Relaxed);
             let wake = [
                 next_ping,
-                asked.map(|(at, _)| at + timeout),
-                (ttl > 0).then_some(heard + ttl),
+                outstanding_ping.map(|(time, _)| time + timeout),
+                (ttl > 0).then_some(last_received + ttl),
             ]
             .into_iter()
             .flatten()
             .min();
             match wake {
                 None => self.changed.notified().await,
-                Some(at) => {
-                    let at = self.start + Duration::from_millis(at.max(now + 1));
+                Some(time) => {
+                    let time = self.start + Duration::from_millis(time.max(now + 1));
                     tokio::select! {
-                        () = sleep_until(at) => {}
+                        () = sleep_until(time) => {}
                         () = self.changed.notified() => {}
                     }
                 }
@@ -141,18 +144,18 @@ fn millis(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    /// libzmq#4226: 70 s are 70 s and not what is left of them in 16 bits.
+    /// Regression test for libzmq#4226, where the TTL overflowed 16 bits.
     #[tokio::test(start_paused = true)]
-    async fn zmq_19_5_a_ttl_of_seventy_seconds_ends_after_seventy_seconds() {
-        let pulse = Pulse::new();
-        pulse.peer_ttl(700);
+    async fn long_ttl_does_not_overflow() {
+        let heartbeat = HeartbeatMonitor::new();
+        heartbeat.set_peer_ttl(700);
         let start = Instant::now();
-        let why = pulse
-            .watch(&SocketOptions::default(), true, |_| {
+        let reason = heartbeat
+            .run(&SocketOptions::default(), true, |_| {
                 panic!("heartbeats are off")
             })
             .await;
-        assert_eq!(why, "heartbeat TTL expired");
+        assert_eq!(reason, "heartbeat TTL expired");
         assert!(
             (69..=71).contains(&start.elapsed().as_secs()),
             "{:?}",
@@ -160,41 +163,41 @@ mod tests {
         );
     }
 
-    /// libzmq#1245, #2709: any octet is a sign of life; none within the time is the end.
+    /// Any received byte counts as a reply to a PING (libzmq#1245, libzmq#2709).
     #[tokio::test(start_paused = true)]
-    async fn zmq_19_8_silence_is_noticed_within_interval_and_timeout() {
+    async fn silent_peer_times_out_within_interval_plus_timeout() {
         let options = SocketOptions {
             heartbeat_ivl: Duration::from_secs(10),
             heartbeat_timeout: Some(Duration::from_secs(3)),
             ..SocketOptions::default()
         };
-        let pulse = Pulse::new();
+        let heartbeat = HeartbeatMonitor::new();
         let pings = std::cell::Cell::new(0);
         let start = Instant::now();
-        let watch = pulse.watch(&options, true, |_| pings.set(pings.get() + 1));
-        let octets = async {
+        let watch = heartbeat.run(&options, true, |_| pings.set(pings.get() + 1));
+        let traffic = async {
             for _ in 0..50 {
                 tokio::time::sleep(Duration::from_secs(2)).await;
-                pulse.beat();
+                heartbeat.record_activity();
             }
         };
-        let (why, ()) = tokio::join!(watch, octets);
-        assert_eq!(why, "heartbeat timeout");
+        let (reason, ()) = tokio::join!(watch, traffic);
+        assert_eq!(reason, "heartbeat timeout");
         let silent = start.elapsed().as_secs() - 100;
         assert!(silent <= 13, "{silent}");
         assert!((10..=12).contains(&pings.get()), "{}", pings.get());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn zmq_9_a_paused_reader_suspends_the_clocks() {
+    async fn paused_reader_suspends_timeouts() {
         let options = SocketOptions {
             heartbeat_ivl: Duration::from_secs(1),
             ..SocketOptions::default()
         };
-        let pulse = Pulse::new();
-        pulse.peer_ttl(10);
-        pulse.pause(true);
-        let watch = pulse.watch(&options, true, |_| {});
+        let heartbeat = HeartbeatMonitor::new();
+        heartbeat.set_peer_ttl(10);
+        heartbeat.set_paused(true);
+        let watch = heartbeat.run(&options, true, |_| {});
         assert!(
             tokio::time::timeout(Duration::from_secs(60), watch)
                 .await

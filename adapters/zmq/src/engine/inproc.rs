@@ -1,4 +1,5 @@
-//! Connections inside a context: no octets, the same rules. [zmq 1.3]
+//! The `inproc` transport, which moves messages between the pipes of two sockets without encoding
+//! them.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -8,36 +9,39 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{EndpointState, Phase, Shared, Turn, cut, is_lingering, lingers};
+use super::{
+    EndpointPhase, EndpointState, SharedSocket, YieldCounter, is_lingering, linger_expired,
+    linger_started,
+};
 use crate::context::{ContextInner, lock};
-use crate::core::pipe::{Control, Ending};
-use crate::core::{AttachError, NewPeer, PeerKey, Take};
+use crate::core::pipe::{CloseAction, Control};
+use crate::core::{AttachError, NewPeer, OutboundStatus, PeerKey};
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
 use crate::zmtp::{Command, Violation};
 
-/// Wait before a peer without a place is tried again.
-const RETRY: Duration = Duration::from_millis(100);
+/// Delay before retrying when the bound socket cannot accept another peer.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Who is bound to a name.
+/// The socket that is bound to an `inproc` name.
 #[derive(Debug, Clone)]
 pub(crate) struct Binding {
-    shared: Weak<Shared>,
-    phase: watch::Receiver<Phase>,
+    shared: Weak<SharedSocket>,
+    phase: watch::Receiver<EndpointPhase>,
 }
 
 impl Binding {
     fn is_live(&self) -> bool {
-        self.shared.strong_count() > 0 && matches!(*self.phase.borrow(), Phase::Open)
+        self.shared.strong_count() > 0 && matches!(*self.phase.borrow(), EndpointPhase::Open)
     }
 }
 
 /// Binds a name.
 pub(crate) fn bind(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedSocket>,
     name: &str,
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<EndpointPhase>,
 ) -> Result<(), Error> {
     let mut names = lock(&shared.context.inproc);
     if names.get(name).is_some_and(Binding::is_live) {
@@ -57,7 +61,7 @@ pub(crate) fn bind(
     Ok(())
 }
 
-/// Whether somebody is bound to an `inproc://` endpoint.
+/// Returns whether a socket is bound to an `inproc://` endpoint.
 pub(crate) fn is_bound(context: &ContextInner, endpoint: &str) -> bool {
     let name = endpoint.strip_prefix("inproc://").unwrap_or(endpoint);
     lock(&context.inproc)
@@ -65,8 +69,8 @@ pub(crate) fn is_bound(context: &ContextInner, endpoint: &str) -> bool {
         .is_some_and(Binding::is_live)
 }
 
-/// Gives a name back.
-pub(crate) fn unbind(shared: &Arc<Shared>, name: &str) {
+/// Releases a name.
+pub(crate) fn unbind(shared: &Arc<SharedSocket>, name: &str) {
     let mut names = lock(&shared.context.inproc);
     if names
         .get(name)
@@ -76,16 +80,16 @@ pub(crate) fn unbind(shared: &Arc<Shared>, name: &str) {
     }
 }
 
-/// Connects a pipe to whoever is bound to the name, now or later, again and again.
+/// Connects a pipe to the socket bound to `name`. Waits for the name to be bound, and reconnects.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<SharedSocket>,
     pipe: u64,
     name: String,
-    mut phase: watch::Receiver<Phase>,
+    mut phase: watch::Receiver<EndpointPhase>,
 ) {
     let endpoint = format!("inproc://{name}");
     loop {
-        let Some(binding) = find(&shared, pipe, &name, &phase).await else {
+        let Some(binding) = wait_for_binding(&shared, pipe, &name, &phase).await else {
             break;
         };
         let Some(other) = binding.shared.upgrade() else {
@@ -106,61 +110,61 @@ pub(crate) async fn run(
             lock(&shared.core).drop_pipe(pipe);
             shared.set_refused(pipe, reason);
             drop(other);
-            lingers(&mut phase).await;
+            linger_started(&mut phase).await;
             break;
         }
-        match pair(&shared, pipe, &other, &endpoint) {
-            Ok(((here, of_other), (there, of_us))) => {
+        match attach_both(&shared, pipe, &other, &endpoint) {
+            Ok(((local_key, remote_info), (remote_key, local_info))) => {
                 shared.set_state(pipe, EndpointState::Active);
-                let both = |kind| {
-                    shared.emit_peer(kind, &endpoint, 0, "", Some(Arc::clone(&of_other)));
-                    other.emit_peer(kind, &endpoint, 0, "", Some(Arc::clone(&of_us)));
+                let emit_both = |kind| {
+                    shared.emit_peer(kind, &endpoint, 0, "", Some(Arc::clone(&remote_info)));
+                    other.emit_peer(kind, &endpoint, 0, "", Some(Arc::clone(&local_info)));
                 };
                 shared.emit(EventKind::Connected, &endpoint, 0, "");
                 other.emit(EventKind::Accepted, &endpoint, 0, "");
-                both(EventKind::HandshakeSucceeded);
-                let a = Side {
+                emit_both(EventKind::HandshakeSucceeded);
+                let local = InprocEnd {
                     shared: &shared,
-                    key: here,
+                    key: local_key,
                     phase: phase.clone(),
                 };
-                let b = Side {
+                let remote = InprocEnd {
                     shared: &other,
-                    key: there,
+                    key: remote_key,
                     phase: binding.phase.clone(),
                 };
                 let refused = tokio::select! {
                     biased;
-                    () = cut(phase.clone()) => None,
-                    () = cut(binding.phase.clone()) => None,
-                    end = a.pour(&b) => end.map(Refusal::ByUs),
-                    end = b.pour(&a) => end.map(Refusal::ByPeer),
+                    () = linger_expired(phase.clone()) => None,
+                    () = linger_expired(binding.phase.clone()) => None,
+                    end = local.forward_to(&remote) => end.map(Refusal::Local),
+                    end = remote.forward_to(&local) => end.map(Refusal::Remote),
                 };
-                lock(&shared.core).detach(here, 0);
-                lock(&other.core).detach(there, 0);
-                both(EventKind::Disconnected);
+                lock(&shared.core).detach(local_key, 0);
+                lock(&other.core).detach(remote_key, 0);
+                emit_both(EventKind::Disconnected);
                 if let Some(refusal) = refused {
                     lock(&shared.core).drop_pipe(pipe);
                     match refusal {
-                        Refusal::ByPeer(reason) => {
+                        Refusal::Remote(reason) => {
                             shared.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
                             shared.set_refused(pipe, reason);
                         }
-                        Refusal::ByUs(reason) => {
+                        Refusal::Local(reason) => {
                             other.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
                             shared.set_state(pipe, EndpointState::Failed { reason });
                         }
                     }
                     drop(other);
-                    lingers(&mut phase).await;
+                    linger_started(&mut phase).await;
                     break;
                 }
             }
             Err(_) => {
                 drop(other);
                 tokio::select! {
-                    () = lingers(&mut phase) => {}
-                    () = sleep(RETRY) => {}
+                    () = linger_started(&mut phase) => {}
+                    () = sleep(RETRY_DELAY) => {}
                 }
             }
         }
@@ -171,14 +175,14 @@ pub(crate) async fn run(
     lock(&shared.core).drop_pipe(pipe);
 }
 
-/// Waits until somebody is bound; `None` when the endpoint is left first.
-async fn find(
-    shared: &Arc<Shared>,
+/// Waits until the name is bound. Returns `None` if the endpoint closes first.
+async fn wait_for_binding(
+    shared: &Arc<SharedSocket>,
     pipe: u64,
     name: &str,
-    phase: &watch::Receiver<Phase>,
+    phase: &watch::Receiver<EndpointPhase>,
 ) -> Option<Binding> {
-    let mut leaving = phase.clone();
+    let mut closing = phase.clone();
     loop {
         let changed = shared.context.inproc_changed.notified();
         tokio::pin!(changed);
@@ -193,12 +197,12 @@ async fn find(
                 return None;
             }
             tokio::select! {
-                () = cut(phase.clone()) => return None,
+                () = linger_expired(phase.clone()) => return None,
                 () = changed => {}
             }
         } else {
             tokio::select! {
-                () = lingers(&mut leaving) => {}
+                () = linger_started(&mut closing) => {}
                 () = changed => {}
             }
         }
@@ -207,109 +211,114 @@ async fn find(
 
 /// A refusal and its reason, as seen by the connecting socket.
 enum Refusal {
-    ByUs(String),
-    ByPeer(String),
+    Local(String),
+    Remote(String),
 }
 
 type Attached = (PeerKey, Arc<PeerInfo>);
 
-fn pair(
-    shared: &Arc<Shared>,
+fn attach_both(
+    shared: &Arc<SharedSocket>,
     pipe: u64,
-    other: &Arc<Shared>,
+    other: &Arc<SharedSocket>,
     endpoint: &str,
 ) -> Result<(Attached, Attached), AttachError> {
-    let there = lock(&other.core).attach(new_peer(None, shared, endpoint))?;
-    let here = lock(&shared.core).attach(new_peer(Some(pipe), other, endpoint));
-    match here {
-        Ok(here) => {
-            lock(&shared.core).bound(here.0, other.options.max_message_bytes);
-            lock(&other.core).bound(there.0, shared.options.max_message_bytes);
-            Ok((here, there))
+    let remote_key = lock(&other.core).attach(new_peer(None, shared, endpoint))?;
+    let local_key = lock(&shared.core).attach(new_peer(Some(pipe), other, endpoint));
+    match local_key {
+        Ok(local_key) => {
+            lock(&shared.core)
+                .set_peer_max_message_bytes(local_key.0, other.options.max_message_bytes);
+            lock(&other.core)
+                .set_peer_max_message_bytes(remote_key.0, shared.options.max_message_bytes);
+            Ok((local_key, remote_key))
         }
         Err(error) => {
-            lock(&other.core).detach(there.0, 0);
+            lock(&other.core).detach(remote_key.0, 0);
             Err(error)
         }
     }
 }
 
-/// What one side learns about the other.
-fn new_peer(pipe: Option<u64>, of: &Shared, endpoint: &str) -> NewPeer {
-    let routing_id = match &of.options.routing_id {
-        Some(id) if of.kind.has_identity() => id.clone(),
+/// Describes `socket` as a peer of another socket.
+fn new_peer(pipe: Option<u64>, socket: &SharedSocket, endpoint: &str) -> NewPeer {
+    let routing_id = match &socket.options.routing_id {
+        Some(id) if socket.kind.has_identity() => id.clone(),
         _ => Bytes::new(),
     };
     let info = PeerInfo {
         connection: 0,
-        socket_type: Some(of.kind),
+        socket_type: Some(socket.kind),
         routing_id,
         user_id: None,
         curve_key: None,
         remote_address: None,
-        metadata: of.options.metadata.clone(),
+        metadata: socket.options.metadata.clone(),
         endpoint: endpoint.to_owned(),
-        speaks_3_1: true,
+        is_zmtp_3_1: true,
     };
     NewPeer {
         pipe,
         info,
-        spare_id: rand::random(),
+        random_id: rand::random(),
     }
 }
 
-struct Side<'a> {
-    shared: &'a Arc<Shared>,
+struct InprocEnd<'a> {
+    shared: &'a Arc<SharedSocket>,
     key: PeerKey,
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<EndpointPhase>,
 }
 
-impl Side<'_> {
-    /// Moves everything this side sends into the other side, until this side is done. What comes back is the reason
-    /// for which this side was refused by the other, or the other by this one.
-    async fn pour(&self, other: &Self) -> Option<String> {
-        let bells = lock(&self.shared.core).bells(self.key)?;
-        let theirs = lock(&other.shared.core).bells(other.key)?;
+impl InprocEnd<'_> {
+    /// Forwards this side's messages to the other side until the connection ends. Returns the
+    /// reason if this side refused the other.
+    async fn forward_to(&self, other: &Self) -> Option<String> {
+        let signals = lock(&self.shared.core).signals(self.key)?;
+        let peer_signals = lock(&other.shared.core).signals(other.key)?;
         let mut control = Vec::new();
         let mut batch = VecDeque::new();
         let mut queue = VecDeque::new();
         let mut phase = self.phase.clone();
-        let turn = Turn::default();
+        let turn = YieldCounter::default();
         loop {
-            let room = lock(&other.shared.core).room(other.key);
-            if room == 0 {
+            let capacity = lock(&other.shared.core).recv_capacity(other.key);
+            if capacity == 0 {
                 tokio::select! {
-                    () = theirs.reader.notified() => {}
-                    () = bells.ended.notified() => {}
+                    () = peer_signals.reader.notified() => {}
+                    () = signals.closing.notified() => {}
                 }
             }
-            let taken = lock(&self.shared.core).take_out(self.key, &mut control, &mut batch, room);
-            match taken {
-                Take::Some => {}
-                // Nothing fits: the loop waits above.
-                Take::Idle if room == 0 => continue,
-                Take::Idle if is_lingering(&phase) => return None,
-                Take::Idle => {
+            let status =
+                lock(&self.shared.core).take_outbound(self.key, &mut control, &mut batch, capacity);
+            match status {
+                OutboundStatus::Ready => {}
+                // The receiver is full. The loop waits above.
+                OutboundStatus::Idle if capacity == 0 => continue,
+                OutboundStatus::Idle if is_lingering(&phase) => return None,
+                OutboundStatus::Idle => {
                     tokio::select! {
-                        () = bells.writer.notified() => {}
-                        () = lingers(&mut phase) => {}
+                        () = signals.writer.notified() => {}
+                        () = linger_started(&mut phase) => {}
                     }
                     continue;
                 }
-                Take::End(Ending::Refuse { reason, .. }) => {
+                OutboundStatus::Close(CloseAction::Refuse { reason, .. }) => {
                     self.shared
                         .emit(EventKind::PeerRefused, "inproc", 0, reason.clone());
                     return Some(reason);
                 }
-                Take::End(Ending::Close) | Take::Stale | Take::Lent => return None,
+                OutboundStatus::Close(CloseAction::Close)
+                | OutboundStatus::Stale
+                | OutboundStatus::DirectWrite => return None,
             }
             for item in control.drain(..) {
                 match item {
                     Control::Message(frames) => queue.push_back(frames),
-                    // Nobody writes octets here.
-                    Control::Rest(_) => {}
+                    // `inproc` has no direct writes, so there are no partial messages.
+                    Control::Remainder(_) => {}
                     Control::Command(command) => {
-                        if let Err(violation) = self.tell(other, command) {
+                        if let Err(violation) = self.send_command(other, command) {
                             other.shared.emit(
                                 EventKind::PeerViolation,
                                 "inproc",
@@ -322,10 +331,13 @@ impl Side<'_> {
                 }
             }
             queue.append(&mut batch);
-            // Sent before anybody knew who would be here, or to many at once.
-            let most = other.shared.options.max_message_bytes;
-            let large = queue.iter().position(|it| it.bytes() as u64 > most);
-            let lost = large.map(|at| queue.split_off(at));
+            // Check the size again: the message may have been queued before the peer connected, or
+            // published to many peers.
+            let max_bytes = other.shared.options.max_message_bytes;
+            let oversized = queue
+                .iter()
+                .position(|frames| frames.bytes() as u64 > max_bytes);
+            let lost = oversized.map(|index| queue.split_off(index));
             loop {
                 match lock(&other.shared.core).deliver(other.key, &mut queue) {
                     Ok(true) => break,
@@ -340,26 +352,26 @@ impl Side<'_> {
                         return None;
                     }
                 }
-                theirs.reader.notified().await;
+                peer_signals.reader.notified().await;
             }
             if let Some(lost) = lost {
                 let too_large = Violation::TooLarge {
-                    got_bytes: lost.front().map_or(0, |it| it.bytes() as u64),
-                    max_bytes: most,
+                    got_bytes: lost.front().map_or(0, |frames| frames.bytes() as u64),
+                    max_bytes,
                 };
                 let too_large = too_large.to_string();
-                let theirs = &other.shared;
-                theirs.emit(EventKind::PeerViolation, "inproc", 0, too_large);
+                let receiver = &other.shared;
+                receiver.emit(EventKind::PeerViolation, "inproc", 0, too_large);
                 lock(&self.shared.core).counters.lost_in_flight += lost.len() as u64;
                 return None;
             }
-            turn.step().await;
+            turn.tick().await;
         }
     }
 
-    fn tell(&self, other: &Self, command: Command) -> Result<(), Violation> {
+    fn send_command(&self, other: &Self, command: Command) -> Result<(), Violation> {
         lock(&other.shared.core)
-            .command(other.key, command)
+            .handle_command(other.key, command)
             .map(|_| ())
     }
 }

@@ -1,4 +1,4 @@
-//! Bind endpoints: accept, within limits. [zmq 1.3, 10.10, 16]
+//! The task of a bind endpoint: binds, and accepts connections within the configured limits.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,17 +13,17 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::dial::errno;
+use super::connect::errno;
 use super::driver::Connection;
-use super::stream::{Stream, tune};
-use super::{Phase, Shared, left};
+use super::stream::{Stream, apply_tcp_options};
+use super::{EndpointPhase, SharedSocket, no_longer_open};
 use crate::context::lock;
 use crate::endpoint::{IpcAddress, TcpEndpoint};
 use crate::error::Error;
 use crate::monitor::EventKind;
 use crate::options::SocketOptions;
 
-/// First and longest wait after an accept that failed.
+/// Initial and maximum delay after a failed accept.
 const ACCEPT_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 /// A bound listener.
@@ -41,24 +41,24 @@ pub(crate) enum Listener {
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: PathBuf,
-    folder: bool,
+    owns_dir: bool,
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // Somebody may have removed it already.
+        // The file may already have been removed.
         let removed = std::fs::remove_file(&self.path);
         drop(removed);
-        if self.folder
-            && let Some(folder) = self.path.parent()
+        if self.owns_dir
+            && let Some(dir) = self.path.parent()
         {
-            let removed = std::fs::remove_dir(folder);
+            let removed = std::fs::remove_dir(dir);
             drop(removed);
         }
     }
 }
 
-/// Binds a TCP listener; says its name with the real port.
+/// Binds a TCP listener. Returns it and its endpoint with the actual port.
 pub(crate) fn bind_tcp(
     tcp: &TcpEndpoint,
     name: &str,
@@ -69,30 +69,30 @@ pub(crate) fn bind_tcp(
     Ok((Listener::Tcp(listener), bound))
 }
 
-/// A TCP socket that listens, and its name with the real port; nobody is accepted yet.
+/// Like `bind_tcp`, but returns a `std` listener, so that it needs no runtime.
 pub(crate) fn open_tcp(
     tcp: &TcpEndpoint,
     name: &str,
     options: &SocketOptions,
 ) -> Result<(std::net::TcpListener, String), Error> {
-    let wild = tcp.host.is_none();
+    let wildcard = tcp.host.is_none();
     let ip = match &tcp.host {
         Some(host) => host
             .parse()
             .ok()
-            .or_else(|| address_of(host))
+            .or_else(|| interface_address(host))
             .ok_or_else(|| Error::AddrNotAvailable {
                 endpoint: name.to_owned(),
             })?,
         None if options.ipv6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         None => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     };
-    let bound = listen_tcp(SocketAddr::new(ip, tcp.port), wild, options).or_else(|error| {
-        // A machine without IPv6 still has a wildcard.
-        if wild && options.ipv6 && error.kind() != io::ErrorKind::AddrInUse {
+    let bound = listen_tcp(SocketAddr::new(ip, tcp.port), wildcard, options).or_else(|error| {
+        // Fall back to IPv4 on a host without IPv6.
+        if wildcard && options.ipv6 && error.kind() != io::ErrorKind::AddrInUse {
             listen_tcp(
                 SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), tcp.port),
-                wild,
+                wildcard,
                 options,
             )
         } else {
@@ -103,7 +103,7 @@ pub(crate) fn open_tcp(
     let address = listener
         .local_addr()
         .map_err(|error| Error::io(name, &error))?;
-    let host = if wild {
+    let host = if wildcard {
         "0.0.0.0".to_owned()
     } else {
         ip.to_string()
@@ -116,16 +116,17 @@ pub(crate) fn open_tcp(
     Ok((listener, format!("tcp://{host}:{}", address.port())))
 }
 
-/// The first address of an interface, IPv4 before IPv6.
-fn address_of(interface: &str) -> Option<IpAddr> {
-    let all = if_addrs::get_if_addrs().ok()?;
-    all.iter()
+/// Returns the first address of an interface, preferring IPv4.
+fn interface_address(interface: &str) -> Option<IpAddr> {
+    let interfaces = if_addrs::get_if_addrs().ok()?;
+    interfaces
+        .iter()
         .filter(|found| found.name == interface)
         .map(if_addrs::Interface::ip)
         .min_by_key(IpAddr::is_ipv6)
 }
 
-/// Takes over a listener that somebody else has bound; says its name.
+/// Wraps a listener that the application has bound. Returns it and its endpoint.
 pub(crate) fn adopt(listener: std::net::TcpListener) -> Result<(Listener, String), Error> {
     let adopted = listener
         .set_nonblocking(true)
@@ -136,12 +137,12 @@ pub(crate) fn adopt(listener: std::net::TcpListener) -> Result<(Listener, String
 
 fn listen_tcp(
     address: SocketAddr,
-    wild: bool,
+    wildcard: bool,
     options: &SocketOptions,
 ) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.is_ipv6() {
-        socket.set_only_v6(!wild)?;
+        socket.set_only_v6(!wildcard)?;
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
@@ -154,7 +155,7 @@ fn listen_tcp(
     Ok(socket.into())
 }
 
-/// Binds a Unix listener; says its name.
+/// Binds a Unix listener. Returns it and its endpoint.
 pub(crate) fn bind_ipc(
     address: &IpcAddress,
     name: &str,
@@ -177,21 +178,21 @@ pub(crate) fn bind_ipc(
             let listener = listen_unix(path, options).map_err(|error| io(&error))?;
             let file = Some(SocketFile {
                 path: path.clone(),
-                folder: false,
+                owns_dir: false,
             });
             let mode = std::fs::Permissions::from_mode(options.ipc_mode);
             std::fs::set_permissions(path, mode).map_err(|error| io(&error))?;
             Ok((Listener::Unix { listener, file }, name.to_owned()))
         }
         IpcAddress::Unique => {
-            let folder = std::env::temp_dir().join(format!("zmq-{:016x}", rand::random::<u64>()));
-            std::fs::create_dir(&folder).map_err(|error| io(&error))?;
+            let dir = std::env::temp_dir().join(format!("zmq-{:016x}", rand::random::<u64>()));
+            std::fs::create_dir(&dir).map_err(|error| io(&error))?;
             let private = std::fs::Permissions::from_mode(0o700);
-            std::fs::set_permissions(&folder, private).map_err(|error| io(&error))?;
-            let path = folder.join("socket");
+            std::fs::set_permissions(&dir, private).map_err(|error| io(&error))?;
+            let path = dir.join("socket");
             let file = Some(SocketFile {
                 path: path.clone(),
-                folder: true,
+                owns_dir: true,
             });
             let listener = listen_unix(&path, options).map_err(|error| io(&error))?;
             let mode = std::fs::Permissions::from_mode(options.ipc_mode);
@@ -212,7 +213,8 @@ fn listen_unix(path: impl AsRef<Path>, options: &SocketOptions) -> io::Result<Un
     UnixListener::from_std(socket.into())
 }
 
-/// Removes a socket file that nobody listens on; a live listener and a file of another kind are in use.
+/// Removes a stale socket file. Fails with `AddrInUse` if a listener is active or the file is not a
+/// socket.
 fn remove_stale(path: &Path, name: &str) -> Result<(), Error> {
     let in_use = || Error::AddrInUse {
         endpoint: name.to_owned(),
@@ -231,7 +233,7 @@ fn remove_stale(path: &Path, name: &str) -> Result<(), Error> {
             std::fs::remove_file(path).map_err(io)
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        // Connected, or a full backlog: somebody is there.
+        // The connection succeeded or the backlog is full, so a listener is active.
         _ => Err(in_use()),
     }
 }
@@ -251,37 +253,37 @@ impl Listener {
     }
 }
 
-/// The connections of so long a time may be accepted at once.
+/// Burst size of the accept rate limit, as a duration at the configured rate.
 const ACCEPT_BURST: Duration = Duration::from_secs(2);
 
 /// Accepts until the endpoint is unbound or closed.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<SharedSocket>,
     listener: Listener,
     name: String,
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<EndpointPhase>,
 ) {
-    let slots = Arc::new(Slots::default());
-    let mut pause = ACCEPT_BACKOFF.0;
-    let mut leaving = phase.clone();
-    let each = Duration::from_secs(1).checked_div(shared.options.max_accepts_per_second);
-    // When all that were let in would have come at that rate.
+    let slots = Arc::new(HandshakeSlots::default());
+    let mut backoff = ACCEPT_BACKOFF.0;
+    let mut closing = phase.clone();
+    let accept_interval = Duration::from_secs(1).checked_div(shared.options.max_accepts_per_second);
+    // The theoretical arrival time of the next connection (generic cell rate algorithm).
     let mut due = Instant::now();
     loop {
         if let Some(early) = due.checked_duration_since(Instant::now() + ACCEPT_BURST) {
             tokio::select! {
-                () = left(&mut leaving) => break,
+                () = no_longer_open(&mut closing) => break,
                 () = sleep(early) => {}
             }
         }
         let accepted = tokio::select! {
             biased;
-            () = left(&mut leaving) => break,
+            () = no_longer_open(&mut closing) => break,
             accepted = listener.accept() => accepted,
         };
         let stream = match accepted {
             Ok(stream) => {
-                pause = ACCEPT_BACKOFF.0;
+                backoff = ACCEPT_BACKOFF.0;
                 stream
             }
             Err(error) => {
@@ -292,33 +294,33 @@ pub(crate) async fn run(
                     error.kind().to_string(),
                 );
                 tokio::select! {
-                    () = left(&mut leaving) => break,
-                    () = sleep(pause) => {}
+                    () = no_longer_open(&mut closing) => break,
+                    () = sleep(backoff) => {}
                 }
-                pause = (pause * 2).min(ACCEPT_BACKOFF.1);
+                backoff = (backoff * 2).min(ACCEPT_BACKOFF.1);
                 continue;
             }
         };
-        let full = !lock(&shared.core).has_place();
+        let full = !lock(&shared.core).can_accept_peer();
         let address = stream
             .remote_address()
             .map(|address| address.ip().to_canonical());
         let slot = if full {
             None
         } else {
-            slots.take(address, &shared.options)
+            slots.try_acquire(address, &shared.options)
         };
         let Some(slot) = slot else {
-            let why = if full {
+            let reason = if full {
                 "too many peers"
             } else {
                 "too many handshakes"
             };
-            shared.emit(EventKind::AcceptFailed, &name, 0, why);
+            shared.emit(EventKind::AcceptFailed, &name, 0, reason);
             continue;
         };
         if let Stream::Tcp(tcp) = &stream
-            && let Err(error) = tune(tcp, &shared.options)
+            && let Err(error) = apply_tcp_options(tcp, &shared.options)
         {
             shared.emit(
                 EventKind::AcceptFailed,
@@ -329,7 +331,7 @@ pub(crate) async fn run(
             continue;
         }
         shared.emit(EventKind::Accepted, &name, 0, "");
-        due = due.max(Instant::now()) + each.unwrap_or_default();
+        due = due.max(Instant::now()) + accept_interval.unwrap_or_default();
         let connection = Connection {
             shared: Arc::clone(&shared),
             stream: Arc::new(stream),
@@ -348,49 +350,54 @@ pub(crate) async fn run(
     shared.emit(EventKind::Closed, &name, 0, "");
 }
 
-/// Handshakes going on at one listener.
+/// Limits the concurrent handshakes of one listener, in total and per IP address.
 #[derive(Debug, Default)]
-struct Slots {
-    taken: Mutex<(usize, HashMap<IpAddr, usize>)>,
+struct HandshakeSlots {
+    in_use: Mutex<(usize, HashMap<IpAddr, usize>)>,
 }
 
-impl Slots {
-    fn take(self: &Arc<Self>, address: Option<IpAddr>, options: &SocketOptions) -> Option<Slot> {
-        let mut taken = lock(&self.taken);
-        let here = address
-            .and_then(|address| taken.1.get(&address).copied())
+impl HandshakeSlots {
+    fn try_acquire(
+        self: &Arc<Self>,
+        address: Option<IpAddr>,
+        options: &SocketOptions,
+    ) -> Option<HandshakeSlot> {
+        let mut in_use = lock(&self.in_use);
+        let from_address = address
+            .and_then(|address| in_use.1.get(&address).copied())
             .unwrap_or(0);
-        if taken.0 >= options.max_handshakes || here >= options.max_handshakes_per_address {
+        if in_use.0 >= options.max_handshakes || from_address >= options.max_handshakes_per_address
+        {
             return None;
         }
-        taken.0 += 1;
+        in_use.0 += 1;
         if let Some(address) = address {
-            *taken.1.entry(address).or_insert(0) += 1;
+            *in_use.1.entry(address).or_insert(0) += 1;
         }
-        Some(Slot {
+        Some(HandshakeSlot {
             slots: Arc::clone(self),
             address,
         })
     }
 }
 
-/// One handshake; gives its place back when it is over.
+/// A permit for one handshake, released on drop.
 #[derive(Debug)]
-struct Slot {
-    slots: Arc<Slots>,
+struct HandshakeSlot {
+    slots: Arc<HandshakeSlots>,
     address: Option<IpAddr>,
 }
 
-impl Drop for Slot {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        let mut taken = lock(&self.slots.taken);
-        taken.0 -= 1;
+        let mut in_use = lock(&self.slots.in_use);
+        in_use.0 -= 1;
         if let Some(address) = self.address
-            && let Some(count) = taken.1.get_mut(&address)
+            && let Some(count) = in_use.1.get_mut(&address)
         {
             *count -= 1;
             if *count == 0 {
-                taken.1.remove(&address);
+                in_use.1.remove(&address);
             }
         }
     }

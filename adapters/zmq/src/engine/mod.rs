@@ -1,7 +1,7 @@
-//! Floor 4: sockets of the system, and the tasks that drive connections.
+//! The I/O layer: transports, and the tasks that accept, connect and drive connections.
 
 pub(crate) mod auth;
-pub(crate) mod dial;
+pub(crate) mod connect;
 pub(crate) mod driver;
 pub(crate) mod handshake;
 mod heartbeat;
@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::context::{ContextInner, lock};
-use crate::core::{Core, Hand, Loan, Received};
+use crate::core::{DirectWrite, PrefetchBuffer, Received, SocketCore};
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorHub};
@@ -28,28 +28,28 @@ use crate::socket::PeerSnapshot;
 use crate::zmtp::traffic::encode_message;
 use crate::zmtp::{Frames, SocketType};
 
-/// How far an endpoint, with its connections, is on its way out.
+/// The lifecycle phase of an endpoint and its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum EndpointPhase {
     /// In use.
     Open,
-    /// Accepts nobody any more; connections go on.
+    /// No new connections are accepted. Existing ones stay open.
     Unbound,
-    /// Sends what is queued until then, or for ever.
+    /// Closing. Queued messages are sent until the deadline, if there is one.
     Linger(Option<Instant>),
 }
 
-/// State of an endpoint. [zmq 10.4]
+/// The state of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EndpointState {
     /// Bound, or connected.
     Active,
-    /// Being connected.
+    /// A connection attempt is in progress or scheduled.
     Connecting,
-    /// Given up; only another `connect` starts it again.
+    /// The socket has stopped reconnecting. Call `connect` again to retry.
     Failed {
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
 }
@@ -60,24 +60,24 @@ pub(crate) struct EndpointEntry {
     pub(crate) name: String,
     pub(crate) bound: bool,
     pub(crate) pipe: Option<u64>,
-    pub(crate) phase: watch::Sender<Phase>,
+    pub(crate) phase: watch::Sender<EndpointPhase>,
     pub(crate) state: EndpointState,
     /// Whether the endpoint failed because of the peer, and not because of a reconnect option.
     pub(crate) refused: bool,
-    /// Listed and findable; false after unbind and disconnect.
+    /// Whether the application can see the endpoint. Cleared by `unbind` and `disconnect`.
     pub(crate) listed: bool,
 }
 
-/// One socket, shared by its handle and its drivers.
+/// The state of one socket, shared by its handle and its connection tasks.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedSocket {
     pub(crate) kind: SocketType,
     pub(crate) options: Arc<SocketOptions>,
-    pub(crate) core: Mutex<Core>,
-    /// What the application has drawn; locked before the core.
-    hand: Mutex<Hand>,
-    recall: Arc<AtomicBool>,
-    /// Counts sends and receives; an estimate is enough.
+    pub(crate) core: Mutex<SocketCore>,
+    /// Prefetched messages. Lock this before `core`.
+    prefetched: Mutex<PrefetchBuffer>,
+    prefetch_stale: Arc<AtomicBool>,
+    /// Counts sends and receives for cooperative scheduling. It need not be exact.
     calls: AtomicU32,
     pub(crate) readable: Arc<Notify>,
     pub(crate) writable: Arc<Notify>,
@@ -86,21 +86,21 @@ pub(crate) struct Shared {
     pub(crate) context: Arc<ContextInner>,
 }
 
-impl Drop for Shared {
-    /// Every task of the socket has ended: nothing more can happen to it.
+impl Drop for SharedSocket {
+    /// Stops the monitors. All tasks of the socket have exited, so there are no further events.
     fn drop(&mut self) {
         self.monitors.stop();
     }
 }
 
-impl Shared {
+impl SharedSocket {
     pub(crate) fn new(
         kind: SocketType,
         options: SocketOptions,
         context: Arc<ContextInner>,
     ) -> Self {
         let (readable, writable) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let core = Core::new(
+        let core = SocketCore::new(
             kind,
             options.clone(),
             Arc::clone(&readable),
@@ -109,8 +109,8 @@ impl Shared {
         Self {
             kind,
             options: Arc::new(options),
-            hand: Mutex::default(),
-            recall: core.recall(),
+            prefetched: Mutex::default(),
+            prefetch_stale: core.prefetch_stale(),
             calls: AtomicU32::new(0),
             core: Mutex::new(core),
             readable,
@@ -121,85 +121,86 @@ impl Shared {
         }
     }
 
-    /// Lets others have the thread now and then, however much there is to send or to receive: a message costs much less than what
-    /// the runtime thinks of as one step.
+    /// Yields to the runtime periodically. A send or receive is cheap, so only every
+    /// `CALLS_PER_BUDGET_UNIT`th call consumes cooperative budget.
     #[inline]
-    pub(crate) async fn pace(&self) {
+    pub(crate) async fn consume_budget(&self) {
         let calls = self.calls.load(Ordering::Relaxed).wrapping_add(1);
         self.calls.store(calls, Ordering::Relaxed);
-        if calls.is_multiple_of(CALLS_PER_STEP) {
+        if calls.is_multiple_of(CALLS_PER_BUDGET_UNIT) {
             tokio::task::consume_budget().await;
         }
     }
 
-    /// As `pace`, before a message is sent. Types that drop what a peer has no room for stop more often: a driver that is not let in
-    /// takes nothing out, and its queue would be full although the peer keeps up.
+    /// Like `consume_budget`, for sends. Socket types that drop messages at the high-water mark
+    /// yield more often. Otherwise the sender could starve the driver and overflow the queue of a
+    /// peer that is fast enough.
     #[inline]
-    pub(crate) async fn pace_send(&self) {
+    pub(crate) async fn consume_send_budget(&self) {
         match self.kind {
             SocketType::Pub
             | SocketType::XPub
             | SocketType::XSub
             | SocketType::Radio
             | SocketType::Router => tokio::task::consume_budget().await,
-            _ => self.pace().await,
+            _ => self.consume_budget().await,
         }
     }
 
-    /// Takes the next message in hand, if that is the next one.
+    /// Returns the next prefetched message, unless the buffer is empty or stale.
     #[inline]
-    pub(crate) fn next_in_hand(&self) -> Option<Message> {
-        if self.recall.load(Ordering::Relaxed) {
+    pub(crate) fn next_prefetched(&self) -> Option<Message> {
+        if self.prefetch_stale.load(Ordering::Relaxed) {
             return None;
         }
-        lock(&self.hand).next()
+        lock(&self.prefetched).next()
     }
 
-    /// Takes the next thing received, if there is one.
-    pub(crate) fn take(&self) -> Result<Option<Received>, Error> {
-        if !Core::draws(self.kind) {
+    /// Returns the next received item, if there is one.
+    pub(crate) fn try_recv(&self) -> Result<Option<Received>, Error> {
+        if !SocketCore::can_prefetch(self.kind) {
             return lock(&self.core).recv();
         }
-        let mut hand = lock(&self.hand);
-        if !self.recall.load(Ordering::Relaxed)
-            && let Some(message) = hand.next()
+        let mut prefetched = lock(&self.prefetched);
+        if !self.prefetch_stale.load(Ordering::Relaxed)
+            && let Some(message) = prefetched.next()
         {
             return Ok(Some(Received::Message(message)));
         }
-        lock(&self.core).recv_into(&mut hand)
+        lock(&self.core).recv_into(&mut prefetched)
     }
 
-    /// Queues a message; one that nothing stands before is written here and now.
+    /// Queues a message, or writes it directly if the connection is idle.
     #[inline]
     pub(crate) fn send(&self, frames: Frames) -> Result<(), (Error, Frames)> {
-        let loan = {
+        let write = {
             let mut core = lock(&self.core);
             core.send(frames)?;
-            core.lend()
+            core.begin_direct_write()
         };
-        if let Some(loan) = loan {
-            self.write_short(loan);
+        if let Some(write) = write {
+            self.write_direct(write);
         }
         Ok(())
     }
 
-    fn write_short(&self, loan: Loan) {
-        let mut octets = BytesMut::new();
-        // Only a seal could refuse, and such connections have no short way.
-        let encoded = encode_message(None, &loan.frames, &mut octets);
+    fn write_direct(&self, write: DirectWrite) {
+        let mut bytes = BytesMut::new();
+        // Only CURVE encryption can fail, and CURVE connections do not use direct writes.
+        let encoded = encode_message(None, &write.frames, &mut bytes);
         debug_assert!(encoded.is_ok());
-        let written = loan.outlet.write_now(&octets);
-        octets.advance(written);
-        lock(&self.core).repay(loan, written > 0, octets.freeze());
+        let written = write.writer.try_write(&bytes);
+        bytes.advance(written);
+        lock(&self.core).finish_direct_write(write, written > 0, bytes.freeze());
     }
 
-    /// All connected peers.
+    /// Returns a snapshot of all connected peers.
     pub(crate) fn peers(&self) -> Vec<PeerSnapshot> {
-        let hand = lock(&self.hand);
+        let prefetched = lock(&self.prefetched);
         let peers = lock(&self.core).peers();
         let snapshot =
             |(info, send_queue, recv_queue, traffic): (Arc<PeerInfo>, _, usize, _)| PeerSnapshot {
-                recv_queue: recv_queue + hand.of(info.connection),
+                recv_queue: recv_queue + prefetched.count_from(info.connection),
                 info,
                 send_queue,
                 traffic,
@@ -207,28 +208,29 @@ impl Shared {
         peers.into_iter().map(snapshot).collect()
     }
 
-    /// Messages that arrived and were not taken.
+    /// Returns the number of received messages that have not been read.
     #[cfg(feature = "bridge")]
-    pub(crate) fn waiting_in(&self) -> usize {
-        let hand = lock(&self.hand);
-        hand.len() + lock(&self.core).waiting_in()
+    pub(crate) fn unread_messages(&self) -> usize {
+        let prefetched = lock(&self.prefetched);
+        prefetched.len() + lock(&self.core).unread_messages()
     }
 
-    /// Starts the end: nothing new is accepted or dialled, what is queued is sent until the deadline.
+    /// Starts closing the socket. It stops accepting connections, and sends queued messages until
+    /// `deadline`.
     pub(crate) fn begin_close(&self, deadline: Option<Instant>) {
         {
-            let mut hand = lock(&self.hand);
-            lock(&self.core).terminate(&mut hand);
+            let mut prefetched = lock(&self.prefetched);
+            lock(&self.core).terminate(&mut prefetched);
         }
         for entry in lock(&self.endpoints).iter_mut() {
-            entry.phase.send_replace(Phase::Linger(deadline));
+            entry.phase.send_replace(EndpointPhase::Linger(deadline));
             entry.listed = false;
         }
         self.context.inproc_changed.notify_waiters();
     }
 
-    /// Waits until every task of the socket has ended.
-    pub(crate) async fn ended(&self) {
+    /// Waits until all tasks of the socket have exited.
+    pub(crate) async fn wait_closed(&self) {
         let phases: Vec<_> = lock(&self.endpoints)
             .iter()
             .map(|entry| entry.phase.clone())
@@ -285,7 +287,7 @@ impl Shared {
         self.set_state(pipe, EndpointState::Failed { reason });
     }
 
-    /// Tells the core whether a refusal has left the socket without a usable endpoint.
+    /// Records in the core whether a refusal has left the socket without a usable endpoint.
     pub(crate) fn update_refused(&self) {
         // Held while the core is updated, so that concurrent updates apply in order.
         let entries = lock(&self.endpoints);
@@ -309,12 +311,12 @@ impl Shared {
     }
 }
 
-/// Resolves when the endpoint's time is over: its linger has passed.
-pub(crate) async fn cut(mut phase: watch::Receiver<Phase>) {
+/// Resolves when the endpoint's linger deadline has passed.
+pub(crate) async fn linger_expired(mut phase: watch::Receiver<EndpointPhase>) {
     loop {
-        let now = *phase.borrow_and_update();
-        match now {
-            Phase::Linger(Some(deadline)) => {
+        let current = *phase.borrow_and_update();
+        match current {
+            EndpointPhase::Linger(Some(deadline)) => {
                 tokio::select! {
                     () = tokio::time::sleep_until(deadline) => return,
                     changed = phase.changed() => if changed.is_err() { return },
@@ -322,7 +324,7 @@ pub(crate) async fn cut(mut phase: watch::Receiver<Phase>) {
             }
             _ => {
                 if phase.changed().await.is_err() {
-                    // The socket itself is gone with everything that could still change its mind.
+                    // The socket was dropped, so the phase cannot change any more.
                     return;
                 }
             }
@@ -331,47 +333,48 @@ pub(crate) async fn cut(mut phase: watch::Receiver<Phase>) {
 }
 
 /// Resolves when the endpoint is no longer open.
-pub(crate) async fn left(phase: &mut watch::Receiver<Phase>) {
+pub(crate) async fn no_longer_open(phase: &mut watch::Receiver<EndpointPhase>) {
     // An error means that the socket is gone.
-    let _open: Result<_, watch::error::RecvError> =
-        phase.wait_for(|phase| !matches!(phase, Phase::Open)).await;
-}
-
-/// Resolves when the endpoint lingers.
-pub(crate) async fn lingers(phase: &mut watch::Receiver<Phase>) {
     let _open: Result<_, watch::error::RecvError> = phase
-        .wait_for(|phase| matches!(phase, Phase::Linger(_)))
+        .wait_for(|phase| !matches!(phase, EndpointPhase::Open))
         .await;
 }
 
-pub(crate) fn is_lingering(phase: &watch::Receiver<Phase>) -> bool {
-    matches!(*phase.borrow(), Phase::Linger(_)) || phase.has_changed().is_err()
+/// Resolves when the endpoint enters the `Linger` phase.
+pub(crate) async fn linger_started(phase: &mut watch::Receiver<EndpointPhase>) {
+    let _open: Result<_, watch::error::RecvError> = phase
+        .wait_for(|phase| matches!(phase, EndpointPhase::Linger(_)))
+        .await;
 }
 
-/// Sends or receives that are one step of a task.
-const CALLS_PER_STEP: u32 = 8;
+pub(crate) fn is_lingering(phase: &watch::Receiver<EndpointPhase>) -> bool {
+    matches!(*phase.borrow(), EndpointPhase::Linger(_)) || phase.has_changed().is_err()
+}
 
-/// Batches that a loop of a connection may handle before the others have their turn.
-const BATCHES_PER_TURN: u32 = 16;
+/// Number of sends or receives that consume one unit of tokio's cooperative budget.
+const CALLS_PER_BUDGET_UNIT: u32 = 8;
 
-/// Makes a loop of a connection stand back now and then, however much there is to do.
+/// Number of batches that a connection's loop handles before it yields.
+const BATCHES_PER_YIELD: u32 = 16;
+
+/// Makes a busy connection loop yield periodically.
 ///
-/// The budget that tokio gives a task would not do: all loops of a connection live on the same one, and whoever is asked first would
-/// spend it every time.
+/// Tokio's cooperative budget is not enough here. The read, write and heartbeat loops share one
+/// task, so the loop that is polled first could use up the whole budget every time.
 #[derive(Debug, Default)]
-pub(crate) struct Turn(AtomicU32);
+pub(crate) struct YieldCounter(AtomicU32);
 
-impl Turn {
-    /// After each batch.
-    pub(crate) async fn step(&self) {
-        if self.0.fetch_add(1, Ordering::Relaxed) + 1 >= BATCHES_PER_TURN {
+impl YieldCounter {
+    /// Counts a batch, and yields if the limit is reached.
+    pub(crate) async fn tick(&self) {
+        if self.0.fetch_add(1, Ordering::Relaxed) + 1 >= BATCHES_PER_YIELD {
             self.0.store(0, Ordering::Relaxed);
             tokio::task::yield_now().await;
         }
     }
 }
 
-/// How long a closing side waits for the other one to close.
+/// How long to wait for the peer to close its half of a connection.
 pub(crate) const CLOSE_GRACE: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
@@ -379,11 +382,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_busy_loop_leaves_the_others_of_its_task_what_they_need() {
-        let turn = Turn::default();
+    async fn busy_loop_does_not_starve_others_in_its_task() {
+        let yield_counter = YieldCounter::default();
         let busy = async {
             for _ in 0..10_000 {
-                turn.step().await;
+                yield_counter.tick().await;
             }
         };
         let other = async {

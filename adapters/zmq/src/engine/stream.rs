@@ -9,10 +9,10 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::core::Outlet;
+use crate::core::DirectWriter;
 use crate::options::SocketOptions;
 
-/// One connected stream. Reading and writing need only `&self`, so that one task can do both.
+/// A connected stream. Reads and writes take `&self`, so that one task can do both concurrently.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(TcpStream),
@@ -27,9 +27,9 @@ impl Stream {
         }
     }
 
-    /// Who is on the other side, as an authentication handler is told: an address, or what the kernel knows of a local
-    /// process as `uid:gid:pid`. [zmq 4]
-    pub(crate) fn origin(&self) -> String {
+    /// Returns the peer's address for a ZAP request: an IP address, or `uid:gid:pid` for a Unix
+    /// socket.
+    pub(crate) fn zap_address(&self) -> String {
         match self {
             Self::Tcp(stream) => stream.peer_addr().map_or_else(
                 |_| String::new(),
@@ -45,7 +45,7 @@ impl Stream {
         }
     }
 
-    /// Waits until something can be read.
+    /// Waits until the stream is readable.
     pub(crate) async fn readable(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.readable().await,
@@ -53,7 +53,7 @@ impl Stream {
         }
     }
 
-    /// As `readable`, for the one task that reads while a connection lasts: its place with the reactor is kept between waits.
+    /// Like `readable`, but keeps the waker registered between polls. Only one task may use this.
     pub(crate) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Tcp(stream) => stream.poll_read_ready(context),
@@ -61,29 +61,29 @@ impl Stream {
         }
     }
 
-    /// As `try_read`, and a read that leaves room has taken everything: the next wait knows that. Else it would take one more call of the
-    /// system to hear that there is nothing, before anybody gets to see what came.
+    /// Like `try_read`, but clears readiness after a short read. This saves the system call that
+    /// would only return `WouldBlock`.
     pub(crate) fn try_read_all(&self, buffer: &mut BytesMut) -> io::Result<usize> {
-        let room = buffer.capacity() - buffer.len();
-        let mut taken = Err(io::ErrorKind::WouldBlock.into());
+        let spare = buffer.capacity() - buffer.len();
+        let mut result = Err(io::ErrorKind::WouldBlock.into());
         let read = || {
-            taken = self.try_read(buffer);
-            match taken {
-                // What the reactor noted before this read is over; what it notes from now on stays.
-                Ok(count) if (1..room).contains(&count) => Err(io::ErrorKind::WouldBlock.into()),
+            result = self.try_read(buffer);
+            match result {
+                // `WouldBlock` clears only the readiness that was recorded before this read.
+                Ok(count) if (1..spare).contains(&count) => Err(io::ErrorKind::WouldBlock.into()),
                 _ => Ok(()),
             }
         };
-        let noted = match self {
+        let cleared = match self {
             Self::Tcp(stream) => stream.try_io(Interest::READABLE, read),
             Self::Unix(stream) => stream.try_io(Interest::READABLE, read),
         };
-        // It only says again what was taken.
-        drop(noted);
-        taken
+        // The result of the read is already in `result`.
+        drop(cleared);
+        result
     }
 
-    /// Reads what is there into spare capacity; zero is the end of the stream.
+    /// Reads into the buffer's spare capacity without waiting. Returns 0 at the end of the stream.
     pub(crate) fn try_read(&self, buffer: &mut BytesMut) -> io::Result<usize> {
         debug_assert!(buffer.has_remaining_mut());
         match self {
@@ -92,7 +92,7 @@ impl Stream {
         }
     }
 
-    /// Reads at least one octet, or finds the end.
+    /// Reads at least one byte, or returns 0 at the end of the stream.
     pub(crate) async fn read(&self, buffer: &mut BytesMut) -> io::Result<usize> {
         loop {
             self.readable().await?;
@@ -103,7 +103,7 @@ impl Stream {
         }
     }
 
-    /// Writes both slices whole.
+    /// Writes all of `head` and then all of `body`.
     pub(crate) async fn write_all(&self, mut head: &[u8], mut body: &[u8]) -> io::Result<()> {
         while !head.is_empty() || !body.is_empty() {
             let slices = [IoSlice::new(head), IoSlice::new(body)];
@@ -116,9 +116,9 @@ impl Stream {
             match result {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    let of_head = written.min(head.len());
-                    head = &head[of_head..];
-                    body = &body[written - of_head..];
+                    let from_head = written.min(head.len());
+                    head = &head[from_head..];
+                    body = &body[written - from_head..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => match self {
                     Self::Tcp(stream) => stream.writable().await?,
@@ -130,25 +130,25 @@ impl Stream {
         Ok(())
     }
 
-    /// Says that nothing more will be written.
+    /// Shuts down the write half.
     pub(crate) fn shutdown_write(&self) {
         let result = match self {
             Self::Tcp(stream) => SockRef::from(stream).shutdown(Shutdown::Write),
             Self::Unix(stream) => SockRef::from(stream).shutdown(Shutdown::Write),
         };
-        // The other side may have been faster.
+        // Fails if the peer has already closed the connection.
         drop(result);
     }
 
-    /// Reads and throws away until the other side closes.
-    pub(crate) async fn discard(&self) {
-        let mut waste = BytesMut::with_capacity(4096);
+    /// Reads and discards input until the peer closes the connection.
+    pub(crate) async fn discard_input(&self) {
+        let mut scratch = BytesMut::with_capacity(4096);
         loop {
-            waste.clear();
-            if waste.capacity() == 0 {
-                waste.reserve(4096);
+            scratch.clear();
+            if scratch.capacity() == 0 {
+                scratch.reserve(4096);
             }
-            match self.read(&mut waste).await {
+            match self.read(&mut scratch).await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
             }
@@ -156,18 +156,18 @@ impl Stream {
     }
 }
 
-impl Outlet for Stream {
-    fn write_now(&self, octets: &[u8]) -> usize {
+impl DirectWriter for Stream {
+    fn try_write(&self, bytes: &[u8]) -> usize {
         let written = match self {
-            Self::Tcp(stream) => stream.try_write(octets),
-            Self::Unix(stream) => stream.try_write(octets),
+            Self::Tcp(stream) => stream.try_write(bytes),
+            Self::Unix(stream) => stream.try_write(bytes),
         };
         written.unwrap_or(0)
     }
 }
 
 /// Sets the options of a TCP connection.
-pub(crate) fn tune(stream: &TcpStream, options: &SocketOptions) -> io::Result<()> {
+pub(crate) fn apply_tcp_options(stream: &TcpStream, options: &SocketOptions) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     if let Some(bytes) = options.send_buffer_bytes {
@@ -203,8 +203,9 @@ pub(crate) fn tune(stream: &TcpStream, options: &SocketOptions) -> io::Result<()
     if let Some(count) = keepalive.count {
         values = values.with_retries(count);
     }
-    let any = keepalive.idle.is_some() || keepalive.interval.is_some() || keepalive.count.is_some();
-    if any && keepalive.enabled != Some(false) {
+    let is_configured =
+        keepalive.idle.is_some() || keepalive.interval.is_some() || keepalive.count.is_some();
+    if is_configured && keepalive.enabled != Some(false) {
         socket.set_tcp_keepalive(&values)?;
     }
     Ok(())
@@ -217,9 +218,8 @@ mod tests {
     use super::*;
     use crate::options::Keepalive;
 
-    /// What the system says of a socket afterwards.
     #[tokio::test]
-    async fn zmq_10_9_the_options_of_tcp_reach_the_system() {
+    async fn tcp_options_are_applied_to_the_socket() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stream = TcpStream::connect(address).await.unwrap();
@@ -237,7 +237,7 @@ mod tests {
             },
             ..SocketOptions::default()
         };
-        tune(&stream, &options).unwrap();
+        apply_tcp_options(&stream, &options).unwrap();
         let socket = SockRef::from(&stream);
         assert!(socket.tcp_nodelay().unwrap());
         assert!(socket.send_buffer_size().unwrap() >= 50_000);

@@ -1,4 +1,4 @@
-//! The writing half of a connection: many queued messages, one write.
+//! The write half of a connection, which coalesces queued messages into few system calls.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,81 +8,81 @@ use bytes::BytesMut;
 
 use super::stream::Stream;
 use crate::core::pipe::Control;
-use crate::zmtp::curve::CurveSeal;
+use crate::zmtp::curve::CurveEncryptor;
 use crate::zmtp::frame::{FrameFlags, encode_header};
 use crate::zmtp::traffic::{encode_frame, encode_message};
 use crate::zmtp::{Command, Frames};
 
-/// Bodies from this size on are written from where they are.
-const DIRECT_BYTES: usize = 16 * 1024;
+/// Frames of at least this size are written without being copied into the buffer.
+const ZERO_COPY_BYTES: usize = 16 * 1024;
 
-/// Encodes and writes; keeps one buffer.
+/// Encodes messages into a reusable buffer and writes them to the stream.
 #[derive(Debug)]
 pub(crate) struct Writer<'a> {
     stream: &'a Stream,
-    seal: Option<CurveSeal>,
+    seal: Option<CurveEncryptor>,
     buffer: BytesMut,
-    /// Octets gathered before a write.
-    gather: usize,
-    /// Messages in the buffer or on their way to the kernel.
+    /// The buffer is flushed when it holds this many bytes.
+    flush_bytes: usize,
+    /// Number of messages that have been dequeued but not completely written.
     in_flight: &'a AtomicU64,
 }
 
 impl<'a> Writer<'a> {
     pub(crate) fn new(
         stream: &'a Stream,
-        seal: Option<CurveSeal>,
-        gather: usize,
+        seal: Option<CurveEncryptor>,
+        flush_bytes: usize,
         in_flight: &'a AtomicU64,
     ) -> Self {
         Self {
             stream,
             seal,
             buffer: BytesMut::new(),
-            gather,
+            flush_bytes,
             in_flight,
         }
     }
 
-    /// Writes all of it: controls first, then messages in order.
+    /// Writes the control items and then the messages, in order.
     pub(crate) async fn write(
         &mut self,
         control: &mut Vec<Control>,
         batch: &mut VecDeque<Frames>,
     ) -> io::Result<()> {
-        let begun = matches!(control.first(), Some(Control::Rest(_)));
-        let in_flight = batch.len() as u64 + u64::from(begun);
+        let has_remainder = matches!(control.first(), Some(Control::Remainder(_)));
+        let in_flight = batch.len() as u64 + u64::from(has_remainder);
         self.in_flight.store(in_flight, Ordering::Relaxed);
         for item in control.drain(..) {
             match item {
-                Control::Command(command) => self.command(&command)?,
-                Control::Message(frames) => self.message(&frames).await?,
-                Control::Rest(octets) => self.buffer.extend_from_slice(&octets),
+                Control::Command(command) => self.encode_command(&command)?,
+                Control::Message(frames) => self.write_message(&frames).await?,
+                Control::Remainder(bytes) => self.buffer.extend_from_slice(&bytes),
             }
         }
         for frames in batch.drain(..) {
-            self.message(&frames).await?;
+            self.write_message(&frames).await?;
         }
         self.flush(&[]).await?;
         self.in_flight.store(0, Ordering::Relaxed);
-        if self.buffer.capacity() > 4 * self.gather {
+        if self.buffer.capacity() > 4 * self.flush_bytes {
             self.buffer = BytesMut::new();
         }
         Ok(())
     }
 
-    /// Gives the buffer back while there is nothing to write.
-    pub(crate) fn rest(&mut self) {
+    /// Frees the buffer while the connection is idle.
+    pub(crate) fn release_buffer(&mut self) {
         self.buffer = BytesMut::new();
     }
 
-    /// Writes one command at once.
+    /// Writes one command and flushes it.
     pub(crate) async fn write_command(&mut self, command: &Command) -> io::Result<()> {
-        self.command(command)?;
+        self.encode_command(command)?;
         self.flush(&[]).await
     }
 
-    fn command(&mut self, command: &Command) -> io::Result<()> {
+    fn encode_command(&mut self, command: &Command) -> io::Result<()> {
         let body = command.encode_body();
         encode_frame(
             self.seal.as_mut(),
@@ -93,21 +93,21 @@ impl<'a> Writer<'a> {
         .map_err(io::Error::other)
     }
 
-    async fn message(&mut self, frames: &Frames) -> io::Result<()> {
+    async fn write_message(&mut self, frames: &Frames) -> io::Result<()> {
         if self.seal.is_none()
             && frames
                 .as_slice()
                 .iter()
-                .any(|frame| frame.len() >= DIRECT_BYTES)
+                .any(|frame| frame.len() >= ZERO_COPY_BYTES)
         {
             let last = frames.len() - 1;
-            for (at, body) in frames.as_slice().iter().enumerate() {
-                let flags = if at == last {
+            for (index, body) in frames.as_slice().iter().enumerate() {
+                let flags = if index == last {
                     FrameFlags::LAST
                 } else {
                     FrameFlags::MORE
                 };
-                if body.len() >= DIRECT_BYTES {
+                if body.len() >= ZERO_COPY_BYTES {
                     encode_header(flags, body.len(), &mut self.buffer);
                     self.flush(body).await?;
                 } else {
@@ -118,7 +118,7 @@ impl<'a> Writer<'a> {
             encode_message(self.seal.as_mut(), frames, &mut self.buffer)
                 .map_err(io::Error::other)?;
         }
-        if self.buffer.len() >= self.gather {
+        if self.buffer.len() >= self.flush_bytes {
             self.flush(&[]).await?;
         }
         Ok(())

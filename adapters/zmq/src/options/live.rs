@@ -1,12 +1,13 @@
-//! Options that a living socket can change. [zmq 11, marked live]
+//! Options that can be changed on an open socket.
 
 use std::time::Duration;
 
 use super::SocketOptions;
 
-/// One option with its new value, for `set_option` of any socket.
+/// An option and its new value, for a socket's `set_option` method.
 ///
-/// Marks hold at once for what is queued already; everything else holds from the next call on.
+/// High-water marks apply immediately, including to queued messages. Other options apply from the
+/// next call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LiveOption {
@@ -38,10 +39,10 @@ impl LiveOption {
             Self::SendTimeout(limit) => options.send_timeout = limit,
             Self::RecvTimeout(limit) => options.recv_timeout = limit,
             Self::Linger(linger) => options.linger = linger,
-            Self::RouterMandatory(on) => options.router_mandatory = on,
-            Self::XPubVerbose(on) => options.xpub_verbose = on,
-            Self::XPubVerboser(on) => options.xpub_verboser = on,
-            Self::XPubNodrop(on) => options.xpub_nodrop = on,
+            Self::RouterMandatory(enabled) => options.router_mandatory = enabled,
+            Self::XPubVerbose(enabled) => options.xpub_verbose = enabled,
+            Self::XPubVerboser(enabled) => options.xpub_verboser = enabled,
+            Self::XPubNodrop(enabled) => options.xpub_nodrop = enabled,
         }
     }
 }

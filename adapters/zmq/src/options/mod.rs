@@ -1,4 +1,4 @@
-//! Options of a socket and their defaults. [zmq 11]
+//! Socket options and their defaults.
 
 mod live;
 mod named;
@@ -6,7 +6,7 @@ mod table;
 pub(crate) mod validate;
 
 pub use live::LiveOption;
-pub use named::{OptionInfo, OptionValue, Support};
+pub use named::{OptionInfo, OptionSupport, OptionValue};
 pub use table::OPTIONS;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,40 +19,40 @@ use zeroize::Zeroizing;
 use crate::zmtp::Metadata;
 use crate::zmtp::curve::{CurveKey, CurveSecret};
 
-/// Security mechanism of a socket. [zmq 3]
+/// The security mechanism of a socket.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Security {
-    /// None. A handler is asked only when `zap_domain` is set.
+    /// NULL: no encryption. The ZAP handler is called only if `zap_domain` is set.
     #[default]
     Null,
-    /// Presents a user and a password, in clear text.
+    /// PLAIN client: sends a user name and password in clear text.
     PlainClient {
-        /// At most 255 octets.
+        /// The user name, at most 255 bytes.
         user: Bytes,
-        /// At most 255 octets.
+        /// The password, at most 255 bytes.
         password: Zeroizing<Vec<u8>>,
     },
-    /// Judges users and passwords.
+    /// PLAIN server: validates user names and passwords.
     PlainServer(PlainAuth),
-    /// Encrypts and proves our key to a server whose key is known.
+    /// CURVE client: encrypts the connection to a server with a known public key.
     CurveClient {
-        /// Our long-term secret.
+        /// The client's long-term secret key.
         secret: CurveSecret,
-        /// The server's long-term key.
+        /// The server's long-term public key.
         server: CurveKey,
     },
-    /// Encrypts and judges the keys of clients.
+    /// CURVE server: encrypts connections and authenticates clients by their keys.
     CurveServer {
-        /// Our long-term secret.
+        /// The server's long-term secret key.
         secret: CurveSecret,
-        /// Which clients are admitted.
+        /// The clients to accept.
         auth: CurveAuth,
     },
 }
 
 impl Security {
-    /// Name of the mechanism.
+    /// Returns the name of the mechanism.
     #[must_use]
     pub const fn mechanism(&self) -> &'static str {
         match self {
@@ -80,14 +80,14 @@ impl fmt::Debug for Security {
     }
 }
 
-/// Who may use PLAIN.
+/// The way a PLAIN server validates logins.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum PlainAuth {
-    /// Whom the context's handler admits.
+    /// Call the context's ZAP handler.
     #[default]
     Zap,
-    /// These users with these passwords; compared in constant time.
+    /// Accept these users and passwords. Passwords are compared in constant time.
     Users(BTreeMap<Vec<u8>, Zeroizing<Vec<u8>>>),
 }
 
@@ -100,70 +100,70 @@ impl fmt::Debug for PlainAuth {
     }
 }
 
-/// Which CURVE clients are admitted. Encryption without authentication must be asked for by name.
+/// The way a CURVE server authenticates clients.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub enum CurveAuth {
-    /// Whom the context's handler admits.
+    /// Call the context's ZAP handler.
     #[default]
     Zap,
-    /// These keys.
+    /// Accept these public keys.
     Keys(BTreeSet<CurveKey>),
-    /// Everybody.
+    /// Accept any client. This provides encryption without authentication.
     Any,
 }
 
-/// What a ROUTER does with a second peer of a routing id in use. [zmq 8]
+/// The way a ROUTER handles a new peer whose routing ID is already in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum DuplicatePolicy {
-    /// The newcomer is closed without ERROR and may try again.
+    /// Close the new connection without ERROR, so that the peer may retry.
     #[default]
     CloseNew,
-    /// The newcomer is told and, if it is libzmq, never tries again.
+    /// Send ERROR to the new peer. A libzmq peer then stops reconnecting.
     RejectNew,
-    /// The newcomer takes the id over; the incumbent is closed.
+    /// Assign the ID to the new peer and close the old connection (`ZMQ_ROUTER_HANDOVER`).
     Handover,
-    /// As `Handover` when both proved the same CURVE key or have the same user id, else `CloseNew`.
+    /// Like `Handover` if both peers have the same CURVE key or user ID, otherwise like `CloseNew`.
     HandoverIfSameKey,
 }
 
-/// How a publisher counts repeated subscriptions of one peer. [zmq 6.2]
+/// The way a publisher counts repeated subscriptions of one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum SubscriptionModel {
-    /// A set, as libzmq: one CANCEL ends any number of SUBSCRIBE.
+    /// One CANCEL undoes any number of SUBSCRIBE commands, as in libzmq.
     #[default]
     Set,
-    /// A count, as the standard's text.
+    /// Each SUBSCRIBE needs its own CANCEL, as 29/PUBSUB specifies.
     Counted,
 }
 
-/// What SUB and XSUB do when the application is slow. [zmq 9]
+/// The behavior of SUB and XSUB sockets when a receive queue is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum SubOverflow {
     /// Stop reading the connection.
     #[default]
     Backpressure,
-    /// Read on, throw the newest away and count it.
+    /// Keep reading, and drop and count new messages.
     DropNewest,
 }
 
-/// TCP keepalive; `None` leaves the system's value.
+/// TCP keepalive settings. `None` keeps the system default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Keepalive {
-    /// On or off.
+    /// Whether keepalive is enabled.
     pub enabled: Option<bool>,
-    /// Silence before the first probe.
+    /// Idle time before the first probe.
     pub idle: Option<Duration>,
     /// Time between probes.
     pub interval: Option<Duration>,
-    /// Unanswered probes before the connection is dead.
+    /// Number of unacknowledged probes after which the connection is closed.
     pub count: Option<u32>,
 }
 
-/// Everything that can be set before a socket is made.
+/// The options of a socket. Most correspond to a libzmq option; see `docs/zmq-options.md`.
 ///
 /// ```
 /// let mut options = weida_zmq::SocketOptions::default();
@@ -173,132 +173,146 @@ pub struct Keepalive {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct SocketOptions {
-    /// Routing id to announce (REQ, DEALER, ROUTER): 1 to 255 octets, the first not 0.
+    /// REQ, DEALER, ROUTER: the routing ID to announce. 1 to 255 bytes, not starting with a zero
+    /// byte.
     pub routing_id: Option<Bytes>,
-    /// Messages queued to send, per peer; 0 leaves only `queue_bytes`. Default 1000.
+    /// Send high-water mark in messages per peer. With 0, only `queue_bytes` applies. Default 1000.
     pub send_hwm: usize,
-    /// Messages received and not taken, per peer; 0 leaves only `queue_bytes`. Default 1000.
+    /// Receive high-water mark in messages per peer. With 0, only `queue_bytes` applies.
+    /// Default 1000.
     pub recv_hwm: usize,
-    /// Octets queued per peer and direction; each frame counts 64 more. Default 64 MiB.
+    /// Maximum bytes queued per peer and direction, counting 64 extra bytes per frame. Default 64
+    /// MiB.
     pub queue_bytes: usize,
-    /// Longest wait of a send; `None` waits for ever.
+    /// Timeout for sending. `None` waits indefinitely.
     pub send_timeout: Option<Duration>,
-    /// Longest wait of a receive; `None` waits for ever.
+    /// Timeout for receiving. `None` waits indefinitely.
     pub recv_timeout: Option<Duration>,
-    /// How long a dropped socket goes on sending what is queued. Default 1 s.
+    /// How long a dropped socket keeps sending queued messages. Default 1 s.
     pub linger: Duration,
-    /// First delay before connecting again; `None` never does. Default 100 ms.
+    /// Initial delay before reconnecting. `None` disables reconnecting. Default 100 ms.
     pub reconnect_ivl: Option<Duration>,
-    /// Largest delay; zero keeps the first one. Default zero.
+    /// Maximum reconnect delay. Zero, the default, disables exponential backoff.
     pub reconnect_ivl_max: Duration,
-    /// Do not try again after a refused connection.
+    /// Stop reconnecting after a refused connection.
     pub reconnect_stop_conn_refused: bool,
-    /// Do not try again after a failed handshake.
+    /// Stop reconnecting after a failed handshake.
     pub reconnect_stop_handshake_failed: bool,
-    /// Do not try again after an established connection ended; `None` does so for PAIR and CHANNEL alone, whose one peer is one
-    /// conversation. Default `None`.
+    /// Stop reconnecting after an established connection has closed. The default, `None`, enables
+    /// this for PAIR and CHANNEL only.
     pub reconnect_stop_after_disconnect: Option<bool>,
-    /// Longest wait for a TCP connection. Default 30 s.
+    /// Timeout for establishing a connection. Default 30 s.
     pub connect_timeout: Duration,
-    /// Longest whole handshake, not restarted by progress. Default 30 s.
+    /// Timeout for the whole handshake. Default 30 s.
     pub handshake_ivl: Duration,
-    /// Time between PINGs; zero is off. Default zero.
+    /// Interval between PING commands. Zero, the default, disables heartbeats.
     pub heartbeat_ivl: Duration,
-    /// Silence after a PING that ends the connection; `None` is `heartbeat_ivl`.
+    /// How long to wait for traffic after a PING before closing the connection. `None` uses
+    /// `heartbeat_ivl`.
     pub heartbeat_timeout: Option<Duration>,
-    /// Silence of ours after which the peer may end the connection; sent in 1/10 s, at most 6 553.5 s.
+    /// The TTL sent in each PING: how long the peer should wait for traffic before closing the
+    /// connection. The resolution is 0.1 s and the maximum 6553.5 s.
     pub heartbeat_ttl: Duration,
-    /// Queue only to finished connections.
+    /// Queue messages only for established connections.
     pub immediate: bool,
     /// Keep only the newest message per peer (PUB, SUB, PUSH, PULL, DEALER).
     pub conflate: bool,
-    /// Octets of all frames of one received message. Default 64 MiB.
+    /// Maximum total size of a received message. Default 64 MiB.
     pub max_message_bytes: u64,
-    /// Frames of one received message. Default 1024.
+    /// Maximum number of frames in a received message. Default 1024.
     pub max_frames: usize,
-    /// Connected peers. Default 4096.
+    /// Maximum number of connected peers. Default 4096.
     pub max_peers: usize,
-    /// Handshakes at a time per listener. Default 256.
+    /// Maximum number of concurrent handshakes per listener. Default 256.
     pub max_handshakes: usize,
-    /// Handshakes at a time per listener from one IP address. Default 32.
+    /// Maximum number of concurrent handshakes per listener from one IP address. Default 32.
     pub max_handshakes_per_address: usize,
-    /// Connections that one endpoint accepts in a second; more wait in the backlog. Default 0: no bound.
+    /// Maximum rate at which an endpoint accepts connections. Others wait in the backlog. The
+    /// default, 0, is unlimited.
     pub max_accepts_per_second: u32,
-    /// Subscriptions of one peer. Default 10 000.
+    /// Maximum number of subscriptions per peer. Default 10 000.
     pub max_subscriptions: usize,
-    /// Octets of one subscription. Default 4096.
+    /// Maximum length of a subscription prefix. Default 4096.
     pub max_prefix_bytes: usize,
-    /// Refuse peers that do not state their type.
+    /// Reject peers that do not announce their socket type.
     pub require_socket_type: bool,
     /// Application properties to announce; names must start with `X-`.
     pub metadata: Metadata,
     /// Security mechanism.
     pub security: Security,
-    /// Domain for the authentication handler; empty asks nobody under NULL.
+    /// The ZAP domain. If it is empty, the NULL mechanism does not call the ZAP handler.
     pub zap_domain: String,
-    /// A handler is used only with a domain.
+    /// Require a non-empty `zap_domain` when a ZAP handler is used.
     pub zap_enforce_domain: bool,
-    /// ROUTER: unroutable messages are an error, full peers make senders wait.
+    /// ROUTER: fail on unroutable messages and wait for full peers, instead of dropping messages.
     pub router_mandatory: bool,
-    /// ROUTER: second peer of a routing id.
+    /// ROUTER: the policy for duplicate routing IDs.
     pub router_duplicate: DuplicatePolicy,
-    /// REQ, DEALER, ROUTER: an empty message on every new connection.
+    /// REQ, DEALER, ROUTER: send an empty message on every new connection.
     pub probe_router: bool,
-    /// DEALER, ROUTER and the drafts that talk both ways: first message to every peer.
+    /// DEALER, ROUTER, CLIENT, SERVER, PEER, CHANNEL: a message to send first on every new
+    /// connection.
     pub hello_msg: Option<Bytes>,
-    /// The same types: received as if from the peer when the connection of a peer that had connected to us ends.
+    /// A message that the application receives when an accepted connection closes. Applies to the
+    /// same socket types as `hello_msg`.
     pub disconnect_msg: Option<Bytes>,
-    /// The same types: received when a connection that we had made ends; it is made again.
+    /// A message that the application receives when an outgoing connection is interrupted. Applies
+    /// to the same socket types as `hello_msg`.
     pub hiccup_msg: Option<Bytes>,
-    /// REQ: a new send gives the pending request up; needs `req_correlate`.
+    /// REQ: allow a new request to abandon the pending one. Requires `req_correlate`.
     pub req_relaxed: bool,
-    /// REQ: number the requests.
+    /// REQ: add a request ID to each request, and drop replies with a different ID.
     pub req_correlate: bool,
-    /// REQ: a receive fails with [`Error::PeerLost`](crate::Error::PeerLost) when the asked peer goes away.
+    /// REQ: fail a receive with [`Error::PeerLost`](crate::Error::PeerLost) if the peer disconnects
+    /// before it replies.
     pub req_fail_on_disconnect: bool,
-    /// XPUB: an event for every SUBSCRIBE.
+    /// XPUB: report every SUBSCRIBE, not only the first for each prefix.
     pub xpub_verbose: bool,
-    /// XPUB: an event for every SUBSCRIBE and CANCEL.
+    /// XPUB: report every SUBSCRIBE and CANCEL.
     pub xpub_verboser: bool,
-    /// XPUB: nothing is applied but by `apply`.
+    /// XPUB: subscriptions take effect only when the application applies them.
     pub xpub_manual: bool,
-    /// XPUB: as manual; the first message after `apply` goes to that peer only.
+    /// XPUB: like `xpub_manual`, but the first message after applying a subscription goes only to
+    /// that peer.
     pub xpub_manual_last_value: bool,
-    /// XPUB: first message to every peer.
+    /// XPUB: a message to send first on every new connection.
     pub xpub_welcome_msg: Option<Bytes>,
     /// PUB, XPUB: wait instead of dropping when a matching peer is full.
     pub xpub_nodrop: bool,
-    /// PUB, XPUB, SUB: the peers that do not match.
+    /// PUB, XPUB, SUB: deliver the messages that match no subscription.
     pub invert_matching: bool,
-    /// PUB, XPUB: only the first frame of a message is looked at for `00`/`01`, and not every one.
+    /// PUB, XPUB: treat only the first frame of a message as a possible subscription or
+    /// cancellation.
     pub only_first_subscribe: bool,
-    /// XSUB: pass every CANCEL on.
+    /// XSUB: forward every CANCEL, not only the last for each prefix.
     pub xsub_verbose_unsubscribe: bool,
-    /// PUB, XPUB: repeated subscriptions.
+    /// PUB, XPUB: the way repeated subscriptions are counted.
     pub subscription_model: SubscriptionModel,
-    /// SUB, XSUB: slow application.
+    /// SUB, XSUB: the behavior when a receive queue is full.
     pub sub_overflow: SubOverflow,
-    /// XPUB: a refused source is answered in the handshake for this long; `None` is off.
+    /// XPUB: for this long after a refusal, reject the same key or user during the handshake.
+    /// `None` disables this.
     pub refuse_hold_down: Option<Duration>,
-    /// XPUB: hold down by IP address when neither key nor user is known; can hit innocent neighbours.
+    /// XPUB: apply `refuse_hold_down` by IP address to anonymous peers. This also affects other
+    /// peers with the same address.
     pub refuse_hold_down_by_ip: bool,
     /// Listen backlog. Default 100.
     pub backlog: i32,
     /// Bind `*` to IPv6 and IPv4. Default true.
     pub ipv6: bool,
-    /// Kernel send buffer in octets; `None` leaves the system's.
+    /// Kernel send buffer size in bytes. `None` keeps the system default.
     pub send_buffer_bytes: Option<usize>,
-    /// Kernel receive buffer in octets; `None` leaves the system's.
+    /// Kernel receive buffer size in bytes. `None` keeps the system default.
     pub recv_buffer_bytes: Option<usize>,
     /// IPv4 type of service.
     pub tos: Option<u32>,
-    /// Priority of the packets, 0 to 6 without privilege; Linux.
+    /// Packet priority (`SO_PRIORITY`). Values above 6 need privileges. Linux only.
     pub priority: Option<u32>,
-    /// Network interface to listen on and to connect through; Linux, may need privilege.
+    /// Network interface to listen on and connect through. Linux only, and may need privileges.
     pub bind_to_device: Option<String>,
-    /// Largest read from a connection in octets. Default 128 KiB.
+    /// Maximum size of one read in bytes. Default 128 KiB.
     pub read_bytes: usize,
-    /// Octets of small frames gathered before a write. Default 64 KiB.
+    /// Number of bytes to buffer before writing. Default 64 KiB.
     pub write_bytes: usize,
     /// TCP keepalive.
     pub keepalive: Keepalive,
@@ -306,7 +320,7 @@ pub struct SocketOptions {
     pub tcp_maxrt: Option<Duration>,
     /// Mode of a Unix socket file. Default `0o600`.
     pub ipc_mode: u32,
-    /// Existing connections end with `unbind`.
+    /// Close existing connections on `unbind`.
     pub unbind_closes_peers: bool,
 }
 

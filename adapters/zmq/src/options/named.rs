@@ -1,4 +1,4 @@
-//! Options by name, for configuration files and for who comes from `zmq_setsockopt`. [zmq 11]
+//! Sets options by their libzmq names, like `zmq_setsockopt`.
 
 use std::time::Duration;
 
@@ -8,37 +8,38 @@ use super::table::OPTIONS;
 use super::{DuplicatePolicy, SocketOptions, SubOverflow, SubscriptionModel};
 use crate::error::Error;
 
-/// What is known about one option.
+/// The description of an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OptionInfo {
-    /// Its name, in lower case and without `ZMQ_`.
+    /// The name, in lower case and without `ZMQ_`.
     pub name: &'static str,
-    /// libzmq's number; `None` for ours.
+    /// The option's number in libzmq, or `None` for an extension.
     pub number: Option<u8>,
     /// Whether it can be set.
-    pub support: Support,
+    pub support: OptionSupport,
 }
 
-/// What becomes of an option.
+/// The level of support for an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Support {
-    /// [`SocketOptions::set`] takes it.
+pub enum OptionSupport {
+    /// The option can be set with [`SocketOptions::set`].
     Set,
-    /// There is another call or field for it.
+    /// The option is available through the given method or field.
     Elsewhere(&'static str),
-    /// There is no such thing here, for this reason.
-    Refused(&'static str),
+    /// The option is not supported, for the given reason.
+    Unsupported(&'static str),
 }
 
-/// A value in libzmq's units: milliseconds for times, 0 and 1 for switches, -1 for "none" where libzmq has it.
+/// An option value in libzmq's representation: milliseconds for durations, 0 or 1 for booleans, and
+/// -1 for "none".
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OptionValue {
     /// A number.
     Int(i64),
-    /// Octets, or the word of an option that has words.
+    /// A byte string, or the name of an enumerated value.
     Bytes(Bytes),
 }
 
@@ -55,8 +56,8 @@ impl From<i32> for OptionValue {
 }
 
 impl From<bool> for OptionValue {
-    fn from(on: bool) -> Self {
-        Self::Int(i64::from(on))
+    fn from(enabled: bool) -> Self {
+        Self::Int(i64::from(enabled))
     }
 }
 
@@ -67,8 +68,8 @@ impl From<&str> for OptionValue {
 }
 
 impl From<Bytes> for OptionValue {
-    fn from(octets: Bytes) -> Self {
-        Self::Bytes(octets)
+    fn from(bytes: Bytes) -> Self {
+        Self::Bytes(bytes)
     }
 }
 
@@ -80,7 +81,7 @@ impl OptionValue {
         }
     }
 
-    fn switch(&self) -> Option<bool> {
+    fn boolean(&self) -> Option<bool> {
         match self.number::<i64>()? {
             0 => Some(false),
             1 => Some(true),
@@ -92,7 +93,7 @@ impl OptionValue {
         self.number().map(Duration::from_millis)
     }
 
-    /// A value that -1 turns off.
+    /// Maps -1 to `None`, and reads any other value with `read`.
     fn or_none<T>(&self, read: impl FnOnce(&Self) -> Option<T>) -> Option<Option<T>> {
         if *self == Self::Int(-1) {
             Some(None)
@@ -101,20 +102,21 @@ impl OptionValue {
         }
     }
 
-    fn octets(&self) -> Option<Bytes> {
+    fn bytes(&self) -> Option<Bytes> {
         match self {
-            Self::Bytes(octets) => Some(octets.clone()),
+            Self::Bytes(bytes) => Some(bytes.clone()),
             Self::Int(_) => None,
         }
     }
 
     fn text(&self) -> Option<String> {
-        String::from_utf8(self.octets()?.into()).ok()
+        String::from_utf8(self.bytes()?.into()).ok()
     }
 }
 
 impl SocketOptions {
-    /// Sets an option by its name in libzmq, in lower case and without `ZMQ_`; [`OPTIONS`](crate::OPTIONS) lists them.
+    /// Sets an option by its libzmq name, in lower case and without `ZMQ_`.
+    /// [`OPTIONS`](crate::OPTIONS) lists the names.
     ///
     /// ```
     /// use weida_zmq::{Error, SocketOptions};
@@ -129,38 +131,38 @@ impl SocketOptions {
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownOption`], and [`Error::InvalidOption`] for an option that is not here, with the reason, or a value
-    /// that does not fit.
+    /// Returns [`Error::UnknownOption`] for an unknown name, and [`Error::InvalidOption`] for an
+    /// unsupported option or an invalid value.
     pub fn set(&mut self, name: &str, value: impl Into<OptionValue>) -> Result<(), Error> {
-        let Some(row) = OPTIONS.iter().find(|row| row.name == name) else {
+        let Some(info) = OPTIONS.iter().find(|info| info.name == name) else {
             return Err(Error::UnknownOption {
                 option: name.to_owned(),
             });
         };
-        let no = |fact| {
+        let invalid = |reason| {
             Err(Error::InvalidOption {
-                option: row.name,
-                fact,
+                option: info.name,
+                reason,
             })
         };
-        match row.support {
-            Support::Refused(fact) => no(fact),
-            Support::Elsewhere(_) => {
-                no("cannot be set by name; see docs/zmq-options.md for the equivalent")
+        match info.support {
+            OptionSupport::Unsupported(reason) => invalid(reason),
+            OptionSupport::Elsewhere(_) => {
+                invalid("cannot be set by name; see docs/zmq-options.md for the equivalent")
             }
-            Support::Set => match self.assign(row.name, &value.into()) {
+            OptionSupport::Set => match self.assign(info.name, &value.into()) {
                 Some(()) => Ok(()),
-                None => no("the value has the wrong type or is out of range"),
+                None => invalid("the value has the wrong type or is out of range"),
             },
         }
     }
 
     fn assign(&mut self, name: &str, value: &OptionValue) -> Option<()> {
         match name {
-            "routing_id" | "identity" => self.routing_id = Some(value.octets()?),
+            "routing_id" | "identity" => self.routing_id = Some(value.bytes()?),
             "sndbuf" => self.send_buffer_bytes = value.or_none(OptionValue::number)?,
             "rcvbuf" => self.recv_buffer_bytes = value.or_none(OptionValue::number)?,
-            // For ever is what a dropped socket never waits: `close(None)` does.
+            // -1 is rejected, because only `close(None)` may linger indefinitely.
             "linger" => self.linger = value.millis()?,
             "reconnect_ivl" => self.reconnect_ivl = value.or_none(OptionValue::millis)?,
             "backlog" => self.backlog = value.number()?,
@@ -170,21 +172,21 @@ impl SocketOptions {
             "rcvhwm" => self.recv_hwm = value.number()?,
             "rcvtimeo" => self.recv_timeout = value.or_none(OptionValue::millis)?,
             "sndtimeo" => self.send_timeout = value.or_none(OptionValue::millis)?,
-            "router_mandatory" => self.router_mandatory = value.switch()?,
-            "tcp_keepalive" => self.keepalive.enabled = value.or_none(OptionValue::switch)?,
+            "router_mandatory" => self.router_mandatory = value.boolean()?,
+            "tcp_keepalive" => self.keepalive.enabled = value.or_none(OptionValue::boolean)?,
             "tcp_keepalive_cnt" => self.keepalive.count = value.or_none(OptionValue::number)?,
             "tcp_keepalive_idle" => self.keepalive.idle = seconds(value)?,
             "tcp_keepalive_intvl" => self.keepalive.interval = seconds(value)?,
-            "immediate" => self.immediate = value.switch()?,
-            "xpub_verbose" => self.xpub_verbose = value.switch()?,
-            "ipv6" => self.ipv6 = value.switch()?,
-            "probe_router" => self.probe_router = value.switch()?,
-            "req_correlate" => self.req_correlate = value.switch()?,
-            "req_relaxed" => self.req_relaxed = value.switch()?,
-            "conflate" => self.conflate = value.switch()?,
+            "immediate" => self.immediate = value.boolean()?,
+            "xpub_verbose" => self.xpub_verbose = value.boolean()?,
+            "ipv6" => self.ipv6 = value.boolean()?,
+            "probe_router" => self.probe_router = value.boolean()?,
+            "req_correlate" => self.req_correlate = value.boolean()?,
+            "req_relaxed" => self.req_relaxed = value.boolean()?,
+            "conflate" => self.conflate = value.boolean()?,
             "zap_domain" => self.zap_domain = value.text()?,
             "router_handover" => {
-                self.router_duplicate = if value.switch()? {
+                self.router_duplicate = if value.boolean()? {
                     DuplicatePolicy::Handover
                 } else {
                     DuplicatePolicy::CloseNew
@@ -192,45 +194,45 @@ impl SocketOptions {
             }
             "tos" => self.tos = Some(value.number()?),
             "handshake_ivl" => self.handshake_ivl = value.millis()?,
-            "xpub_nodrop" => self.xpub_nodrop = value.switch()?,
-            "xpub_manual" => self.xpub_manual = value.switch()?,
-            "xpub_welcome_msg" => self.xpub_welcome_msg = Some(value.octets()?),
-            "invert_matching" => self.invert_matching = value.switch()?,
+            "xpub_nodrop" => self.xpub_nodrop = value.boolean()?,
+            "xpub_manual" => self.xpub_manual = value.boolean()?,
+            "xpub_welcome_msg" => self.xpub_welcome_msg = Some(value.bytes()?),
+            "invert_matching" => self.invert_matching = value.boolean()?,
             "heartbeat_ivl" => self.heartbeat_ivl = value.millis()?,
             "heartbeat_ttl" => self.heartbeat_ttl = value.millis()?,
             "heartbeat_timeout" => self.heartbeat_timeout = value.or_none(OptionValue::millis)?,
-            "xpub_verboser" => self.xpub_verboser = value.switch()?,
+            "xpub_verboser" => self.xpub_verboser = value.boolean()?,
             "connect_timeout" => self.connect_timeout = value.millis()?,
             "tcp_maxrt" => self.tcp_maxrt = Some(value.millis()?),
             "bindtodevice" => self.bind_to_device = Some(value.text()?),
-            "zap_enforce_domain" => self.zap_enforce_domain = value.switch()?,
+            "zap_enforce_domain" => self.zap_enforce_domain = value.boolean()?,
             "metadata" => {
                 let text = value.text()?;
                 let (name, value) = text.split_once(':')?;
                 let value = Bytes::copy_from_slice(value.as_bytes());
                 self.metadata.push(name, value).ok()?;
             }
-            "xpub_manual_last_value" => self.xpub_manual_last_value = value.switch()?,
+            "xpub_manual_last_value" => self.xpub_manual_last_value = value.boolean()?,
             "in_batch_size" => self.read_bytes = value.number()?,
             "out_batch_size" => self.write_bytes = value.number()?,
-            "only_first_subscribe" => self.only_first_subscribe = value.switch()?,
+            "only_first_subscribe" => self.only_first_subscribe = value.boolean()?,
             "reconnect_stop" => {
                 let bits = value.number::<u8>().filter(|bits| *bits < 8)?;
                 self.reconnect_stop_conn_refused = bits & 1 != 0;
                 self.reconnect_stop_handshake_failed = bits & 2 != 0;
                 self.reconnect_stop_after_disconnect = Some(bits & 4 != 0);
             }
-            "hello_msg" => self.hello_msg = Some(value.octets()?),
-            "disconnect_msg" => self.disconnect_msg = Some(value.octets()?),
+            "hello_msg" => self.hello_msg = Some(value.bytes()?),
+            "disconnect_msg" => self.disconnect_msg = Some(value.bytes()?),
             "priority" => self.priority = Some(value.number()?),
-            "hiccup_msg" => self.hiccup_msg = Some(value.octets()?),
-            "xsub_verbose_unsubscribe" => self.xsub_verbose_unsubscribe = value.switch()?,
-            _ => return self.assign_ours(name, value),
+            "hiccup_msg" => self.hiccup_msg = Some(value.bytes()?),
+            "xsub_verbose_unsubscribe" => self.xsub_verbose_unsubscribe = value.boolean()?,
+            _ => return self.assign_extension(name, value),
         }
         Some(())
     }
 
-    fn assign_ours(&mut self, name: &str, value: &OptionValue) -> Option<()> {
+    fn assign_extension(&mut self, name: &str, value: &OptionValue) -> Option<()> {
         match name {
             "queue_bytes" => self.queue_bytes = value.number()?,
             "max_frames" => self.max_frames = value.number()?,
@@ -240,9 +242,9 @@ impl SocketOptions {
             "max_handshakes_per_address" => self.max_handshakes_per_address = value.number()?,
             "max_subscriptions" => self.max_subscriptions = value.number()?,
             "max_prefix_bytes" => self.max_prefix_bytes = value.number()?,
-            "require_socket_type" => self.require_socket_type = value.switch()?,
+            "require_socket_type" => self.require_socket_type = value.boolean()?,
             "router_duplicate" => {
-                self.router_duplicate = match &value.octets()?[..] {
+                self.router_duplicate = match &value.bytes()?[..] {
                     b"close-new" => DuplicatePolicy::CloseNew,
                     b"reject-new" => DuplicatePolicy::RejectNew,
                     b"handover" => DuplicatePolicy::Handover,
@@ -251,31 +253,31 @@ impl SocketOptions {
                 }
             }
             "subscription_model" => {
-                self.subscription_model = match &value.octets()?[..] {
+                self.subscription_model = match &value.bytes()?[..] {
                     b"set" => SubscriptionModel::Set,
                     b"counted" => SubscriptionModel::Counted,
                     _ => return None,
                 }
             }
             "sub_overflow" => {
-                self.sub_overflow = match &value.octets()?[..] {
+                self.sub_overflow = match &value.bytes()?[..] {
                     b"backpressure" => SubOverflow::Backpressure,
                     b"drop-newest" => SubOverflow::DropNewest,
                     _ => return None,
                 }
             }
-            "req_fail_on_disconnect" => self.req_fail_on_disconnect = value.switch()?,
+            "req_fail_on_disconnect" => self.req_fail_on_disconnect = value.boolean()?,
             "refuse_hold_down" => self.refuse_hold_down = value.or_none(OptionValue::millis)?,
-            "refuse_hold_down_by_ip" => self.refuse_hold_down_by_ip = value.switch()?,
+            "refuse_hold_down_by_ip" => self.refuse_hold_down_by_ip = value.boolean()?,
             "ipc_mode" => self.ipc_mode = value.number().filter(|mode| *mode <= 0o777)?,
-            "unbind_closes_peers" => self.unbind_closes_peers = value.switch()?,
+            "unbind_closes_peers" => self.unbind_closes_peers = value.boolean()?,
             _ => return None,
         }
         Some(())
     }
 }
 
-/// The keepalive times are in seconds.
+/// Reads a keepalive duration, which libzmq specifies in seconds.
 fn seconds(value: &OptionValue) -> Option<Option<Duration>> {
     value.or_none(|value| value.number().map(Duration::from_secs))
 }
@@ -284,7 +286,7 @@ fn seconds(value: &OptionValue) -> Option<Option<Duration>> {
 mod tests {
     use super::*;
 
-    /// A value that fits: one of these is right for every option.
+    /// Returns sample values. Every option accepts at least one of them.
     fn values() -> [OptionValue; 8] {
         [
             2048.into(),
@@ -299,16 +301,16 @@ mod tests {
     }
 
     #[test]
-    fn zmq_11_every_option_is_honoured_or_refused_by_its_name() {
-        for row in OPTIONS {
+    fn every_option_is_settable_or_rejected_with_a_reason() {
+        for info in OPTIONS {
             let mut options = SocketOptions::default();
             let set = values()
                 .into_iter()
-                .any(|value| options.set(row.name, value).is_ok());
-            assert_eq!(set, row.support == Support::Set, "{}", row.name);
-            if let Support::Refused(reason) = row.support {
-                let error = options.set(row.name, 1).unwrap_err();
-                assert_eq!(error.to_string(), format!("option {}: {reason}", row.name));
+                .any(|value| options.set(info.name, value).is_ok());
+            assert_eq!(set, info.support == OptionSupport::Set, "{}", info.name);
+            if let OptionSupport::Unsupported(reason) = info.support {
+                let error = options.set(info.name, 1).unwrap_err();
+                assert_eq!(error.to_string(), format!("option {}: {reason}", info.name));
             }
         }
         let error = SocketOptions::default().set("sndhvm", 1).unwrap_err();
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_11_values_have_the_units_of_libzmq() {
+    fn values_use_libzmq_units() {
         let mut options = SocketOptions::default();
         for (name, value) in [
             ("reconnect_ivl", -1),
@@ -347,9 +349,9 @@ mod tests {
     }
 
     #[test]
-    fn names_are_there_once() {
-        for (at, row) in OPTIONS.iter().enumerate() {
-            assert!(!OPTIONS[..at].iter().any(|other| other.name == row.name));
+    fn option_names_are_unique() {
+        for (index, info) in OPTIONS.iter().enumerate() {
+            assert!(!OPTIONS[..index].iter().any(|other| other.name == info.name));
         }
     }
 }

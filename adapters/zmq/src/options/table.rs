@@ -1,9 +1,9 @@
-//! Every option of libzmq 4.3.5 by name, and ours. [zmq 11]
+//! The table of all libzmq 4.3.5 options and this crate's extensions.
 
 use super::named::OptionInfo;
-use super::named::Support::{self, Elsewhere, Refused, Set};
+use super::named::OptionSupport::{self, Elsewhere, Set, Unsupported};
 
-const fn row(name: &'static str, number: Option<u8>, support: Support) -> OptionInfo {
+const fn row(name: &'static str, number: Option<u8>, support: OptionSupport) -> OptionInfo {
     OptionInfo {
         name,
         number,
@@ -11,12 +11,13 @@ const fn row(name: &'static str, number: Option<u8>, support: Support) -> Option
     }
 }
 
-/// All options by their names in libzmq, in lower case and without `ZMQ_`; those without a number are ours.
+/// All options by their libzmq names, in lower case and without `ZMQ_`. Options without a number
+/// are extensions.
 pub const OPTIONS: &[OptionInfo] = &[
     row(
         "affinity",
         Some(4),
-        Refused("tokio schedules the I/O tasks"),
+        Unsupported("tokio schedules the I/O tasks"),
     ),
     row("routing_id", Some(5), Set),
     row("identity", Some(5), Set),
@@ -30,28 +31,28 @@ pub const OPTIONS: &[OptionInfo] = &[
         Some(7),
         Elsewhere("`unsubscribe` on SUB or XSUB"),
     ),
-    row("rate", Some(8), Refused("multicast is not supported")),
+    row("rate", Some(8), Unsupported("multicast is not supported")),
     row(
         "recovery_ivl",
         Some(9),
-        Refused("multicast is not supported"),
+        Unsupported("multicast is not supported"),
     ),
     row("sndbuf", Some(11), Set),
     row("rcvbuf", Some(12), Set),
     row(
         "rcvmore",
         Some(13),
-        Refused("`recv` returns all frames of a message"),
+        Unsupported("`recv` returns all frames of a message"),
     ),
     row(
         "fd",
         Some(14),
-        Refused("await `send` or `recv` instead of polling"),
+        Unsupported("await `send` or `recv` instead of polling"),
     ),
     row(
         "events",
         Some(15),
-        Refused("await `send` or `recv` instead of polling"),
+        Unsupported("await `send` or `recv` instead of polling"),
     ),
     row("type", Some(16), Elsewhere("the socket's Rust type")),
     row("linger", Some(17), Set),
@@ -64,7 +65,7 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "multicast_hops",
         Some(25),
-        Refused("multicast is not supported"),
+        Unsupported("multicast is not supported"),
     ),
     row("rcvtimeo", Some(27), Set),
     row("sndtimeo", Some(28), Set),
@@ -81,11 +82,15 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "tcp_accept_filter",
         Some(38),
-        Refused("check the address in an authentication handler"),
+        Unsupported("check the address in an authentication handler"),
     ),
     row("immediate", Some(39), Set),
     row("xpub_verbose", Some(40), Set),
-    row("router_raw", Some(41), Refused("raw TCP is not supported")),
+    row(
+        "router_raw",
+        Some(41),
+        Unsupported("raw TCP is not supported"),
+    ),
     row("ipv6", Some(42), Set),
     row(
         "mechanism",
@@ -137,17 +142,17 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "ipc_filter_pid",
         Some(58),
-        Refused("check the process ID in an authentication handler"),
+        Unsupported("check the process ID in an authentication handler"),
     ),
     row(
         "ipc_filter_uid",
         Some(59),
-        Refused("check the user ID in an authentication handler"),
+        Unsupported("check the user ID in an authentication handler"),
     ),
     row(
         "ipc_filter_gid",
         Some(60),
-        Refused("check the group ID in an authentication handler"),
+        Unsupported("check the group ID in an authentication handler"),
     ),
     row(
         "connect_routing_id",
@@ -157,32 +162,36 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "gssapi_server",
         Some(62),
-        Refused("GSSAPI is not supported"),
+        Unsupported("GSSAPI is not supported"),
     ),
     row(
         "gssapi_principal",
         Some(63),
-        Refused("GSSAPI is not supported"),
+        Unsupported("GSSAPI is not supported"),
     ),
     row(
         "gssapi_service_principal",
         Some(64),
-        Refused("GSSAPI is not supported"),
+        Unsupported("GSSAPI is not supported"),
     ),
     row(
         "gssapi_plaintext",
         Some(65),
-        Refused("GSSAPI is not supported"),
+        Unsupported("GSSAPI is not supported"),
     ),
     row("handshake_ivl", Some(66), Set),
-    row("socks_proxy", Some(68), Refused("SOCKS is not supported")),
+    row(
+        "socks_proxy",
+        Some(68),
+        Unsupported("SOCKS is not supported"),
+    ),
     row("xpub_nodrop", Some(69), Set),
     row("xpub_manual", Some(71), Set),
     row("xpub_welcome_msg", Some(72), Set),
     row(
         "stream_notify",
         Some(73),
-        Refused("raw TCP is not supported"),
+        Unsupported("raw TCP is not supported"),
     ),
     row("invert_matching", Some(74), Set),
     row("heartbeat_ivl", Some(75), Set),
@@ -194,38 +203,38 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "multicast_maxtpdu",
         Some(84),
-        Refused("multicast is not supported"),
+        Unsupported("multicast is not supported"),
     ),
     row(
         "vmci_buffer_size",
         Some(85),
-        Refused("VMCI is not supported"),
+        Unsupported("VMCI is not supported"),
     ),
     row(
         "vmci_buffer_min_size",
         Some(86),
-        Refused("VMCI is not supported"),
+        Unsupported("VMCI is not supported"),
     ),
     row(
         "vmci_buffer_max_size",
         Some(87),
-        Refused("VMCI is not supported"),
+        Unsupported("VMCI is not supported"),
     ),
     row(
         "vmci_connect_timeout",
         Some(88),
-        Refused("VMCI is not supported"),
+        Unsupported("VMCI is not supported"),
     ),
     row("use_fd", Some(89), Elsewhere("the `bind_listener` method")),
     row(
         "gssapi_principal_nametype",
         Some(90),
-        Refused("GSSAPI is not supported"),
+        Unsupported("GSSAPI is not supported"),
     ),
     row(
         "gssapi_service_principal_nametype",
         Some(91),
-        Refused("GSSAPI is not supported"),
+        Unsupported("GSSAPI is not supported"),
     ),
     row("bindtodevice", Some(92), Set),
     row("zap_enforce_domain", Some(93), Set),
@@ -233,7 +242,7 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "multicast_loop",
         Some(96),
-        Refused("multicast is not supported"),
+        Unsupported("multicast is not supported"),
     ),
     row(
         "router_notify",
@@ -244,46 +253,50 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "socks_username",
         Some(99),
-        Refused("SOCKS is not supported"),
+        Unsupported("SOCKS is not supported"),
     ),
     row(
         "socks_password",
         Some(100),
-        Refused("SOCKS is not supported"),
+        Unsupported("SOCKS is not supported"),
     ),
     row("in_batch_size", Some(101), Set),
     row("out_batch_size", Some(102), Set),
     row(
         "wss_key_pem",
         Some(103),
-        Refused("WebSocket is not supported"),
+        Unsupported("WebSocket is not supported"),
     ),
     row(
         "wss_cert_pem",
         Some(104),
-        Refused("WebSocket is not supported"),
+        Unsupported("WebSocket is not supported"),
     ),
     row(
         "wss_trust_pem",
         Some(105),
-        Refused("WebSocket is not supported"),
+        Unsupported("WebSocket is not supported"),
     ),
     row(
         "wss_hostname",
         Some(106),
-        Refused("WebSocket is not supported"),
+        Unsupported("WebSocket is not supported"),
     ),
     row(
         "wss_trust_system",
         Some(107),
-        Refused("WebSocket is not supported"),
+        Unsupported("WebSocket is not supported"),
     ),
     row("only_first_subscribe", Some(108), Set),
     row("reconnect_stop", Some(109), Set),
     row("hello_msg", Some(110), Set),
     row("disconnect_msg", Some(111), Set),
     row("priority", Some(112), Set),
-    row("busy_poll", Some(113), Refused("tokio polls the sockets")),
+    row(
+        "busy_poll",
+        Some(113),
+        Unsupported("tokio polls the sockets"),
+    ),
     row("hiccup_msg", Some(114), Set),
     row("xsub_verbose_unsubscribe", Some(115), Set),
     row(
@@ -291,42 +304,42 @@ pub const OPTIONS: &[OptionInfo] = &[
         Some(116),
         Elsewhere("`topics_count` on PUB or XPUB"),
     ),
-    row("norm_mode", Some(117), Refused("NORM is not supported")),
+    row("norm_mode", Some(117), Unsupported("NORM is not supported")),
     row(
         "norm_unicast_nack",
         Some(118),
-        Refused("NORM is not supported"),
+        Unsupported("NORM is not supported"),
     ),
     row(
         "norm_buffer_size",
         Some(119),
-        Refused("NORM is not supported"),
+        Unsupported("NORM is not supported"),
     ),
     row(
         "norm_segment_size",
         Some(120),
-        Refused("NORM is not supported"),
+        Unsupported("NORM is not supported"),
     ),
     row(
         "norm_block_size",
         Some(121),
-        Refused("NORM is not supported"),
+        Unsupported("NORM is not supported"),
     ),
     row(
         "norm_num_parity",
         Some(122),
-        Refused("NORM is not supported"),
+        Unsupported("NORM is not supported"),
     ),
     row(
         "norm_num_autoparity",
         Some(123),
-        Refused("NORM is not supported"),
+        Unsupported("NORM is not supported"),
     ),
-    row("norm_push", Some(124), Refused("NORM is not supported")),
+    row("norm_push", Some(124), Unsupported("NORM is not supported")),
     row(
         "io_threads",
         Some(1),
-        Refused("configure threads on the tokio runtime"),
+        Unsupported("configure threads on the tokio runtime"),
     ),
     row(
         "max_sockets",
@@ -336,42 +349,42 @@ pub const OPTIONS: &[OptionInfo] = &[
     row(
         "thread_priority",
         Some(3),
-        Refused("configure threads on the tokio runtime"),
+        Unsupported("configure threads on the tokio runtime"),
     ),
     row(
         "thread_sched_policy",
         Some(4),
-        Refused("configure threads on the tokio runtime"),
+        Unsupported("configure threads on the tokio runtime"),
     ),
     row(
         "max_msgsz",
         Some(5),
-        Refused("set `maxmsgsize` on the receiving socket"),
+        Unsupported("set `maxmsgsize` on the receiving socket"),
     ),
     row(
         "thread_affinity_cpu_add",
         Some(7),
-        Refused("configure threads on the tokio runtime"),
+        Unsupported("configure threads on the tokio runtime"),
     ),
     row(
         "thread_affinity_cpu_remove",
         Some(8),
-        Refused("configure threads on the tokio runtime"),
+        Unsupported("configure threads on the tokio runtime"),
     ),
     row(
         "thread_name_prefix",
         Some(9),
-        Refused("configure threads on the tokio runtime"),
+        Unsupported("configure threads on the tokio runtime"),
     ),
     row(
         "zero_copy_recv",
         Some(10),
-        Refused("frames always share the read buffer where possible"),
+        Unsupported("frames always share the read buffer where possible"),
     ),
     row(
         "blocky",
         Some(70),
-        Refused("`Context::shutdown` always returns by its deadline"),
+        Unsupported("`Context::shutdown` always returns by its deadline"),
     ),
     row("queue_bytes", None, Set),
     row("max_frames", None, Set),

@@ -1,4 +1,4 @@
-//! Which options go together, and which type may have them. [zmq 11]
+//! Validates socket options against each other and against the socket type.
 
 use std::time::Duration;
 
@@ -7,37 +7,39 @@ use crate::error::Error;
 use crate::zmtp::SocketType::{
     Channel, Client, Dealer, Peer, Pub, Pull, Push, Req, Router, Server, Sub, XPub, XSub,
 };
-use crate::zmtp::{SocketType, is_group};
+use crate::zmtp::{SocketType, is_valid_group};
 
-/// Smallest buffers: below them every message would cost a call of the system.
+/// Minimum read and write buffer size. Smaller buffers would need a system call per message.
 const MIN_BUFFER_BYTES: usize = 1024;
-/// Largest buffers: they are held per connection.
+/// Maximum read and write buffer size. Each connection has its own buffers.
 const MAX_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
 impl SocketOptions {
-    /// Checks what goes together for a socket of this type.
+    /// Validates the options for a socket of type `kind`.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidOption`] naming the option, also for one that the type does not have.
+    /// Returns [`Error::InvalidOption`] if an option is out of range, conflicts with another one,
+    /// or does not apply to the socket type.
     pub fn validate(&self, kind: SocketType) -> Result<(), Error> {
-        for (option, is_set, kinds) in self.of_some_types() {
+        for (option, is_set, kinds) in self.type_specific_options() {
             if is_set && !kinds.contains(&kind) {
-                let fact = "is not supported by this socket type";
-                return Err(Error::InvalidOption { option, fact });
+                let reason = "is not supported by this socket type";
+                return Err(Error::InvalidOption { option, reason });
             }
         }
-        match self.broken_rule() {
-            Some((option, fact)) => Err(Error::InvalidOption { option, fact }),
+        match self.first_violation() {
+            Some((option, reason)) => Err(Error::InvalidOption { option, reason }),
             None => Ok(()),
         }
     }
 
-    /// Options that only some types have: whether they are set, and those types.
-    fn of_some_types(&self) -> [(&'static str, bool, &'static [SocketType]); 23] {
-        const TALKS: &[SocketType] = &[Dealer, Router, Client, Server, Peer, Channel];
-        const PUBLISHES: &[SocketType] = &[Pub, XPub];
-        let refuses = self.refuse_hold_down.is_some() || self.refuse_hold_down_by_ip;
+    /// Lists the type-specific options: name, whether it is set, and the socket types that support
+    /// it.
+    fn type_specific_options(&self) -> [(&'static str, bool, &'static [SocketType]); 23] {
+        const BIDIRECTIONAL: &[SocketType] = &[Dealer, Router, Client, Server, Peer, Channel];
+        const PUBLISHERS: &[SocketType] = &[Pub, XPub];
+        let has_hold_down = self.refuse_hold_down.is_some() || self.refuse_hold_down_by_ip;
         [
             (
                 "conflate",
@@ -51,9 +53,13 @@ impl SocketOptions {
                 &[Router],
             ),
             ("probe_router", self.probe_router, &[Req, Dealer, Router]),
-            ("hello_msg", self.hello_msg.is_some(), TALKS),
-            ("disconnect_msg", self.disconnect_msg.is_some(), TALKS),
-            ("hiccup_msg", self.hiccup_msg.is_some(), TALKS),
+            ("hello_msg", self.hello_msg.is_some(), BIDIRECTIONAL),
+            (
+                "disconnect_msg",
+                self.disconnect_msg.is_some(),
+                BIDIRECTIONAL,
+            ),
+            ("hiccup_msg", self.hiccup_msg.is_some(), BIDIRECTIONAL),
             ("req_relaxed", self.req_relaxed, &[Req]),
             ("req_correlate", self.req_correlate, &[Req]),
             (
@@ -70,9 +76,13 @@ impl SocketOptions {
                 &[XPub],
             ),
             ("xpub_welcome_msg", self.xpub_welcome_msg.is_some(), &[XPub]),
-            ("xpub_nodrop", self.xpub_nodrop, PUBLISHES),
+            ("xpub_nodrop", self.xpub_nodrop, PUBLISHERS),
             ("invert_matching", self.invert_matching, &[Pub, XPub, Sub]),
-            ("only_first_subscribe", self.only_first_subscribe, PUBLISHES),
+            (
+                "only_first_subscribe",
+                self.only_first_subscribe,
+                PUBLISHERS,
+            ),
             (
                 "xsub_verbose_unsubscribe",
                 self.xsub_verbose_unsubscribe,
@@ -81,14 +91,14 @@ impl SocketOptions {
             (
                 "subscription_model",
                 self.subscription_model != SubscriptionModel::Set,
-                PUBLISHES,
+                PUBLISHERS,
             ),
             (
                 "sub_overflow",
                 self.sub_overflow != SubOverflow::Backpressure,
                 &[Sub, XSub],
             ),
-            ("refuse_hold_down", refuses, &[XPub]),
+            ("refuse_hold_down", has_hold_down, &[XPub]),
             (
                 "routing_id",
                 self.routing_id.is_some(),
@@ -97,7 +107,7 @@ impl SocketOptions {
         ]
     }
 
-    fn broken_rule(&self) -> Option<(&'static str, &'static str)> {
+    fn first_violation(&self) -> Option<(&'static str, &'static str)> {
         let bad_id = |id: &[u8]| id.is_empty() || id.len() > 255 || id.first() == Some(&0);
         let buffer = MIN_BUFFER_BYTES..=MAX_BUFFER_BYTES;
         let too_long = matches!(&self.security, Security::PlainClient { user, password }
@@ -170,27 +180,29 @@ impl SocketOptions {
             (
                 self.bind_to_device
                     .as_deref()
-                    .is_some_and(|name| !is_interface(name)),
+                    .is_some_and(|name| !is_interface_name(name)),
                 "bind_to_device",
                 "must be an interface name of 1 to 15 bytes",
             ),
         ];
         rules
             .into_iter()
-            .find_map(|(broken, option, fact)| broken.then_some((option, fact)))
+            .find_map(|(is_violated, option, reason)| is_violated.then_some((option, reason)))
     }
 }
 
-/// Whether the system could have an interface of this name.
-pub(crate) fn is_interface(name: &str) -> bool {
-    (1..=15).contains(&name.len()) && is_group(name.as_bytes()) && !name.contains(['/', ' ', ':'])
+/// Returns whether `name` is a syntactically valid network interface name.
+pub(crate) fn is_interface_name(name: &str) -> bool {
+    (1..=15).contains(&name.len())
+        && is_valid_group(name.as_bytes())
+        && !name.contains(['/', ' ', ':'])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn refused(kind: SocketType, change: impl FnOnce(&mut SocketOptions)) -> &'static str {
+    fn rejected_option(kind: SocketType, change: impl FnOnce(&mut SocketOptions)) -> &'static str {
         let mut options = SocketOptions::default();
         change(&mut options);
         match options.validate(kind) {
@@ -200,42 +212,55 @@ mod tests {
     }
 
     #[test]
-    fn zmq_11_options_that_do_not_go_together_are_refused_by_name() {
+    fn invalid_option_is_named_in_the_error() {
         for kind in SocketType::ALL {
             assert_eq!(SocketOptions::default().validate(*kind), Ok(()));
         }
-        let id = |id: &'static [u8]| refused(Req, |o| o.routing_id = Some(id.into()));
+        let id = |id: &'static [u8]| rejected_option(Req, |o| o.routing_id = Some(id.into()));
         assert_eq!(id(b""), "routing_id");
         assert_eq!(id(b"\0a"), "routing_id");
-        assert_eq!(refused(Req, |o| o.req_relaxed = true), "req_relaxed");
+        assert_eq!(
+            rejected_option(Req, |o| o.req_relaxed = true),
+            "req_relaxed"
+        );
         let max = Duration::from_millis(50);
         assert_eq!(
-            refused(Sub, |o| o.reconnect_ivl_max = max),
+            rejected_option(Sub, |o| o.reconnect_ivl_max = max),
             "reconnect_ivl_max"
         );
         let ttl = Duration::from_secs(7000);
-        assert_eq!(refused(Sub, |o| o.heartbeat_ttl = ttl), "heartbeat_ttl");
-        assert_eq!(refused(Sub, |o| o.queue_bytes = 0), "queue_bytes");
-        assert_eq!(refused(Sub, |o| o.max_frames = 0), "max_frames");
-        assert_eq!(refused(Sub, |o| o.read_bytes = 10), "read_bytes");
-        let device = |name: &str| refused(Sub, |o| o.bind_to_device = Some(name.to_owned()));
+        assert_eq!(
+            rejected_option(Sub, |o| o.heartbeat_ttl = ttl),
+            "heartbeat_ttl"
+        );
+        assert_eq!(rejected_option(Sub, |o| o.queue_bytes = 0), "queue_bytes");
+        assert_eq!(rejected_option(Sub, |o| o.max_frames = 0), "max_frames");
+        assert_eq!(rejected_option(Sub, |o| o.read_bytes = 10), "read_bytes");
+        let device =
+            |name: &str| rejected_option(Sub, |o| o.bind_to_device = Some(name.to_owned()));
         assert_eq!(device("an interface too long"), "bind_to_device");
     }
 
     #[test]
-    fn zmq_11_an_option_of_another_type_is_refused_by_name() {
-        assert_eq!(refused(SocketType::Rep, |o| o.conflate = true), "conflate");
-        assert_eq!(refused(Push, |o| o.xpub_manual = true), "xpub_manual");
+    fn option_of_another_socket_type_is_rejected() {
         assert_eq!(
-            refused(Pub, |o| o.hello_msg = Some("x".into())),
+            rejected_option(SocketType::Rep, |o| o.conflate = true),
+            "conflate"
+        );
+        assert_eq!(
+            rejected_option(Push, |o| o.xpub_manual = true),
+            "xpub_manual"
+        );
+        assert_eq!(
+            rejected_option(Pub, |o| o.hello_msg = Some("x".into())),
             "hello_msg"
         );
         assert_eq!(
-            refused(Dealer, |o| o.router_mandatory = true),
+            rejected_option(Dealer, |o| o.router_mandatory = true),
             "router_mandatory"
         );
         assert_eq!(
-            refused(Pull, |o| o.routing_id = Some("x".into())),
+            rejected_option(Pull, |o| o.routing_id = Some("x".into())),
             "routing_id"
         );
     }

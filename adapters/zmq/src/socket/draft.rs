@@ -1,68 +1,69 @@
-//! The draft types: messages of one frame, peers by number, groups. [zmq 5]
+//! The socket types of libzmq's draft API. Their messages have a single frame.
 
 use bytes::Bytes;
 
-use super::handle::message;
+use super::handle::into_message;
 use super::macros::socket;
 use crate::context::lock;
 use crate::error::{Error, TrySendError};
 use crate::message::Message;
-use crate::zmtp::is_group;
+use crate::zmtp::is_valid_group;
 
 socket! {
-    /// Sends to SERVERs in turn and receives from all; one frame a message.
+    /// A CLIENT socket: sends round-robin to SERVER peers and receives fair-queued.
     ClientSocket, Client
 }
 socket! {
-    /// Talks to CLIENTs by a number that it gives them; one frame a message.
+    /// A SERVER socket: exchanges messages with CLIENT peers, addressed by numeric routing ID.
     ServerSocket, Server
 }
 socket! {
-    /// Sends to the DISHes that joined a group; drops for full ones.
+    /// A RADIO socket: sends to the DISH peers that joined a group, and drops messages for full
+    /// peers.
     RadioSocket, Radio
 }
 socket! {
-    /// Receives the messages of the groups it joined.
+    /// A DISH socket: receives the messages of the groups that it has joined.
     DishSocket, Dish
 }
 socket! {
-    /// As PUSH, one frame a message.
+    /// A SCATTER socket: like PUSH, with single-frame messages.
     ScatterSocket, Scatter
 }
 socket! {
-    /// As PULL, one frame a message.
+    /// A GATHER socket: like PULL, with single-frame messages.
     GatherSocket, Gather
 }
 socket! {
-    /// Talks to other PEERs by the number that it gives them; one frame a message.
+    /// A PEER socket: exchanges messages with other PEER sockets, addressed by numeric routing ID.
     PeerSocket, Peer
 }
 socket! {
-    /// As PAIR, one frame a message.
+    /// A CHANNEL socket: like PAIR, with single-frame messages.
     ChannelSocket, Channel
 }
 
 macro_rules! sends_one_frame {
     ($($name:ident)*) => {$(
         impl $name {
-            /// Queues a message of one frame; waits while nobody has room.
+            /// Queues a single-frame message. Waits while all peers are at their high-water mark.
             ///
             /// # Errors
             ///
-            /// [`Error::Again`] after `send_timeout` and [`Error::Terminated`].
+            /// Returns [`Error::Again`] after `send_timeout`, or [`Error::Terminated`].
             ///
             /// # Cancel safety
             ///
-            /// Dropped before it resolved, the message was queued whole or not at all.
+            /// If the future is dropped, the message is not queued.
             pub async fn send(&self, body: impl Into<Bytes>) -> Result<(), Error> {
                 self.handle.send(body.into().into()).await
             }
 
-            /// Queues a message if that is possible now.
+            /// Queues a message without waiting.
             ///
             /// # Errors
             ///
-            /// The message comes back with the reason.
+            /// Returns the message and the reason if it cannot be queued.
             pub fn try_send(&self, body: impl Into<Bytes>) -> Result<(), TrySendError> {
                 self.handle.try_send(body.into().into())
             }
@@ -73,39 +74,40 @@ macro_rules! sends_one_frame {
 macro_rules! receives_messages {
     ($($name:ident)*) => {$(
         impl $name {
-            /// Takes the next message, in turn over the peers.
+            /// Receives the next message, fair-queued across peers.
             ///
             /// # Errors
             ///
-            /// [`Error::Again`] after `recv_timeout` and [`Error::Terminated`].
+            /// Returns [`Error::Again`] after `recv_timeout`, or [`Error::Terminated`].
             ///
             /// # Cancel safety
             ///
-            /// Nothing is lost when the future is dropped.
+            /// This method is cancel safe.
             pub async fn recv(&self) -> Result<Message, Error> {
-                self.handle.recv().await.map(message)
+                self.handle.recv().await.map(into_message)
             }
 
-            /// Takes the next message if there is one.
+            /// Receives the next message without waiting.
             ///
             /// # Errors
             ///
-            /// [`Error::Again`] when there is none.
+            /// Returns [`Error::Again`] if no message is queued.
             pub fn try_recv(&self) -> Result<Message, Error> {
-                self.handle.try_recv().map(message)
+                self.handle.try_recv().map(into_message)
             }
         }
     )*};
 }
 
-macro_rules! talks_by_number {
+macro_rules! routes_by_numeric_id {
     ($($name:ident)*) => {$(
         impl $name {
-            /// Sends a message of one frame to the peer of this number; never waits.
+            /// Sends a single-frame message to the peer with this routing ID, without waiting.
             ///
             /// # Errors
             ///
-            /// [`Error::HostUnreachable`] when nobody has the number, [`Error::Again`] when its queue is full.
+            /// Returns [`Error::HostUnreachable`] if no peer has the ID, or [`Error::Again`] if its
+            /// queue is full.
             pub fn send_to(&self, number: u32, body: impl Into<Bytes>) -> Result<(), Error> {
                 let number = Bytes::copy_from_slice(&number.to_be_bytes());
                 self.handle
@@ -113,61 +115,61 @@ macro_rules! talks_by_number {
                     .map_err(|error| error.reason)
             }
 
-            /// Takes the next message and the number of its sender.
+            /// Receives the next message and the routing ID of its sender.
             ///
             /// # Errors
             ///
-            /// [`Error::Again`] after `recv_timeout` and [`Error::Terminated`].
+            /// Returns [`Error::Again`] after `recv_timeout`, or [`Error::Terminated`].
             ///
             /// # Cancel safety
             ///
-            /// Nothing is lost when the future is dropped.
+            /// This method is cancel safe.
             pub async fn recv(&self) -> Result<(u32, Message), Error> {
-                self.handle.recv().await.map(message).map(numbered)
+                self.handle.recv().await.map(into_message).map(with_routing_id)
             }
 
-            /// Takes the next message if there is one.
+            /// Receives the next message and the routing ID of its sender, without waiting.
             ///
             /// # Errors
             ///
-            /// [`Error::Again`] when there is none.
+            /// Returns [`Error::Again`] if no message is queued.
             pub fn try_recv(&self) -> Result<(u32, Message), Error> {
-                self.handle.try_recv().map(message).map(numbered)
+                self.handle.try_recv().map(into_message).map(with_routing_id)
             }
         }
     )*};
 }
 
-/// The number stands where ROUTER has a routing id; 0, which is nobody's, when there is none.
-fn numbered(message: Message) -> (u32, Message) {
-    let number = message
+/// Pairs a message with its sender's numeric routing ID, or with 0 if it has no sender.
+fn with_routing_id(message: Message) -> (u32, Message) {
+    let routing_id = message
         .peer()
         .and_then(|peer| peer.routing_id[..].try_into().ok())
         .map_or(0, u32::from_be_bytes);
-    (number, message)
+    (routing_id, message)
 }
 
 sends_one_frame!(ClientSocket ScatterSocket ChannelSocket);
 receives_messages!(ClientSocket GatherSocket ChannelSocket DishSocket);
-talks_by_number!(ServerSocket PeerSocket);
+routes_by_numeric_id!(ServerSocket PeerSocket);
 
 impl PeerSocket {
-    /// As `connect`, and says the number of whoever answers there.
+    /// Like `connect`, but returns the routing ID assigned to the peer at that endpoint.
     ///
     /// # Errors
     ///
-    /// As `connect`.
+    /// See `connect`.
     pub fn connect_peer(&self, endpoint: impl AsRef<str>) -> Result<u32, Error> {
-        let number = lock(&self.handle.shared.core).free_number();
+        let routing_id = lock(&self.handle.shared.core).next_numeric_id();
         self.handle
-            .connect(endpoint.as_ref(), Some(number.clone()))?;
-        Ok(number[..].try_into().map_or(0, u32::from_be_bytes))
+            .connect(endpoint.as_ref(), Some(routing_id.clone()))?;
+        Ok(routing_id[..].try_into().map_or(0, u32::from_be_bytes))
     }
 }
 
-fn group(name: impl AsRef<[u8]>) -> Result<Bytes, Error> {
+fn parse_group(name: impl AsRef<[u8]>) -> Result<Bytes, Error> {
     let name = name.as_ref();
-    if is_group(name) {
+    if is_valid_group(name) {
         Ok(Bytes::copy_from_slice(name))
     } else {
         Err(Error::InvalidGroup)
@@ -175,59 +177,60 @@ fn group(name: impl AsRef<[u8]>) -> Result<Bytes, Error> {
 }
 
 impl RadioSocket {
-    /// Sends a message of one frame to everybody in the group.
+    /// Sends a single-frame message to all members of a group. Never waits for a peer.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidGroup`] and [`Error::Terminated`].
+    /// Returns [`Error::InvalidGroup`] or [`Error::Terminated`].
     ///
     /// # Cancel safety
     ///
-    /// It never waits.
+    /// If the future is dropped, the message is not sent.
     pub async fn send(&self, to: impl AsRef<[u8]>, body: impl Into<Bytes>) -> Result<(), Error> {
-        let message = Message::multipart([group(to)?, body.into()]);
+        let message = Message::multipart([parse_group(to)?, body.into()]);
         self.handle.send(message).await
     }
 
-    /// Waits until this many peers are in the group.
+    /// Waits until at least `count` peers have joined `group`.
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`].
+    /// Returns [`Error::Terminated`] if the socket closes.
     ///
     /// # Cancel safety
     ///
-    /// Only the wait ends when the future is dropped.
+    /// This method is cancel safe.
     pub async fn wait_for_members(&self, group: &[u8], count: usize) -> Result<(), Error> {
         self.handle
-            .when(|core| core.subscribers(group) >= count)
+            .wait_until(|core| core.subscriber_count(group) >= count)
             .await
     }
 }
 
 impl DishSocket {
-    /// Wants the messages of a group; they have two frames, the group and the body. Joins are counted.
+    /// Joins a group. Its messages arrive as two frames, the group and the body. Joins are
+    /// reference-counted.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidGroup`] and [`Error::Terminated`].
+    /// Returns [`Error::InvalidGroup`] or [`Error::Terminated`].
     pub fn join(&self, name: impl AsRef<[u8]>) -> Result<(), Error> {
-        let name = group(name)?;
+        let name = parse_group(name)?;
         let mut core = lock(&self.handle.shared.core);
         if core.terminated {
             return Err(Error::Terminated);
         }
-        core.want(&name, false);
+        core.subscribe(&name, false);
         Ok(())
     }
 
-    /// Takes one join back; `false` when there was none.
+    /// Undoes one `join`. Returns `false` if the group was not joined.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidGroup`].
+    /// Returns [`Error::InvalidGroup`] for an invalid name.
     pub fn leave(&self, name: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let name = group(name)?;
-        Ok(lock(&self.handle.shared.core).unwant(&name, false))
+        let name = parse_group(name)?;
+        Ok(lock(&self.handle.shared.core).unsubscribe(&name, false))
     }
 }

@@ -1,98 +1,99 @@
-//! What a socket gives away: its halves, and the comings and goings of a ROUTER. [zmq 1.2, 7]
+//! The halves of a split socket, and the connection events of a ROUTER socket.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::RouterSocket;
-use super::handle::{Handle, message};
+use super::handle::{SocketHandle, into_message};
 use super::pubsub::forward;
 use crate::error::{Error, TrySendError};
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorStream};
 
-/// Sends for a socket that was split.
+/// The sending half of a split socket.
 #[derive(Debug)]
-pub struct SendHalf(pub(crate) Handle);
+pub struct SendHalf(pub(crate) SocketHandle);
 
 impl SendHalf {
-    /// As `send` of the socket.
+    /// Queues a message, like the socket's `send`.
     ///
     /// # Errors
     ///
-    /// As the socket.
+    /// See the socket's `send`.
     ///
     /// # Cancel safety
     ///
-    /// Dropped before it resolved, the message was queued whole or not at all.
+    /// If the future is dropped, the message is not queued.
     pub async fn send(&self, message: impl Into<Message>) -> Result<(), Error> {
         forward(&self.0, message.into()).await
     }
 
-    /// Queues a message if that is possible now.
+    /// Queues a message without waiting.
     ///
     /// # Errors
     ///
-    /// The message comes back with the reason.
+    /// Returns the message and the reason if it cannot be queued.
     pub fn try_send(&self, message: impl Into<Message>) -> Result<(), TrySendError> {
         self.0.try_send(message.into())
     }
 }
 
-/// Receives for a socket that was split.
+/// The receiving half of a split socket.
 #[derive(Debug)]
-pub struct RecvHalf(pub(crate) Handle);
+pub struct RecvHalf(pub(crate) SocketHandle);
 
 impl RecvHalf {
-    /// As `recv` of the socket.
+    /// Receives the next message, like the socket's `recv`.
     ///
     /// # Errors
     ///
-    /// As the socket.
+    /// See the socket's `recv`.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost when the future is dropped.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Result<Message, Error> {
-        self.0.recv().await.map(message)
+        self.0.recv().await.map(into_message)
     }
 
-    /// Takes the next message if there is one.
+    /// Receives the next message without waiting.
     ///
     /// # Errors
     ///
-    /// [`Error::Again`] when there is none.
+    /// Returns [`Error::Again`] if no message is queued.
     pub fn try_recv(&self) -> Result<Message, Error> {
-        self.0.try_recv().map(message)
+        self.0.try_recv().map(into_message)
     }
 }
 
-/// A peer of a ROUTER came or went.
+/// A connection event of a ROUTER socket.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum RouterEvent {
-    /// Messages to this routing id reach it from now on.
+    /// A peer connected and can now be addressed.
     Connected {
-        /// Its address in this ROUTER.
+        /// The peer's routing ID.
         routing_id: Bytes,
-        /// What is known about it.
+        /// The peer's properties.
         peer: Arc<PeerInfo>,
     },
-    /// Nobody has this routing id any more.
+    /// A peer disconnected.
     Disconnected {
-        /// Its address in this ROUTER.
+        /// The peer's routing ID.
         routing_id: Bytes,
-        /// What was known about it.
+        /// The peer's properties.
         peer: Arc<PeerInfo>,
     },
 }
 
-/// The comings and goings of a ROUTER, beside its messages and not in order with them; at most 1024 wait.
+/// A stream of a ROUTER's connection events. It buffers 1024 events, which are not ordered relative
+/// to messages.
 #[derive(Debug)]
 pub struct RouterEvents(MonitorStream);
 
 impl RouterSocket {
-    /// Tells who comes and goes from now on; libzmq has `ZMQ_ROUTER_NOTIFY` for it, which sends empty messages.
+    /// Returns a stream of connection events. This replaces libzmq's `ZMQ_ROUTER_NOTIFY`.
     #[must_use]
     pub fn notifications(&self) -> RouterEvents {
         let mask = EventKind::HandshakeSucceeded as u32 | EventKind::Disconnected as u32;
@@ -101,15 +102,15 @@ impl RouterSocket {
 }
 
 impl RouterEvents {
-    /// The next event; `None` when the socket is closed.
+    /// Returns the next event, or `None` if the socket is closed.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost when the future is dropped.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<RouterEvent> {
         loop {
             let event = self.0.next().await?;
-            // Who never passed the handshake was never there.
+            // Skip connections that never completed the handshake.
             let Some(peer) = event.peer else { continue };
             let routing_id = peer.routing_id.clone();
             match event.kind {
@@ -124,7 +125,7 @@ impl RouterEvents {
         }
     }
 
-    /// Events that were thrown away because nobody took them.
+    /// Returns the number of events that were dropped because the buffer was full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.0.dropped()

@@ -1,4 +1,5 @@
-//! What all socket types share: endpoints, waiting, closing.
+//! The untyped socket handle, which implements binding, connecting, sending, receiving and closing
+//! for all socket types.
 
 use std::fmt;
 use std::future::Future;
@@ -10,9 +11,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::context::{Context, lock};
-use crate::core::{Core, Counters, Received, Traffic};
-use crate::endpoint::{Endpoint, Role};
-use crate::engine::{EndpointEntry, EndpointState, Phase, Shared, dial, inproc, listen};
+use crate::core::{Counters, Received, SocketCore, Traffic};
+use crate::endpoint::{Endpoint, EndpointRole};
+use crate::engine::{
+    EndpointEntry, EndpointPhase, EndpointState, SharedSocket, connect, inproc, listen,
+};
 use crate::error::{Error, TrySendError};
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorStream};
@@ -20,12 +23,12 @@ use crate::options::{LiveOption, SocketOptions};
 use crate::zap::ZAP_ENDPOINT;
 use crate::zmtp::{Frames, SocketType};
 
-/// Where a socket is really bound: wildcards are resolved.
+/// The endpoint that a socket is bound to, with wildcards resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct BoundEndpoint(String);
 
 impl BoundEndpoint {
-    /// The endpoint, as `connect` and `unbind` take it.
+    /// Returns the endpoint in the form that `connect` and `unbind` accept.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -44,90 +47,98 @@ impl AsRef<str> for BoundEndpoint {
     }
 }
 
-/// One endpoint of a socket as it stands now.
+/// A snapshot of one endpoint of a socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndpointStatus {
     /// The endpoint.
     pub endpoint: String,
-    /// Bound, else connected.
+    /// `true` if the endpoint is bound, `false` if it is connected.
     pub bound: bool,
-    /// Its state.
+    /// The endpoint's state.
     pub state: EndpointState,
 }
 
-/// One connected peer as it stands now.
+/// A snapshot of one connected peer.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct PeerSnapshot {
-    /// What is known about it.
+    /// The peer's properties.
     pub info: Arc<PeerInfo>,
-    /// Messages waiting to be sent to it.
+    /// Number of messages queued for the peer.
     pub send_queue: usize,
-    /// Messages of it waiting to be received.
+    /// Number of messages from the peer that have not been read.
     pub recv_queue: usize,
-    /// What has passed since it connected.
+    /// Message counters since the peer connected.
     pub traffic: Traffic,
 }
 
-/// What closing cost.
+/// The number of messages that were lost when a socket closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CloseReport {
-    /// Queued messages that could not be sent within the linger.
+    /// Queued messages that could not be sent within the linger period.
     pub discarded: u64,
-    /// Messages that had been received and that nobody took.
+    /// Received messages that were not read.
     pub unread: u64,
 }
 
-/// A socket without the rules of its type.
-pub(crate) struct Handle {
-    pub(crate) shared: Arc<Shared>,
-    open: Arc<Open>,
+/// An untyped handle to a socket.
+pub(crate) struct SocketHandle {
+    pub(crate) shared: Arc<SharedSocket>,
+    close_guard: Arc<CloseGuard>,
 }
 
-/// Closes the socket when its last handle goes.
-struct Open(Arc<Shared>);
+/// Closes the socket when its last handle is dropped.
+struct CloseGuard(Arc<SharedSocket>);
 
-impl Handle {
+impl SocketHandle {
     pub(crate) fn new(
         context: &Context,
         kind: SocketType,
         options: SocketOptions,
     ) -> Result<Self, Error> {
         options.validate(kind)?;
-        context.inner.admit()?;
-        let shared = Arc::new(Shared::new(kind, options, Arc::clone(&context.inner)));
+        context.inner.acquire_socket_slot()?;
+        let shared = Arc::new(SharedSocket::new(kind, options, Arc::clone(&context.inner)));
         context.inner.register(&shared);
-        let open = Arc::new(Open(Arc::clone(&shared)));
-        Ok(Self { shared, open })
+        let close_guard = Arc::new(CloseGuard(Arc::clone(&shared)));
+        Ok(Self {
+            shared,
+            close_guard,
+        })
     }
 
-    /// Another handle of the same socket, which closes when both are gone.
+    /// Returns another handle. The socket closes when all handles are dropped.
     pub(crate) fn share(&self) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
-            open: Arc::clone(&self.open),
+            close_guard: Arc::clone(&self.close_guard),
         }
     }
 
     pub(crate) fn set_option(&self, option: LiveOption) -> Result<(), Error> {
-        lock(&self.shared.core).change(option)
+        lock(&self.shared.core).set_option(option)
     }
 
     fn linger_deadline(&self) -> Instant {
         Instant::now() + lock(&self.shared.core).options.linger
     }
 
-    fn add_entry(&self, name: &str, bound: bool, pipe: Option<u64>) -> watch::Receiver<Phase> {
-        let (phase, watcher) = watch::channel(Phase::Open);
+    fn add_entry(
+        &self,
+        name: &str,
+        bound: bool,
+        pipe: Option<u64>,
+    ) -> watch::Receiver<EndpointPhase> {
+        let (phase, watcher) = watch::channel(EndpointPhase::Open);
         let state = if bound {
             EndpointState::Active
         } else {
             EndpointState::Connecting
         };
         let mut entries = lock(&self.shared.endpoints);
-        // Entries of the past whose tasks have all ended.
+        // Remove closed endpoints whose tasks have all exited.
         entries.retain(|entry| entry.listed || entry.phase.receiver_count() > 0);
         entries.push(EndpointEntry {
             name: name.to_owned(),
@@ -163,25 +174,25 @@ impl Handle {
         &self,
         listener: std::net::TcpListener,
     ) -> Result<BoundEndpoint, Error> {
-        self.may_bind()?;
-        let bound = self.serve(listen::adopt(listener)?)?;
+        self.check_can_bind()?;
+        let bound = self.spawn_listener(listen::adopt(listener)?)?;
         self.shared
             .emit(EventKind::Listening, bound.as_str(), 0, "");
         Ok(bound)
     }
 
-    /// Whether this socket can accept peers at all, here and now.
-    fn may_bind(&self) -> Result<(), Error> {
+    /// Checks that the socket is open, has a runtime, and has a ZAP handler if it needs one.
+    fn check_can_bind(&self) -> Result<(), Error> {
         if lock(&self.shared.core).terminated {
             return Err(Error::Terminated);
         }
         if self.shared.options.security.needs_handler()
-            && self.shared.context.handler().is_none()
+            && self.shared.context.zap_handler().is_none()
             && !inproc::is_bound(&self.shared.context, ZAP_ENDPOINT)
         {
             return Err(Error::InvalidOption {
                 option: "security",
-                fact: "needs an authentication handler on the context, or a list of allowed users or keys",
+                reason: "needs an authentication handler on the context, or a list of allowed users or keys",
             });
         }
         if tokio::runtime::Handle::try_current().is_err() {
@@ -191,9 +202,9 @@ impl Handle {
     }
 
     fn try_bind(&self, text: &str) -> Result<BoundEndpoint, Error> {
-        let endpoint = Endpoint::parse(text, Role::Bind)?;
-        self.may_bind()?;
-        self.serve(match &endpoint {
+        let endpoint = Endpoint::parse(text, EndpointRole::Bind)?;
+        self.check_can_bind()?;
+        self.spawn_listener(match &endpoint {
             Endpoint::Tcp(tcp) => listen::bind_tcp(tcp, text, &self.shared.options)?,
             Endpoint::Ipc(address) => listen::bind_ipc(address, text, &self.shared.options)?,
             Endpoint::Inproc(name) => {
@@ -208,28 +219,35 @@ impl Handle {
         })
     }
 
-    fn serve(&self, (listener, name): (listen::Listener, String)) -> Result<BoundEndpoint, Error> {
+    fn spawn_listener(
+        &self,
+        (listener, name): (listen::Listener, String),
+    ) -> Result<BoundEndpoint, Error> {
         let phase = self.add_entry(&name, true, None);
         let task = listen::run(Arc::clone(&self.shared), listener, name.clone(), phase);
         self.shared.context.spawn(task)?;
         Ok(BoundEndpoint(name))
     }
 
-    pub(crate) fn connect(&self, text: &str, given_id: Option<Bytes>) -> Result<(), Error> {
-        let endpoint = Endpoint::parse(text, Role::Connect)?;
+    pub(crate) fn connect(
+        &self,
+        text: &str,
+        connect_routing_id: Option<Bytes>,
+    ) -> Result<(), Error> {
+        let endpoint = Endpoint::parse(text, EndpointRole::Connect)?;
         if tokio::runtime::Handle::try_current().is_err() {
             return Err(Error::NoRuntime);
         }
-        let taken = Error::InvalidOption {
+        let id_in_use = Error::InvalidOption {
             option: "connect_routing_id",
-            fact: "is already in use",
+            reason: "is already in use",
         };
         let pipe = {
             let mut core = lock(&self.shared.core);
             if core.terminated {
                 return Err(Error::Terminated);
             }
-            core.add_dialed(given_id).ok_or(taken)?
+            core.add_connect_pipe(connect_routing_id).ok_or(id_in_use)?
         };
         let phase = self.add_entry(text, false, Some(pipe));
         let shared = Arc::clone(&self.shared);
@@ -241,30 +259,34 @@ impl Handle {
             endpoint => self
                 .shared
                 .context
-                .spawn(dial::run(shared, pipe, endpoint, phase)),
+                .spawn(connect::run(shared, pipe, endpoint, phase)),
         }
     }
 
     pub(crate) fn unbind(&self, text: &str) -> Result<(), Error> {
-        let entry_phase = self.leave(text, true)?;
+        let entry_phase = self.remove_endpoint(text, true)?;
         if let Some(name) = text.strip_prefix("inproc://") {
             inproc::unbind(&self.shared, name);
         }
         if self.shared.options.unbind_closes_peers {
-            entry_phase.send_replace(Phase::Linger(Some(self.linger_deadline())));
+            entry_phase.send_replace(EndpointPhase::Linger(Some(self.linger_deadline())));
         } else {
-            entry_phase.send_replace(Phase::Unbound);
+            entry_phase.send_replace(EndpointPhase::Unbound);
         }
         Ok(())
     }
 
     pub(crate) fn disconnect(&self, text: &str) -> Result<(), Error> {
-        let phase = self.leave(text, false)?;
-        phase.send_replace(Phase::Linger(Some(self.linger_deadline())));
+        let phase = self.remove_endpoint(text, false)?;
+        phase.send_replace(EndpointPhase::Linger(Some(self.linger_deadline())));
         Ok(())
     }
 
-    fn leave(&self, text: &str, bound: bool) -> Result<watch::Sender<Phase>, Error> {
+    fn remove_endpoint(
+        &self,
+        text: &str,
+        bound: bool,
+    ) -> Result<watch::Sender<EndpointPhase>, Error> {
         let mut entries = lock(&self.shared.endpoints);
         let entry = entries
             .iter_mut()
@@ -277,7 +299,7 @@ impl Handle {
         drop(entries);
         self.shared.update_refused();
         if let Some(pipe) = pipe {
-            lock(&self.shared.core).retire(pipe);
+            lock(&self.shared.core).stop_sending(pipe);
         }
         Ok(phase)
     }
@@ -312,7 +334,7 @@ impl Handle {
     }
 
     pub(crate) fn monitor(&self, mask: u32) -> MonitorStream {
-        self.shared.monitors.watch(mask)
+        self.shared.monitors.subscribe(mask)
     }
 
     pub(crate) fn try_send(&self, message: Message) -> Result<(), TrySendError> {
@@ -326,14 +348,14 @@ impl Handle {
     }
 
     pub(crate) async fn send(&self, message: Message) -> Result<(), Error> {
-        self.shared.pace_send().await;
+        self.shared.consume_send_budget().await;
         let frames = match self.shared.send(message.frames) {
             Ok(()) => return Ok(()),
             Err((Error::Again, frames)) => frames,
             Err((error, _)) => return Err(error),
         };
-        let limit = lock(&self.shared.core).options.send_timeout;
-        within(limit, self.send_when_possible(frames)).await
+        let duration = lock(&self.shared.core).options.send_timeout;
+        with_timeout(duration, self.send_when_possible(frames)).await
     }
 
     async fn send_when_possible(&self, mut frames: Frames) -> Result<(), Error> {
@@ -351,31 +373,31 @@ impl Handle {
     }
 
     pub(crate) fn try_recv(&self) -> Result<Received, Error> {
-        self.shared.take()?.ok_or(Error::Again)
+        self.shared.try_recv()?.ok_or(Error::Again)
     }
 
-    /// As `recv`, for types that only receive messages.
+    /// Like `recv`, for socket types that have no subscription events.
     #[inline]
     pub(crate) async fn recv_message(&self) -> Result<Message, Error> {
-        // Before the message is taken: dropped at a wait, this future must not have it.
-        self.shared.pace().await;
-        if let Some(message) = self.shared.next_in_hand() {
+        // Yield before dequeuing, so that cancelling the future cannot lose a message.
+        self.shared.consume_budget().await;
+        if let Some(message) = self.shared.next_prefetched() {
             return Ok(message);
         }
-        self.recv_or_wait().await.map(message)
+        self.recv_or_wait().await.map(into_message)
     }
 
     pub(crate) async fn recv(&self) -> Result<Received, Error> {
-        self.shared.pace().await;
+        self.shared.consume_budget().await;
         self.recv_or_wait().await
     }
 
     async fn recv_or_wait(&self) -> Result<Received, Error> {
-        if let Some(received) = self.shared.take()? {
+        if let Some(received) = self.shared.try_recv()? {
             return Ok(received);
         }
-        let limit = lock(&self.shared.core).options.recv_timeout;
-        within(limit, self.recv_when_possible()).await
+        let duration = lock(&self.shared.core).options.recv_timeout;
+        with_timeout(duration, self.recv_when_possible()).await
     }
 
     async fn recv_when_possible(&self) -> Result<Received, Error> {
@@ -383,15 +405,19 @@ impl Handle {
             let changed = self.shared.readable.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let Some(received) = self.shared.take()? {
+            if let Some(received) = self.shared.try_recv()? {
                 return Ok(received);
             }
             changed.await;
         }
     }
 
-    /// Waits until `ready` says so; it is asked whenever peers, queues or subscriptions changed.
-    pub(crate) async fn when(&self, ready: impl Fn(&mut Core) -> bool) -> Result<(), Error> {
+    /// Waits until `ready` returns `true`. It is called whenever peers, queues or subscriptions
+    /// change.
+    pub(crate) async fn wait_until(
+        &self,
+        ready: impl Fn(&mut SocketCore) -> bool,
+    ) -> Result<(), Error> {
         loop {
             let changed = self.shared.writable.notified();
             tokio::pin!(changed);
@@ -412,7 +438,8 @@ impl Handle {
         }
     }
 
-    /// Sends what is queued for up to `linger`, for ever when `None`.
+    /// Closes the socket, sending queued messages for up to `linger`, or indefinitely if it is
+    /// `None`.
     pub(crate) async fn close(self, linger: Option<Duration>) -> CloseReport {
         let before = self.counters();
         let shared = Arc::clone(&self.shared);
@@ -420,13 +447,16 @@ impl Handle {
         shared.begin_close(deadline);
         drop(self);
         match deadline {
-            // Drivers end by the deadline; a little later they have told what they could not send.
+            // Drivers stop at the deadline. Allow them some time to count their unsent messages.
             Some(deadline) => {
-                let ended =
-                    timeout_at(deadline + crate::engine::CLOSE_GRACE * 2, shared.ended()).await;
-                drop(ended);
+                let closed = timeout_at(
+                    deadline + crate::engine::CLOSE_GRACE * 2,
+                    shared.wait_closed(),
+                )
+                .await;
+                drop(closed);
             }
-            None => shared.ended().await,
+            None => shared.wait_closed().await,
         }
         let after = lock(&shared.core).counters;
         CloseReport {
@@ -436,7 +466,7 @@ impl Handle {
     }
 }
 
-impl Drop for Open {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         let shared = &self.0;
         let linger = {
@@ -451,11 +481,11 @@ impl Drop for Open {
                 inproc::unbind(shared, name);
             }
         }
-        shared.context.leave();
+        shared.context.release_socket_slot();
     }
 }
 
-impl fmt::Debug for Handle {
+impl fmt::Debug for SocketHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Socket")
             .field("type", &self.shared.kind)
@@ -463,25 +493,26 @@ impl fmt::Debug for Handle {
     }
 }
 
-async fn within<T>(
-    limit: Option<Duration>,
+async fn with_timeout<T>(
+    duration: Option<Duration>,
     wait: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    match limit {
+    match duration {
         None => wait.await,
-        Some(limit) => timeout(limit, wait).await.unwrap_or(Err(Error::Again)),
+        Some(duration) => timeout(duration, wait).await.unwrap_or(Err(Error::Again)),
     }
 }
 
-/// The message form of anything received: events take their classic form.
-pub(crate) fn message(received: Received) -> Message {
-    let (on, prefix, peer) = match received {
+/// Converts a received item to a message. Subscription events become libzmq's `01 prefix` and
+/// `00 prefix` frames.
+pub(crate) fn into_message(received: Received) -> Message {
+    let (flag, prefix, peer) = match received {
         Received::Message(message) => return message,
         Received::Subscribe { prefix, peer, .. } => (1, prefix, peer),
         Received::Unsubscribe { prefix, peer, .. } => (0, prefix, peer),
     };
     let mut frame = Vec::with_capacity(prefix.len() + 1);
-    frame.push(on);
+    frame.push(flag);
     frame.extend_from_slice(&prefix);
     Message {
         frames: Frames::one(frame.into()),

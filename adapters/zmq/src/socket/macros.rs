@@ -1,44 +1,46 @@
-//! The calls that socket types share, written once.
+//! Macros that generate the methods shared by several socket types.
 
-/// Gives a type the calls that every socket has.
+/// Defines a socket type with the methods that all sockets have.
 macro_rules! socket {
     ($(#[$doc:meta])* $name:ident, $kind:ident) => {
         $(#[$doc])*
         #[derive(Debug)]
         pub struct $name {
-            pub(crate) handle: $crate::socket::handle::Handle,
+            pub(crate) handle: $crate::socket::handle::SocketHandle,
         }
 
         impl $name {
-            /// Makes a socket with default options.
+            /// Creates a socket with default options.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::TooManySockets`] and [`crate::Error::Terminated`].
+            /// Returns [`crate::Error::TooManySockets`] or [`crate::Error::Terminated`].
             pub fn new(context: &$crate::Context) -> Result<Self, $crate::Error> {
                 Self::with_options(context, $crate::SocketOptions::default())
             }
 
-            /// Makes a socket with these options.
+            /// Creates a socket with the given options.
             ///
             /// # Errors
             ///
-            /// Also [`crate::Error::InvalidOption`] for options that do not go together.
+            /// Like `new`, and returns [`crate::Error::InvalidOption`] if the options are invalid.
             pub fn with_options(
                 context: &$crate::Context,
                 options: $crate::SocketOptions,
             ) -> Result<Self, $crate::Error> {
                 let kind = $crate::zmtp::SocketType::$kind;
-                Ok(Self { handle: $crate::socket::handle::Handle::new(context, kind, options)? })
+                Ok(Self { handle: $crate::socket::handle::SocketHandle::new(context, kind, options)? })
             }
 
-            /// Accepts peers at an endpoint, and says where really.
+            /// Binds to an endpoint and accepts connections. Returns the endpoint with wildcards
+            /// resolved.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::AddrInUse`], [`crate::Error::AddrNotAvailable`], [`crate::Error::AccessDenied`],
-            /// [`crate::Error::InvalidEndpoint`], [`crate::Error::ProtocolNotSupported`], and
-            /// [`crate::Error::InvalidOption`] when the mechanism needs an authentication handler that is not there.
+            /// Returns [`crate::Error::AddrInUse`], [`crate::Error::AddrNotAvailable`],
+            /// [`crate::Error::AccessDenied`], [`crate::Error::InvalidEndpoint`] or
+            /// [`crate::Error::ProtocolNotSupported`]. Returns [`crate::Error::InvalidOption`] if
+            /// the security mechanism needs a ZAP handler and none is set.
             pub fn bind(
                 &self,
                 endpoint: impl AsRef<str>,
@@ -46,11 +48,12 @@ macro_rules! socket {
                 self.handle.bind(endpoint.as_ref())
             }
 
-            /// Accepts peers at a TCP listener that was bound elsewhere, and says where that is.
+            /// Accepts connections on an already bound TCP listener, and returns its endpoint.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Terminated`], what the system says, and [`crate::Error::InvalidOption`] as `bind`.
+            /// Returns [`crate::Error::Terminated`], an I/O error, or
+            /// [`crate::Error::InvalidOption`] like `bind`.
             pub fn bind_listener(
                 &self,
                 listener: std::net::TcpListener,
@@ -58,72 +61,78 @@ macro_rules! socket {
                 self.handle.bind_listener(listener)
             }
 
-            /// Connects to an endpoint, now and whenever the connection is lost. Returns at once.
+            /// Connects to an endpoint in the background, and reconnects when the connection is
+            /// lost.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::InvalidEndpoint`] and [`crate::Error::ProtocolNotSupported`]. That nobody answers is no
-            /// error; see `endpoints` and `monitor`.
+            /// Returns [`crate::Error::InvalidEndpoint`] or [`crate::Error::ProtocolNotSupported`].
+            /// An unreachable endpoint is not an error; use `endpoints` or `monitor` to observe it.
             pub fn connect(&self, endpoint: impl AsRef<str>) -> Result<(), $crate::Error> {
                 self.handle.connect(endpoint.as_ref(), None)
             }
 
-            /// Stops accepting at a bound endpoint; connected peers stay unless `unbind_closes_peers`.
+            /// Stops accepting connections on an endpoint. Existing ones stay open unless
+            /// `unbind_closes_peers` is set.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::NoSuchEndpoint`].
+            /// Returns [`crate::Error::NoSuchEndpoint`] if the socket is not bound to it.
             pub fn unbind(&self, endpoint: impl AsRef<str>) -> Result<(), $crate::Error> {
                 self.handle.unbind(endpoint.as_ref())
             }
 
-            /// Leaves a connected endpoint; what is queued for it is sent for up to `linger`, what was received stays
-            /// readable.
+            /// Disconnects from an endpoint. Queued messages are sent for up to `linger`, and
+            /// received messages stay readable.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::NoSuchEndpoint`].
+            /// Returns [`crate::Error::NoSuchEndpoint`] if the socket is not connected to it.
             pub fn disconnect(&self, endpoint: impl AsRef<str>) -> Result<(), $crate::Error> {
                 self.handle.disconnect(endpoint.as_ref())
             }
 
-            /// The endpoint bound or connected last.
+            /// Returns the endpoint that was bound or connected last.
             #[must_use]
             pub fn last_endpoint(&self) -> Option<String> {
                 self.handle.last_endpoint()
             }
 
-            /// All endpoints and how they are.
+            /// Returns all endpoints and their states.
             #[must_use]
             pub fn endpoints(&self) -> Vec<$crate::EndpointStatus> {
                 self.handle.endpoints()
             }
 
-            /// All connected peers.
+            /// Returns all connected peers.
             #[must_use]
             pub fn peers(&self) -> Vec<$crate::PeerSnapshot> {
                 self.handle.peers()
             }
 
-            /// What was counted so far.
+            /// Returns the socket's counters.
             #[must_use]
             pub fn counters(&self) -> $crate::Counters {
                 self.handle.counters()
             }
 
-            /// Watches the events whose bits are set in the mask; `u32::MAX` watches all. At most 1024 wait.
+            /// Returns a stream of the events whose bits are set in `mask`; `u32::MAX` selects all.
+            /// The stream buffers 1024 events.
             #[must_use]
             pub fn monitor(&self, mask: u32) -> $crate::MonitorStream {
                 self.handle.monitor(mask)
             }
 
-            /// Sends the events of the mask to a PAIR that connects to an `inproc` endpoint, in libzmq's encoding: a frame
-            /// with the event (16 bits) and its value (32 bits) in the order of the host, and a frame with the endpoint.
-            /// Events of ours are not sent; what nobody takes waits as in `monitor`.
+            /// Sends the events in `mask` to a PAIR socket that connects to an `inproc` endpoint,
+            /// like `zmq_socket_monitor`.
+            ///
+            /// Each event has two frames: a native-endian 16-bit event number and 32-bit value,
+            /// then the endpoint. Events that libzmq does not have are not sent. Events are
+            /// buffered as in `monitor`.
             ///
             /// # Errors
             ///
-            /// As `bind`.
+            /// See `bind`.
             pub fn monitor_socket(
                 &self,
                 endpoint: impl AsRef<str>,
@@ -132,33 +141,36 @@ macro_rules! socket {
                 $crate::monitor::serve(&self.handle, endpoint.as_ref(), mask)
             }
 
-            /// Changes an option while the socket lives.
+            /// Changes an option of the open socket.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::InvalidOption`] when the type does not have it.
+            /// Returns [`crate::Error::InvalidOption`] if the socket type does not support the
+            /// option.
             pub fn set_option(&self, option: $crate::LiveOption) -> Result<(), $crate::Error> {
                 self.handle.set_option(option)
             }
 
-            /// Waits until this many peers are connected.
+            /// Waits until at least `count` peers are connected.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Refused`] and [`crate::Error::Terminated`].
+            /// Returns [`crate::Error::Refused`] or [`crate::Error::Terminated`].
             ///
             /// # Cancel safety
             ///
-            /// Only the wait ends when the future is dropped.
+            /// This method is cancel safe.
             pub async fn wait_for_peers(&self, count: usize) -> Result<(), $crate::Error> {
-                self.handle.when(|core| core.connected() >= count).await
+                self.handle.wait_until(|core| core.connected() >= count).await
             }
 
-            /// Closes the socket; queued messages are sent for up to `linger`, for ever when `None`.
+            /// Closes the socket. Queued messages are sent for up to `linger`, or indefinitely if
+            /// it is `None`.
             ///
             /// # Cancel safety
             ///
-            /// Dropping the future leaves the socket closing in the background by the same deadline.
+            /// If the future is dropped, the socket keeps closing in the background with the same
+            /// deadline.
             pub async fn close(self, linger: Option<std::time::Duration>) -> $crate::CloseReport {
                 self.handle.close(linger).await
             }
@@ -166,21 +178,22 @@ macro_rules! socket {
     };
 }
 
-/// Gives a type `send` and `try_send` by shared reference.
+/// Implements `send` and `try_send` with a `&self` receiver.
 macro_rules! sends {
     ($name:ident) => {
         impl $name {
-            /// Queues a message; waits while the rules of the type say wait.
+            /// Queues a message. Depending on the socket type, waits at the high-water mark or
+            /// drops the message.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Again`] after `send_timeout`, [`crate::Error::Refused`],
-            /// [`crate::Error::Terminated`], and what the type adds.
+            /// Returns [`crate::Error::Again`] after `send_timeout`, [`crate::Error::Refused`] or
+            /// [`crate::Error::Terminated`]. The socket type may document further errors.
             ///
             /// # Cancel safety
             ///
-            /// Dropped before it resolved, the message was queued whole or not at all.
-            // No future around the future: a message is moved often enough.
+            /// If the future is dropped, the message is not queued.
+            // Not an `async fn`, which would add another move of the message.
             pub fn send(
                 &self,
                 message: impl Into<$crate::Message>,
@@ -188,11 +201,11 @@ macro_rules! sends {
                 self.handle.send(message.into())
             }
 
-            /// Queues a message if that is possible now.
+            /// Queues a message without waiting.
             ///
             /// # Errors
             ///
-            /// The message comes back with the reason.
+            /// Returns the message and the reason if it cannot be queued.
             pub fn try_send(
                 &self,
                 message: impl Into<$crate::Message>,
@@ -203,43 +216,46 @@ macro_rules! sends {
     };
 }
 
-/// Gives a type `recv` and `try_recv` by shared reference.
+/// Implements `recv` and `try_recv` with a `&self` receiver.
 macro_rules! receives {
     ($name:ident) => {
         impl $name {
-            /// Takes the next message, in turn over the peers.
+            /// Receives the next message, fair-queued across peers.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Again`] after `recv_timeout`, [`crate::Error::Refused`],
-            /// [`crate::Error::Terminated`], and what the type adds.
+            /// Returns [`crate::Error::Again`] after `recv_timeout`, [`crate::Error::Refused`] or
+            /// [`crate::Error::Terminated`].
             ///
             /// # Cancel safety
             ///
-            /// Nothing is lost when the future is dropped.
+            /// This method is cancel safe.
             pub fn recv(
                 &self,
             ) -> impl Future<Output = Result<$crate::Message, $crate::Error>> + Send {
                 self.handle.recv_message()
             }
 
-            /// Takes the next message if there is one.
+            /// Receives the next message without waiting.
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Again`] when there is none, otherwise as `recv`.
+            /// Returns [`crate::Error::Again`] if no message is queued. Otherwise like `recv`.
             pub fn try_recv(&self) -> Result<$crate::Message, $crate::Error> {
-                self.handle.try_recv().map($crate::socket::handle::message)
+                self.handle
+                    .try_recv()
+                    .map($crate::socket::handle::into_message)
             }
         }
     };
 }
 
-/// Splits a type into a half that sends and one that receives.
+/// Implements `split`.
 macro_rules! splits {
     ($name:ident) => {
         impl $name {
-            /// Two halves for two tasks; the socket closes when both are dropped.
+            /// Splits the socket into a sending and a receiving half. The socket closes when both
+            /// are dropped.
             #[must_use]
             pub fn split(self) -> ($crate::SendHalf, $crate::RecvHalf) {
                 let other = self.handle.share();

@@ -1,4 +1,5 @@
-//! The socket types. Each is a thin name for one set of rules over the same core.
+//! The public socket types. Each wraps the same untyped handle and exposes only the methods that
+//! are valid for it.
 
 #[cfg(feature = "draft")]
 mod draft;

@@ -1,4 +1,4 @@
-//! PUSH, PULL, DEALER, ROUTER and PAIR. [zmq 5, 7]
+//! The PUSH, PULL, DEALER, ROUTER and PAIR sockets (28/REQREP, 30/PIPELINE, 31/EXPAIR).
 
 use bytes::Bytes;
 
@@ -6,7 +6,8 @@ use super::macros::{receives, sends, socket, splits};
 use crate::error::Error;
 
 socket! {
-    /// Hands messages to its peers in turn; waits while none has room.
+    /// A PUSH socket: sends messages round-robin, and waits while all peers are at their high-water
+    /// mark.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -27,7 +28,8 @@ socket! {
 sends!(PushSocket);
 
 socket! {
-    /// Takes messages from its peers in turn; a full queue stops reading its connection.
+    /// A PULL socket: receives messages fair-queued. It stops reading from a peer whose queue is
+    /// full.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -35,14 +37,14 @@ socket! {
     ///
     /// let context = Context::new();
     /// let mut options = SocketOptions::default();
-    /// options.recv_hwm = 100; // whoever is ahead by more has to wait
+    /// options.recv_hwm = 100;
     /// let pull = PullSocket::with_options(&context, options)?;
     /// pull.bind("inproc://jobs")?;
     /// for worker in ["ann", "bob"] {
     ///     let push = PushSocket::new(&context)?;
     ///     push.connect("inproc://jobs")?;
     ///     push.send(worker).await?;
-    ///     // The socket goes when what it has is sent.
+    ///     // The dropped socket lingers until its message is sent.
     /// }
     /// let (first, second) = (pull.recv().await?, pull.recv().await?);
     /// assert_ne!(first, second);
@@ -54,9 +56,9 @@ socket! {
 receives!(PullSocket);
 
 socket! {
-    /// Sends to its peers in turn and receives from all, without lock step.
+    /// A DEALER socket: sends round-robin and receives fair-queued, in any order.
     ///
-    /// To talk to REP, the application puts an empty frame before the body.
+    /// Messages for a REP peer must start with an empty delimiter frame.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -67,12 +69,12 @@ socket! {
     /// rep.bind("inproc://service")?;
     /// let dealer = DealerSocket::new(&context)?;
     /// dealer.connect("inproc://service")?;
-    /// for question in ["1", "2"] {
-    ///     dealer.send(Message::multipart(["", question])).await?;
+    /// for request in ["1", "2"] {
+    ///     dealer.send(Message::multipart(["", request])).await?;
     /// }
     /// for _ in 0..2 {
-    ///     let question = rep.recv().await?;
-    ///     rep.send(question).await?;
+    ///     let request = rep.recv().await?;
+    ///     rep.send(request).await?;
     /// }
     /// assert_eq!(dealer.recv().await?.frames(), ["", "1"]);
     /// assert_eq!(dealer.recv().await?.frames(), ["", "2"]);
@@ -86,10 +88,11 @@ receives!(DealerSocket);
 splits!(DealerSocket);
 
 socket! {
-    /// Receives with the routing id of the sender as first frame, and sends to the id in the first frame.
+    /// A ROUTER socket: prepends the sender's routing ID to each received message, and sends each
+    /// message to the peer named by its first frame.
     ///
-    /// `send` adds [`Error::HostUnreachable`] with `router_mandatory`; without it messages for nobody are counted and
-    /// dropped, and nothing ever waits.
+    /// By default, `send` never waits and drops unroutable messages. With `router_mandatory`, it
+    /// returns [`Error::HostUnreachable`] instead.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -116,11 +119,12 @@ receives!(RouterSocket);
 splits!(RouterSocket);
 
 impl RouterSocket {
-    /// As `connect`, and addresses whoever answers there by this routing id.
+    /// Like `connect`, but assigns `routing_id` to the peer at that endpoint
+    /// (`ZMQ_CONNECT_ROUTING_ID`).
     ///
     /// # Errors
     ///
-    /// Also [`Error::InvalidOption`] when the id is in use or not 1 to 255 octets.
+    /// Also returns [`Error::InvalidOption`] if the ID is in use or is not 1 to 255 bytes long.
     pub fn connect_as(
         &self,
         endpoint: impl AsRef<str>,
@@ -130,7 +134,7 @@ impl RouterSocket {
         if routing_id.is_empty() || routing_id.len() > 255 {
             return Err(Error::InvalidOption {
                 option: "connect_routing_id",
-                fact: "must be 1 to 255 bytes long",
+                reason: "must be 1 to 255 bytes long",
             });
         }
         self.handle.connect(endpoint.as_ref(), Some(routing_id))
@@ -138,10 +142,11 @@ impl RouterSocket {
 }
 
 socket! {
-    /// Talks to exactly one peer; a second one is closed.
+    /// A PAIR socket: exchanges messages with exactly one peer. Further connections are closed.
     ///
-    /// A connection that was lost is not dialled again, unlike with libzmq: who comes next knows nothing of the conversation.
-    /// `reconnect_stop_after_disconnect = Some(false)` dials. [zmq 5]
+    /// Unlike libzmq, it does not reconnect after losing its connection, because the next peer
+    /// would not share the previous one's state. Set `reconnect_stop_after_disconnect` to
+    /// `Some(false)` to reconnect.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {

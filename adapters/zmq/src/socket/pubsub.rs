@@ -1,4 +1,4 @@
-//! PUB, SUB, XPUB and XSUB. [zmq 6, 14]
+//! The PUB, SUB, XPUB and XSUB sockets (29/PUBSUB).
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::halves::SendHalf;
-use super::handle::{Handle, message};
+use super::handle::{SocketHandle, into_message};
 use super::macros::{receives, sends, socket, splits};
 use crate::context::{Context, lock};
 use crate::core::{PeerKey, Received};
@@ -16,7 +16,8 @@ use crate::options::SocketOptions;
 use crate::zmtp::SocketType;
 
 socket! {
-    /// Sends every message to all peers whose subscription is a prefix of its first frame; drops for full ones.
+    /// A PUB socket: sends each message to all peers that subscribed to a prefix of its first
+    /// frame. Messages for peers at their high-water mark are dropped.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -25,13 +26,13 @@ socket! {
     /// let context = Context::new();
     /// let publisher = PubSocket::new(&context)?;
     /// publisher.bind("inproc://news")?;
-    /// publisher.send("before anybody listens: gone").await?;
+    /// publisher.send("dropped: no subscriber yet").await?;
     /// let sub = SubSocket::new(&context)?;
     /// sub.subscribe("")?;
     /// sub.connect("inproc://news")?;
     /// publisher.wait_for_subscribers(b"", 1).await?;
-    /// publisher.send("heard").await?;
-    /// assert_eq!(sub.recv().await?.first(), "heard");
+    /// publisher.send("delivered").await?;
+    /// assert_eq!(sub.recv().await?.first(), "delivered");
     /// # Ok::<(), weida_zmq::Error>(())
     /// # }).unwrap();
     /// ```
@@ -40,7 +41,7 @@ socket! {
 sends!(PubSocket);
 
 socket! {
-    /// Receives messages whose first frame starts with one of its subscriptions.
+    /// A SUB socket: receives messages whose first frame starts with one of its subscriptions.
     ///
     /// If the publisher refuses a subscription and no other connection remains, `recv` returns
     /// [`Error::Refused`] with the publisher's reason.
@@ -66,7 +67,8 @@ socket! {
 receives!(SubSocket);
 
 socket! {
-    /// A publisher that receives subscriptions as events and can admit or refuse them.
+    /// An XPUB socket: a publisher that receives subscriptions as events and can admit or refuse
+    /// them.
     ///
     /// Use [`with_admission`](Self::with_admission) to control who receives what. A socket from
     /// `new` behaves like libzmq's XPUB: subscriptions take effect immediately, and only the first
@@ -100,7 +102,8 @@ socket! {
 sends!(XPubSocket);
 
 socket! {
-    /// A subscriber whose subscriptions are messages: `01 prefix` and `00 prefix`; others go to all publishers.
+    /// An XSUB socket: a subscriber that subscribes by sending `01 prefix` and unsubscribes by
+    /// sending `00 prefix`. Other messages go to all publishers.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -124,44 +127,45 @@ receives!(XSubSocket);
 splits!(XSubSocket);
 
 impl SubSocket {
-    /// Wants messages that start with this; subscriptions of one prefix are counted.
+    /// Subscribes to messages that start with `prefix`. Subscriptions are reference-counted.
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`].
+    /// Returns [`Error::Terminated`] if the socket is closed.
     pub fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
         let mut core = lock(&self.handle.shared.core);
         if core.terminated {
             return Err(Error::Terminated);
         }
-        core.want(&Bytes::copy_from_slice(prefix.as_ref()), false);
+        core.subscribe(&Bytes::copy_from_slice(prefix.as_ref()), false);
         Ok(())
     }
 
-    /// Takes one subscription back; `false` when there was none.
+    /// Undoes one `subscribe`. Returns `false` if `prefix` was not subscribed.
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`].
+    /// Returns [`Error::Terminated`] if the socket is closed.
     pub fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
         let mut core = lock(&self.handle.shared.core);
         if core.terminated {
             return Err(Error::Terminated);
         }
-        Ok(core.unwant(&Bytes::copy_from_slice(prefix.as_ref()), false))
+        Ok(core.unsubscribe(&Bytes::copy_from_slice(prefix.as_ref()), false))
     }
 }
 
 impl XSubSocket {
-    /// Sends `01 prefix`, `00 prefix`, or a message to all publishers; never waits.
+    /// Sends `01 prefix`, `00 prefix` or any other message to all publishers. Never waits for a
+    /// peer.
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`].
+    /// Returns [`Error::Terminated`] if the socket is closed.
     ///
     /// # Cancel safety
     ///
-    /// The message was sent whole or not at all.
+    /// If the future is dropped, the message is not sent.
     pub async fn send(&self, message: impl Into<Message>) -> Result<(), Error> {
         forward(&self.handle, message.into()).await
     }
@@ -172,7 +176,7 @@ impl XSubSocket {
     ///
     /// [`Error::Terminated`].
     pub async fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.send(classic(1, prefix.as_ref())).await
+        self.send(subscription_frame(1, prefix.as_ref())).await
     }
 
     /// Sends `00 prefix`.
@@ -181,62 +185,63 @@ impl XSubSocket {
     ///
     /// [`Error::Terminated`].
     pub async fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.send(classic(0, prefix.as_ref())).await
+        self.send(subscription_frame(0, prefix.as_ref())).await
     }
 }
 
-/// Sends a message; what an XSUB is given as `01 prefix` or `00 prefix` changes its subscriptions.
-pub(crate) async fn forward(handle: &Handle, message: Message) -> Result<(), Error> {
+/// Sends a message. On an XSUB socket, `01 prefix` and `00 prefix` change the subscriptions
+/// instead.
+pub(crate) async fn forward(handle: &SocketHandle, message: Message) -> Result<(), Error> {
     if handle.shared.kind == SocketType::XSub
         && let [frame] = message.frames()
-        && let Some((&on @ (0 | 1), _)) = frame.split_first()
+        && let Some((&flag @ (0 | 1), _)) = frame.split_first()
     {
         let prefix = Bytes::copy_from_slice(&frame[1..]);
         let mut core = lock(&handle.shared.core);
         if core.terminated {
             return Err(Error::Terminated);
         }
-        if on == 1 {
-            core.want(&prefix, true);
+        if flag == 1 {
+            core.subscribe(&prefix, true);
         } else {
-            let each = core.options.xsub_verbose_unsubscribe;
-            core.unwant(&prefix, each);
+            let forward_all = core.options.xsub_verbose_unsubscribe;
+            core.unsubscribe(&prefix, forward_all);
         }
         return Ok(());
     }
     handle.send(message).await
 }
 
-fn classic(on: u8, prefix: &[u8]) -> Vec<u8> {
-    [&[on][..], prefix].concat()
+fn subscription_frame(flag: u8, prefix: &[u8]) -> Vec<u8> {
+    [&[flag][..], prefix].concat()
 }
 
 macro_rules! publishes {
     ($name:ident) => {
         impl $name {
-            /// Waits until this many peers are subscribed to exactly this prefix.
+            /// Waits until at least `count` peers are subscribed to exactly `prefix`.
             ///
             /// # Errors
             ///
-            /// [`Error::Refused`] and [`Error::Terminated`].
+            /// Returns [`Error::Refused`] or [`Error::Terminated`].
             ///
             /// # Cancel safety
             ///
-            /// Only the wait ends when the future is dropped.
+            /// This method is cancel safe.
             pub async fn wait_for_subscribers(
                 &self,
                 prefix: &[u8],
                 count: usize,
             ) -> Result<(), Error> {
                 self.handle
-                    .when(|core| core.subscribers(prefix) >= count)
+                    .wait_until(|core| core.subscriber_count(prefix) >= count)
                     .await
             }
 
-            /// Distinct prefixes that somebody is subscribed to.
+            /// Returns the number of distinct subscribed prefixes (`ZMQ_TOPICS_COUNT`).
             #[must_use]
             pub fn topics_count(&self) -> usize {
-                lock(&self.handle.shared.core).topics()
+                lock(&self.handle.shared.core).topic_count()
             }
         }
     };
@@ -245,43 +250,44 @@ macro_rules! publishes {
 publishes!(PubSocket);
 publishes!(XPubSocket);
 
-/// Names the peer of one XPUB event; good as long as that very connection lives.
+/// Identifies the connection that raised an XPUB event. It is valid until that connection closes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct EventToken(PeerKey);
 
-/// What XPUB receives.
+/// An event received by an XPUB socket.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum XPubEvent {
     /// A peer subscribed.
     Subscribe {
-        /// To this.
+        /// The subscribed prefix.
         prefix: Bytes,
-        /// Who.
+        /// The subscriber.
         peer: Arc<PeerInfo>,
         /// For `admit`, `apply_event` and `refuse_event`.
         token: EventToken,
     },
     /// A peer cancelled a subscription, disconnected, or was refused.
     Unsubscribe {
-        /// This one.
+        /// The cancelled prefix.
         prefix: Bytes,
-        /// Who.
+        /// The subscriber.
         peer: Arc<PeerInfo>,
         /// For `unapply_event`.
         token: EventToken,
     },
-    /// A peer sent a message of its own.
+    /// A peer sent a message that is not a subscription.
     Message(Message),
 }
 
-/// What became of a refusal.
+/// The result of refusing a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RefuseOutcome {
-    /// The peer is told the reason, then closed.
+    /// The peer receives ERROR with the reason, and its connection is closed.
     Refused,
-    /// The peer announced ZMTP 3.0, which has no ERROR after the handshake: it is closed without a reason.
+    /// The peer announced ZMTP 3.0, which has no ERROR after the handshake: it is closed without a
+    /// reason.
     ClosedWithoutReason,
 }
 
@@ -289,9 +295,10 @@ impl XPubSocket {
     /// Creates a publisher that delivers nothing until the application admits the subscription.
     ///
     /// Every subscription of every peer raises [`XPubEvent::Subscribe`], even if the prefix repeats
-    /// or overlaps an admitted one. Answer it with [`admit`](Self::admit) or
-    /// [`refuse`](Self::refuse). An admission covers one prefix on one connection, and ends when the
-    /// peer unsubscribes or disconnects. Messages sent before the admission are not kept for the peer.
+    /// or overlaps an admitted one. Respond with [`admit`](Self::admit) or
+    /// [`refuse`](Self::refuse). An admission covers one prefix on one connection, and ends when
+    /// the peer unsubscribes or disconnects. Messages sent before the admission are not kept for
+    /// the peer.
     ///
     /// A peer with more than `max_subscriptions` pending or admitted subscriptions is refused. The
     /// socket stops reading from a peer that has `recv_hwm` unread events. If you set
@@ -305,7 +312,7 @@ impl XPubSocket {
         if options.invert_matching {
             return Err(Error::InvalidOption {
                 option: "invert_matching",
-                fact: "cannot be used with admission, because it delivers without a subscription",
+                reason: "cannot be used with admission, because it delivers without a subscription",
             });
         }
         options.xpub_manual = true;
@@ -317,65 +324,65 @@ impl XPubSocket {
     /// Admits the subscription of a [`XPubEvent::Subscribe`] event, given its token and prefix.
     ///
     /// Returns `false` and does nothing if no such request is open: the peer has unsubscribed,
-    /// disconnected or been refused, or never asked for this prefix. On a socket without
+    /// disconnected or been refused, or never requested this prefix. On a socket without
     /// [admission](Self::with_admission) or `xpub_manual`, no request is ever open.
     pub fn admit(&mut self, token: EventToken, prefix: impl AsRef<[u8]>) -> bool {
-        lock(&self.handle.shared.core).admit(token.0, prefix.as_ref())
+        lock(&self.handle.shared.core).accept_subscription(token.0, prefix.as_ref())
     }
 
-    /// A half that sends, for another task, and this socket, which goes on receiving and refusing. It closes when both
-    /// are dropped.
+    /// Splits off a sending half for another task. The returned socket keeps receiving events. The
+    /// socket closes when both are dropped.
     #[must_use]
     pub fn split(self) -> (SendHalf, Self) {
         (SendHalf(self.handle.share()), self)
     }
 
-    /// Takes the next event.
+    /// Receives the next event.
     ///
     /// # Errors
     ///
-    /// [`Error::Again`] after `recv_timeout`, [`Error::Refused`] and [`Error::Terminated`].
+    /// Returns [`Error::Again`] after `recv_timeout`, [`Error::Refused`] or [`Error::Terminated`].
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost when the future is dropped.
+    /// This method is cancel safe.
     pub async fn recv(&mut self) -> Result<XPubEvent, Error> {
         let received = self.handle.recv().await?;
-        Ok(self.event(received))
+        Ok(self.to_event(received))
     }
 
-    /// Takes the next event if there is one.
+    /// Receives the next event without waiting.
     ///
     /// # Errors
     ///
-    /// [`Error::Again`] when there is none.
+    /// Returns [`Error::Again`] if no event is queued.
     pub fn try_recv(&mut self) -> Result<XPubEvent, Error> {
         let received = self.handle.try_recv()?;
-        Ok(self.event(received))
+        Ok(self.to_event(received))
     }
 
-    /// Takes the next event in its classic form: `01 prefix`, `00 prefix`, or the message.
+    /// Receives the next event in libzmq's form: `01 prefix`, `00 prefix`, or the message.
     ///
     /// # Errors
     ///
-    /// As `recv`.
+    /// See `recv`.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost when the future is dropped.
+    /// This method is cancel safe.
     pub async fn recv_raw(&mut self) -> Result<Message, Error> {
         let received = self.handle.recv().await?;
         if let Received::Subscribe { key, .. } = &received {
-            lock(&self.handle.shared.core).note_event(*key);
+            lock(&self.handle.shared.core).set_last_subscriber(*key);
         }
-        Ok(message(received))
+        Ok(into_message(received))
     }
 
-    fn event(&self, received: Received) -> XPubEvent {
+    fn to_event(&self, received: Received) -> XPubEvent {
         match received {
             Received::Message(message) => XPubEvent::Message(message),
             Received::Subscribe { prefix, peer, key } => {
-                lock(&self.handle.shared.core).note_event(key);
+                lock(&self.handle.shared.core).set_last_subscriber(key);
                 XPubEvent::Subscribe {
                     prefix,
                     peer,
@@ -390,13 +397,14 @@ impl XPubSocket {
         }
     }
 
-    /// Manual mode: subscribes the peer of the last Subscribe event to a prefix, which may differ from the one asked for.
+    /// Manual mode: subscribes the peer of the last `Subscribe` event to `prefix`, which may differ
+    /// from the requested one.
     ///
     /// # Errors
     ///
-    /// [`RefuseError::NoPeer`] when there was no such event or its peer has gone; nobody else is touched.
+    /// Returns [`RefuseError::NoPeer`] if there was no such event or its peer has disconnected.
     pub fn subscribe(&mut self, prefix: impl AsRef<[u8]>) -> Result<(), RefuseError> {
-        let token = self.last()?;
+        let token = self.last_token()?;
         self.apply_event(token, prefix)
     }
 
@@ -411,20 +419,21 @@ impl XPubSocket {
         prefix: impl AsRef<[u8]>,
     ) -> Result<(), RefuseError> {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
-        lock(&self.handle.shared.core).apply(token.0, &prefix)
+        lock(&self.handle.shared.core).apply_subscription(token.0, &prefix)
     }
 
-    /// Manual mode: takes a subscription of the peer of an event back; `false` when there was none.
+    /// Manual mode: removes a subscription of the peer of an event. Returns `false` if it did not
+    /// exist.
     ///
     /// # Errors
     ///
-    /// As [`XPubSocket::subscribe`].
+    /// See [`XPubSocket::subscribe`].
     pub fn unapply_event(
         &mut self,
         token: EventToken,
         prefix: impl AsRef<[u8]>,
     ) -> Result<bool, RefuseError> {
-        lock(&self.handle.shared.core).unapply(token.0, prefix.as_ref())
+        lock(&self.handle.shared.core).remove_subscription(token.0, prefix.as_ref())
     }
 
     /// Refuses the peer of the last [`XPubEvent::Subscribe`] event and closes its connection.
@@ -437,39 +446,43 @@ impl XPubSocket {
     /// becomes `?`), and its queued messages are dropped. All of its subscriptions end and raise
     /// [`XPubEvent::Unsubscribe`], as if it had disconnected. Other peers are not affected.
     ///
-    /// libzmq and the `zeromq` crate reconnect automatically. From the third refusal of a peer within
-    /// 10 s, the close is delayed by 1 s, doubling up to 30 s. With `refuse_hold_down` the peer's next
-    /// handshake is rejected, after which libzmq stops reconnecting.
+    /// libzmq and the `zeromq` crate reconnect automatically. From the third refusal of a peer
+    /// within 10 s, the close is delayed by 1 s, doubling up to 30 s. With `refuse_hold_down` the
+    /// peer's next handshake is rejected, after which libzmq stops reconnecting.
     ///
     /// # Errors
     ///
     /// [`RefuseError::NoPeer`] if there was no such event or its peer has disconnected. A peer can
     /// disconnect at any time, so a server should ignore this error.
     pub fn refuse(&mut self, reason: &str) -> Result<RefuseOutcome, RefuseError> {
-        let token = self.last()?;
+        let token = self.last_token()?;
         self.refuse_event(token, reason)
     }
 
-    /// As [`XPubSocket::refuse`], for the peer of a given event.
+    /// Like [`XPubSocket::refuse`], but for the peer of the given event.
     ///
     /// # Errors
     ///
-    /// [`RefuseError::NoPeer`] when its peer has gone.
+    /// Returns [`RefuseError::NoPeer`] if the peer has disconnected.
     pub fn refuse_event(
         &mut self,
         token: EventToken,
         reason: &str,
     ) -> Result<RefuseOutcome, RefuseError> {
         let mut core = lock(&self.handle.shared.core);
-        Ok(if core.refuse_slower(token.0, reason, Instant::now())? {
-            RefuseOutcome::Refused
-        } else {
-            RefuseOutcome::ClosedWithoutReason
-        })
+        Ok(
+            if core.refuse_with_backoff(token.0, reason, Instant::now())? {
+                RefuseOutcome::Refused
+            } else {
+                RefuseOutcome::ClosedWithoutReason
+            },
+        )
     }
 
-    fn last(&self) -> Result<EventToken, RefuseError> {
+    fn last_token(&self) -> Result<EventToken, RefuseError> {
         let core = lock(&self.handle.shared.core);
-        core.last_event().map(EventToken).ok_or(RefuseError::NoPeer)
+        core.last_subscriber()
+            .map(EventToken)
+            .ok_or(RefuseError::NoPeer)
     }
 }

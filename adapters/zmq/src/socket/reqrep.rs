@@ -1,12 +1,12 @@
-//! REQ and REP: lock step. [zmq 7]
+//! The REQ and REP sockets, which strictly alternate between sending and receiving (28/REQREP).
 
-use super::handle::message;
+use super::handle::into_message;
 use super::macros::socket;
 use crate::error::{Error, TrySendError};
 use crate::message::Message;
 
 socket! {
-    /// Sends a request, receives its reply, and so on.
+    /// A REQ socket: alternates between sending a request and receiving its reply.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -28,8 +28,9 @@ socket! {
 }
 
 socket! {
-    /// Receives a request, sends its reply, and so on. Replies never wait: one for a peer that left is counted and
-    /// dropped.
+    /// A REP socket: alternates between receiving a request and sending its reply.
+    ///
+    /// Sending never waits. A reply for a disconnected peer is counted and dropped.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -41,8 +42,8 @@ socket! {
     /// let mut req = ReqSocket::new(&context)?;
     /// req.connect("inproc://square")?;
     /// req.send("12").await?;
-    /// let question = rep.recv().await?;
-    /// let number: u32 = std::str::from_utf8(question.first()).unwrap().parse().unwrap();
+    /// let request = rep.recv().await?;
+    /// let number: u32 = std::str::from_utf8(request.first()).unwrap().parse().unwrap();
     /// rep.send((number * number).to_string()).await?;
     /// assert_eq!(req.recv().await?.first(), "144");
     /// # Ok::<(), weida_zmq::Error>(())
@@ -58,46 +59,50 @@ macro_rules! lock_step {
             ///
             /// # Errors
             ///
-            /// [`Error::State`] when it is not the turn of sending, [`Error::Again`] after `send_timeout`,
-            /// and [`Error::Refused`].
+            /// Returns [`Error::State`] if the socket must receive next, [`Error::Again`] after
+            /// `send_timeout`, or [`Error::Refused`].
             ///
             /// # Cancel safety
             ///
-            /// Dropped before it resolved, the message was queued whole or not at all.
-            pub async fn send(&mut self, message: impl Into<Message>) -> Result<(), Error> {
-                self.handle.send(message.into()).await
+            /// If the future is dropped, the message is not queued.
+            pub async fn send(&mut self, into_message: impl Into<Message>) -> Result<(), Error> {
+                self.handle.send(into_message.into()).await
             }
 
-            /// Queues a message if that is possible now.
+            /// Queues a message without waiting.
             ///
             /// # Errors
             ///
-            /// The message comes back with the reason.
-            pub fn try_send(&mut self, message: impl Into<Message>) -> Result<(), TrySendError> {
-                self.handle.try_send(message.into())
+            /// Returns the message and the reason if it cannot be queued.
+            pub fn try_send(
+                &mut self,
+                into_message: impl Into<Message>,
+            ) -> Result<(), TrySendError> {
+                self.handle.try_send(into_message.into())
             }
 
-            /// Takes the next message.
+            /// Receives the next message.
             ///
             /// # Errors
             ///
-            /// [`Error::State`] when it is not the turn of receiving, [`Error::Again`] after `recv_timeout`, and for REQ
-            /// [`Error::PeerLost`] with `req_fail_on_disconnect`. Also [`Error::Refused`].
+            /// Returns [`Error::State`] if the socket must send next, [`Error::Again`] after
+            /// `recv_timeout`, or [`Error::Refused`]. With `req_fail_on_disconnect`, REQ also
+            /// returns [`Error::PeerLost`].
             ///
             /// # Cancel safety
             ///
-            /// Nothing is lost and no state changes when the future is dropped.
+            /// This method is cancel safe.
             pub async fn recv(&mut self) -> Result<Message, Error> {
-                self.handle.recv().await.map(message)
+                self.handle.recv().await.map(into_message)
             }
 
-            /// Takes the next message if there is one.
+            /// Receives the next message without waiting.
             ///
             /// # Errors
             ///
-            /// [`Error::Again`] when there is none, [`Error::State`] as `recv`.
+            /// Returns [`Error::Again`] if no message is queued. Otherwise like `recv`.
             pub fn try_recv(&mut self) -> Result<Message, Error> {
-                self.handle.try_recv().map(message)
+                self.handle.try_recv().map(into_message)
             }
         }
     };

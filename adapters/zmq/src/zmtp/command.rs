@@ -1,4 +1,4 @@
-//! Commands: a name and its data inside a command frame. [zmq 2.3]
+//! Encodes and decodes ZMTP commands (37/ZMTP).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -7,33 +7,34 @@ use super::error::escape;
 use super::frame::{self, FrameFlags};
 use super::reader::Reader;
 
-/// Longest context of a PING.
+/// Maximum size of a PING context.
 pub const MAX_PING_CONTEXT_BYTES: usize = 16;
 
-/// A command in the traffic phase.
+/// A command that is valid after the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Command {
-    /// Wants messages whose first frame starts with this.
+    /// Subscribes to messages whose first frame starts with this prefix.
     Subscribe(Bytes),
-    /// Takes one subscription back.
+    /// Cancels a subscription.
     Cancel(Bytes),
-    /// DISH wants the messages of this group.
+    /// Joins a group (DISH).
     Join(Bytes),
-    /// DISH wants the messages of this group no longer.
+    /// Leaves a group (DISH).
     Leave(Bytes),
-    /// Asks for a sign of life.
+    /// A heartbeat request.
     Ping {
-        /// How long the sender may stay silent before it may be taken for dead, in 1/10 s; 0 says nothing.
+        /// How long the receiver should wait for further traffic before disconnecting, in tenths of
+        /// a second. 0 means no limit.
         ttl_deciseconds: u16,
-        /// To be echoed; 0 to 16 octets.
+        /// Up to 16 bytes that the PONG echoes.
         context: Bytes,
     },
-    /// Answers a PING with its context.
+    /// The reply to a PING, with its context.
     Pong(Bytes),
-    /// The peer gives up, and says why.
+    /// A fatal error and its reason.
     Error(String),
-    /// A name we do not know; to be counted and ignored.
+    /// An unknown command, which is counted and ignored.
     Unknown,
 }
 
@@ -41,7 +42,7 @@ pub enum Command {
 ///
 /// # Errors
 ///
-/// [`Violation::MalformedCommand`]: no body, no name, or a name longer than the body.
+/// Returns [`Violation::MalformedCommand`] if the name is missing, empty or truncated.
 pub fn split(body: &[u8]) -> Result<(&[u8], &[u8]), Violation> {
     let mut reader = Reader::new(body);
     match reader.short_string() {
@@ -51,18 +52,19 @@ pub fn split(body: &[u8]) -> Result<(&[u8], &[u8]), Violation> {
 }
 
 impl Command {
-    /// Reads a command of the traffic phase.
+    /// Decodes a command received after the handshake.
     ///
     /// # Errors
     ///
-    /// Commands of the handshake are [`Violation::UnexpectedCommand`]; the rest is malformed.
+    /// Fails if the command is malformed. A handshake command is a
+    /// [`Violation::UnexpectedCommand`].
     pub fn decode(body: &Bytes) -> Result<Self, Violation> {
         let (name, data) = split(body)?;
         Ok(match name {
             b"SUBSCRIBE" => Self::Subscribe(body.slice_ref(data)),
             b"CANCEL" => Self::Cancel(body.slice_ref(data)),
-            b"JOIN" => Self::Join(group(body, data)?),
-            b"LEAVE" => Self::Leave(group(body, data)?),
+            b"JOIN" => Self::Join(decode_group(body, data)?),
+            b"LEAVE" => Self::Leave(decode_group(body, data)?),
             b"PING" => {
                 let mut reader = Reader::new(data);
                 let ttl = reader.array::<2>().ok_or(Violation::MalformedHeartbeat)?;
@@ -86,7 +88,7 @@ impl Command {
         })
     }
 
-    /// The body of the command frame; unknown commands have none.
+    /// Encodes the body of the command frame. It is empty for `Unknown`.
     #[must_use]
     pub fn encode_body(&self) -> BytesMut {
         let mut body = BytesMut::with_capacity(32);
@@ -119,25 +121,25 @@ impl Command {
     }
 }
 
-/// Whether these octets name a group: at most 255, none of them 0.
+/// Returns whether `name` is a valid group name: at most 255 bytes, none of them zero.
 #[must_use]
-pub fn is_group(name: &[u8]) -> bool {
+pub fn is_valid_group(name: &[u8]) -> bool {
     name.len() <= 255 && !name.contains(&0)
 }
 
-fn group(body: &Bytes, data: &[u8]) -> Result<Bytes, Violation> {
-    if is_group(data) {
+fn decode_group(body: &Bytes, data: &[u8]) -> Result<Bytes, Violation> {
+    if is_valid_group(data) {
         Ok(body.slice_ref(data))
     } else {
         Err(Violation::MalformedCommand)
     }
 }
 
-/// Reads the data of ERROR; the reason comes back escaped.
+/// Decodes the data of an ERROR command and returns the escaped reason.
 ///
 /// # Errors
 ///
-/// [`Violation::MalformedError`] when the length octet does not fit.
+/// Returns [`Violation::MalformedError`] if the reason is truncated.
 pub fn decode_error(data: &[u8]) -> Result<String, Violation> {
     let mut reader = Reader::new(data);
     reader
@@ -146,7 +148,7 @@ pub fn decode_error(data: &[u8]) -> Result<String, Violation> {
         .ok_or(Violation::MalformedError)
 }
 
-/// A reason as ERROR carries it: at most 255 printable ASCII octets, others become `?`.
+/// Converts a reason to at most 255 printable ASCII characters, replacing others with `?`.
 #[must_use]
 pub fn printable_reason(reason: &str) -> String {
     reason
@@ -170,14 +172,14 @@ fn encode_error_body(reason: &str) -> BytesMut {
     body
 }
 
-/// One length octet and the octets, cut at 255.
+/// Writes a string with a one-byte length prefix, truncated to 255 bytes.
 pub(crate) fn put_name(name: &[u8], out: &mut BytesMut) {
     let length = u8::try_from(name.len()).unwrap_or(u8::MAX);
     out.put_u8(length);
     out.put_slice(name.get(..usize::from(length)).unwrap_or(name));
 }
 
-/// A command that has no place here.
+/// Returns the violation for a command that is invalid in the current state.
 pub(crate) fn unexpected(name: &[u8]) -> Violation {
     Violation::UnexpectedCommand {
         name: escape(name.get(..32).unwrap_or(name)),
@@ -190,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    fn golden(wire: &[u8], command: &Command) {
+    fn assert_wire_format(wire: &[u8], command: &Command) {
         let mut out = BytesMut::new();
         command.encode(&mut out);
         assert_eq!(&out[..], wire);
@@ -201,68 +203,74 @@ mod tests {
     }
 
     #[test]
-    fn zmq_2_3_exact_octets() {
-        golden(
+    fn commands_match_the_wire_format() {
+        assert_wire_format(
             b"\x04\x0b\x09SUBSCRIBEA",
             &Command::Subscribe(Bytes::from_static(b"A")),
         );
-        golden(
+        assert_wire_format(
             b"\x04\x08\x06CANCELA",
             &Command::Cancel(Bytes::from_static(b"A")),
         );
-        golden(
+        assert_wire_format(
             b"\x04\x07\x04PING\0\0",
             &Command::Ping {
                 ttl_deciseconds: 0,
                 context: Bytes::new(),
             },
         );
-        golden(
+        assert_wire_format(
             b"\x04\x0a\x04PING\x01\x02abc",
             &Command::Ping {
                 ttl_deciseconds: 258,
                 context: Bytes::from_static(b"abc"),
             },
         );
-        golden(b"\x04\x05\x04PONG", &Command::Pong(Bytes::new()));
-        golden(
+        assert_wire_format(b"\x04\x05\x04PONG", &Command::Pong(Bytes::new()));
+        assert_wire_format(
             b"\x04\x0a\x05ERROR\x03400",
             &Command::Error("400".to_owned()),
         );
     }
 
-    fn bad(body: &'static [u8]) -> Violation {
+    fn decode_error_of(body: &'static [u8]) -> Violation {
         Command::decode(&Bytes::from_static(body)).unwrap_err()
     }
 
     #[test]
-    fn zmq_15_a_command_without_a_name_closes() {
-        assert_eq!(bad(b""), Violation::MalformedCommand);
-        assert_eq!(bad(b"\0"), Violation::MalformedCommand);
-        assert_eq!(bad(b"\x09PING"), Violation::MalformedCommand);
+    fn command_without_a_name_is_rejected() {
+        assert_eq!(decode_error_of(b""), Violation::MalformedCommand);
+        assert_eq!(decode_error_of(b"\0"), Violation::MalformedCommand);
+        assert_eq!(decode_error_of(b"\x09PING"), Violation::MalformedCommand);
     }
 
     #[test]
-    fn zmq_15_ping_without_ttl_or_with_a_long_context_closes() {
-        assert_eq!(bad(b"\x04PING"), Violation::MalformedHeartbeat);
-        assert_eq!(bad(b"\x04PING\0"), Violation::MalformedHeartbeat);
+    fn malformed_ping_is_rejected() {
+        assert_eq!(decode_error_of(b"\x04PING"), Violation::MalformedHeartbeat);
         assert_eq!(
-            bad(b"\x04PING\0\x000123456789abcdefg"),
+            decode_error_of(b"\x04PING\0"),
+            Violation::MalformedHeartbeat
+        );
+        assert_eq!(
+            decode_error_of(b"\x04PING\0\x000123456789abcdefg"),
             Violation::MalformedHeartbeat
         );
         assert!(Command::decode(&Bytes::from_static(b"\x04PING\0\x000123456789abcdef")).is_ok());
     }
 
     #[test]
-    fn zmq_15_error_beyond_its_body_and_with_control_characters() {
-        assert_eq!(bad(b"\x05ERROR\x09abc"), Violation::MalformedError);
-        assert_eq!(bad(b"\x05ERROR"), Violation::MalformedError);
+    fn error_reason_is_bounds_checked_and_escaped() {
+        assert_eq!(
+            decode_error_of(b"\x05ERROR\x09abc"),
+            Violation::MalformedError
+        );
+        assert_eq!(decode_error_of(b"\x05ERROR"), Violation::MalformedError);
         let command = Command::decode(&Bytes::from_static(b"\x05ERROR\x03a\x1bb")).unwrap();
         assert_eq!(command, Command::Error("a\\x1bb".to_owned()));
     }
 
     #[test]
-    fn zmq_15_handshake_commands_in_traffic_close() {
+    fn handshake_commands_are_rejected_after_the_handshake() {
         for body in [
             &b"\x05READY"[..],
             b"\x05HELLO",
@@ -275,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_2_3_names_are_case_sensitive_and_unknown_ones_ignored() {
+    fn names_are_case_sensitive_and_unknown_ones_ignored() {
         assert_eq!(
             Command::decode(&Bytes::from_static(b"\x04ping\0\0")),
             Ok(Command::Unknown)
@@ -294,8 +302,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_decodes_encodes_to_the_same(octets in proptest::collection::vec(any::<u8>(), 0..80)) {
-            let body = Bytes::from(octets);
+        fn decoded_commands_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let body = Bytes::from(bytes);
             if let Ok(command) = Command::decode(&body)
                 && !matches!(command, Command::Unknown | Command::Error(_))
             {

@@ -1,7 +1,9 @@
-//! CURVE boxes: layouts, nonces and keys. The order of the steps is in [`super::handshake`]. [zmq 3.3]
+//! CURVE command layouts, nonces and keys (26/CURVEZMQ). [`super::handshake`] sequences the
+//! commands.
 //!
-//! Notation of the standard: C and S are long-term keys, C' and S' the keys of one connection, lower case the secret
-//! half. A box is X25519 + XSalsa20-Poly1305, its 16 octets of overhead first.
+//! In the RFC's notation, C and S are the long-term keys, C' and S' the transient keys, and lower
+//! case denotes a secret key. A box is encrypted with X25519 and XSalsa20-Poly1305, and starts with
+//! its 16-byte tag.
 
 use std::fmt;
 
@@ -15,10 +17,10 @@ use salsa20::hsalsa;
 use zeroize::Zeroizing;
 
 use super::Violation;
-use super::boxes::{Boxes, TAG_BYTES};
+use super::cipher::{MessageCipher, TAG_BYTES};
 use super::reader::Reader;
 
-/// Octets a box is longer than what is in it.
+/// Size difference between a box and its plaintext.
 pub const BOX_OVERHEAD_BYTES: usize = 16;
 
 const HELLO_BYTES: usize = 200;
@@ -29,24 +31,24 @@ const MIN_INITIATE_BYTES: usize = 257;
 const MIN_READY_BYTES: usize = 30;
 const MIN_MESSAGE_BYTES: usize = 33;
 
-/// A secret key; never shown, wiped when dropped.
+/// A CURVE secret key. It is omitted from `Debug` output and zeroized on drop.
 #[derive(Clone)]
 pub struct CurveSecret(Zeroizing<[u8; 32]>);
 
 impl CurveSecret {
-    /// Takes 32 octets of a secret key.
+    /// Creates a secret key from its raw bytes.
     #[must_use]
-    pub fn from_bytes(octets: [u8; 32]) -> Self {
-        Self(Zeroizing::new(octets))
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(Zeroizing::new(bytes))
     }
 
-    /// The octets; keep them out of logs.
+    /// Returns the raw bytes. Do not log them.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The public half.
+    /// Returns the corresponding public key.
     #[must_use]
     pub fn public(&self) -> CurveKey {
         CurveKey(*self.key().public_key().as_bytes())
@@ -73,10 +75,10 @@ impl CurveKey {
     }
 }
 
-/// Randomness of one CURVE connection, drawn by whoever has a generator.
+/// The random values that one CURVE handshake needs.
 #[derive(Clone)]
 pub struct CurveRandom {
-    /// Secret of the connection: c' or s'.
+    /// The transient secret key, c' or s'.
     pub ephemeral: CurveSecret,
     /// Key of the cookie; server only.
     pub cookie_key: Zeroizing<[u8; 32]>,
@@ -87,7 +89,7 @@ pub struct CurveRandom {
 }
 
 impl CurveRandom {
-    /// Fills everything from a generator.
+    /// Generates all values from `rng`.
     pub fn generate(rng: &mut impl rand::RngCore) -> Self {
         let mut random = Self {
             ephemeral: CurveSecret::from_bytes([0; 32]),
@@ -109,16 +111,14 @@ impl fmt::Debug for CurveRandom {
     }
 }
 
-// === boxes ===
-
 fn short_nonce(prefix: &[u8; 16], counter: u64) -> [u8; 24] {
     nonce(prefix, &counter.to_be_bytes())
 }
 
 fn nonce(prefix: &[u8], tail: &[u8]) -> [u8; 24] {
     let mut nonce = [0; 24];
-    for (octet, value) in nonce.iter_mut().zip(prefix.iter().chain(tail)) {
-        *octet = *value;
+    for (byte, value) in nonce.iter_mut().zip(prefix.iter().chain(tail)) {
+        *byte = *value;
     }
     nonce
 }
@@ -131,7 +131,7 @@ fn seal<C: AeadInPlace>(cipher: &C, nonce: &[u8; 24], plain: &[u8], out: &mut By
             out.put_slice(&tag);
             out.put_slice(&text);
         }
-        // The cipher's only limit is far above any frame; an empty box opens for nobody.
+        // Unreachable: the cipher's size limit is far above any frame size.
         Err(_) => debug_assert!(false, "the plaintext is within the cipher's size limit"),
     }
 }
@@ -145,38 +145,36 @@ fn open<C: AeadInPlace>(cipher: &C, nonce: &[u8; 24], sealed: &[u8]) -> Option<Z
     Some(plain)
 }
 
-/// What the transient keys of a connection agree on: the key of its last handshake boxes and of everything after them.
+/// The key agreed from the transient keys. It protects INITIATE, READY and all messages.
 #[derive(Clone)]
-struct Shared(Zeroizing<[u8; 32]>);
+struct SharedKey(Zeroizing<[u8; 32]>);
 
-impl Shared {
-    fn new(theirs: CurveKey, ours: &CurveSecret) -> Self {
-        let point = Zeroizing::new(MontgomeryPoint(theirs.0).mul_clamped(*ours.0));
+impl SharedKey {
+    fn new(public: CurveKey, secret: &CurveSecret) -> Self {
+        let point = Zeroizing::new(MontgomeryPoint(public.0).mul_clamped(*secret.0));
         let key = hsalsa::<U10>(point.as_bytes().into(), &[0; 16].into());
         Self(Zeroizing::new(key.into()))
     }
 
-    /// For boxes whose nonces have nothing in common.
+    /// Returns a cipher for handshake boxes, whose nonces share no prefix.
     fn cipher(&self) -> XSalsa20Poly1305 {
         XSalsa20Poly1305::new(self.0.as_slice().into())
     }
 
-    fn sealing(&self, prefix: &[u8; 16], next: u64) -> CurveSeal {
-        CurveSeal {
-            boxes: Boxes::new(&self.0, prefix),
-            next,
+    fn encryptor(&self, prefix: &[u8; 16], next_nonce: u64) -> CurveEncryptor {
+        CurveEncryptor {
+            cipher: MessageCipher::new(&self.0, prefix),
+            next_nonce,
         }
     }
 
-    fn opening(&self, prefix: &[u8; 16], last: u64) -> CurveOpen {
-        CurveOpen {
-            boxes: Boxes::new(&self.0, prefix),
-            last,
+    fn decryptor(&self, prefix: &[u8; 16], last_nonce: u64) -> CurveDecryptor {
+        CurveDecryptor {
+            cipher: MessageCipher::new(&self.0, prefix),
+            last_nonce,
         }
     }
 }
-
-// === client ===
 
 /// The client's half of the handshake.
 pub(crate) struct CurveClient {
@@ -184,7 +182,7 @@ pub(crate) struct CurveClient {
     pub(crate) server: CurveKey,
     pub(crate) random: CurveRandom,
     next_nonce: u64,
-    transient: Option<(CurveKey, Shared)>,
+    transient: Option<(CurveKey, SharedKey)>,
 }
 
 impl CurveClient {
@@ -221,24 +219,24 @@ impl CurveClient {
         body
     }
 
-    /// Opens WELCOME; what comes back is the cookie.
+    /// Opens WELCOME and returns the cookie.
     pub(crate) fn welcome(&mut self, body: &[u8]) -> Result<[u8; COOKIE_BYTES], Violation> {
         if body.len() != WELCOME_BYTES {
             return Err(Violation::MalformedWelcome);
         }
         let mut reader = Reader::new(body);
-        let (Some(_), Some(long)) = (reader.take(8), reader.array::<16>()) else {
+        let (Some(_), Some(long_nonce)) = (reader.take(8), reader.array::<16>()) else {
             return Err(Violation::MalformedWelcome);
         };
         let cipher = SalsaBox::new(&self.server.key(), &self.random.ephemeral.key());
-        let plain = open(&cipher, &nonce(b"WELCOME-", &long), reader.rest())
+        let plain = open(&cipher, &nonce(b"WELCOME-", &long_nonce), reader.rest())
             .ok_or(Violation::Cryptographic)?;
         let mut plain = Reader::new(&plain);
         let (Some(transient), Some(cookie)) = (plain.array::<32>(), plain.array()) else {
             return Err(Violation::MalformedWelcome);
         };
         let transient = CurveKey(transient);
-        let shared = Shared::new(transient, &self.random.ephemeral);
+        let shared = SharedKey::new(transient, &self.random.ephemeral);
         self.transient = Some((transient, shared));
         Ok(cookie)
     }
@@ -275,8 +273,11 @@ impl CurveClient {
         body
     }
 
-    /// Opens READY; what comes back is the server's metadata.
-    pub(crate) fn ready(self, body: &[u8]) -> Result<(Bytes, CurveSeal, CurveOpen), Violation> {
+    /// Opens READY, and returns the server's metadata and the message ciphers.
+    pub(crate) fn ready(
+        self,
+        body: &[u8],
+    ) -> Result<(Bytes, CurveEncryptor, CurveDecryptor), Violation> {
         if body.len() < MIN_READY_BYTES {
             return Err(Violation::MalformedReady);
         }
@@ -294,20 +295,18 @@ impl CurveClient {
             reader.rest(),
         )
         .ok_or(Violation::Cryptographic)?;
-        let seal = shared.sealing(CLIENT_PREFIX, self.next_nonce);
-        let open = shared.opening(SERVER_PREFIX, counter);
+        let seal = shared.encryptor(CLIENT_PREFIX, self.next_nonce);
+        let open = shared.decryptor(SERVER_PREFIX, counter);
         Ok((Bytes::copy_from_slice(&plain), seal, open))
     }
 }
-
-// === server ===
 
 /// The server's half of the handshake.
 pub(crate) struct CurveServer {
     secret: CurveSecret,
     random: CurveRandom,
     client_transient: Option<CurveKey>,
-    shared: Option<Shared>,
+    shared: Option<SharedKey>,
     last_nonce: u64,
 }
 
@@ -322,7 +321,7 @@ impl CurveServer {
         }
     }
 
-    fn sequence(&mut self, counter: u64) -> Result<(), Violation> {
+    fn check_nonce(&mut self, counter: u64) -> Result<(), Violation> {
         if counter <= self.last_nonce {
             return Err(Violation::InvalidSequence);
         }
@@ -330,7 +329,7 @@ impl CurveServer {
         Ok(())
     }
 
-    /// Opens HELLO and answers with WELCOME.
+    /// Opens HELLO and returns the WELCOME to send.
     pub(crate) fn hello(&mut self, body: &[u8]) -> Result<BytesMut, Violation> {
         if body.len() != HELLO_BYTES {
             return Err(Violation::MalformedHello);
@@ -358,23 +357,23 @@ impl CurveServer {
             reader.rest(),
         )
         .ok_or(Violation::Cryptographic)?;
-        if plain.iter().any(|octet| *octet != 0) {
+        if plain.iter().any(|byte| *byte != 0) {
             return Err(Violation::MalformedHello);
         }
-        self.sequence(counter)?;
+        self.check_nonce(counter)?;
         self.client_transient = Some(transient);
 
-        let mut kept = BytesMut::new();
-        kept.put_slice(&transient.0);
-        kept.put_slice(self.random.ephemeral.as_bytes());
+        let mut cookie_plaintext = BytesMut::new();
+        cookie_plaintext.put_slice(&transient.0);
+        cookie_plaintext.put_slice(self.random.ephemeral.as_bytes());
         let mut inner = BytesMut::new();
         inner.put_slice(&self.random.ephemeral.public().0);
         inner.put_slice(&self.random.first_nonce);
-        let jar = XSalsa20Poly1305::new(self.random.cookie_key.as_slice().into());
+        let cookie_cipher = XSalsa20Poly1305::new(self.random.cookie_key.as_slice().into());
         seal(
-            &jar,
+            &cookie_cipher,
             &nonce(b"COOKIE--", &self.random.first_nonce),
-            &kept,
+            &cookie_plaintext,
             &mut inner,
         );
         let mut out = BytesMut::with_capacity(WELCOME_BYTES);
@@ -389,7 +388,7 @@ impl CurveServer {
         Ok(out)
     }
 
-    /// Opens INITIATE; what comes back is the client's long-term key and its metadata.
+    /// Opens INITIATE, and returns the client's long-term key and its metadata.
     pub(crate) fn initiate(&mut self, body: &[u8]) -> Result<(CurveKey, Bytes), Violation> {
         if body.len() < MIN_INITIATE_BYTES {
             return Err(Violation::MalformedInitiate);
@@ -404,26 +403,29 @@ impl CurveServer {
         let (Some(_), Some(cookie_nonce), Some(cookie), Some(counter)) = fields else {
             return Err(Violation::MalformedInitiate);
         };
-        let jar = XSalsa20Poly1305::new(self.random.cookie_key.as_slice().into());
-        let kept =
-            open(&jar, &nonce(b"COOKIE--", &cookie_nonce), cookie).ok_or(Violation::KeyExchange)?;
-        let mut kept = Reader::new(&kept);
-        let (Some(client), Some(ours)) = (kept.array::<32>(), kept.array::<32>()) else {
+        let cookie_cipher = XSalsa20Poly1305::new(self.random.cookie_key.as_slice().into());
+        let cookie_plaintext = open(&cookie_cipher, &nonce(b"COOKIE--", &cookie_nonce), cookie)
+            .ok_or(Violation::KeyExchange)?;
+        let mut cookie_plaintext = Reader::new(&cookie_plaintext);
+        let (Some(client), Some(secret)) = (
+            cookie_plaintext.array::<32>(),
+            cookie_plaintext.array::<32>(),
+        ) else {
             return Err(Violation::KeyExchange);
         };
         let client = CurveKey(client);
-        if Some(client) != self.client_transient || &ours != self.random.ephemeral.as_bytes() {
+        if Some(client) != self.client_transient || &secret != self.random.ephemeral.as_bytes() {
             return Err(Violation::KeyExchange);
         }
         let counter = u64::from_be_bytes(counter);
-        let shared = Shared::new(client, &self.random.ephemeral);
+        let shared = SharedKey::new(client, &self.random.ephemeral);
         let plain = open(
             &shared.cipher(),
             &short_nonce(b"CurveZMQINITIATE", counter),
             reader.rest(),
         )
         .ok_or(Violation::Cryptographic)?;
-        self.sequence(counter)?;
+        self.check_nonce(counter)?;
         let mut inner = Reader::new(&plain);
         let fields = (
             inner.array::<32>(),
@@ -438,18 +440,21 @@ impl CurveServer {
         let vouched = open(&cipher, &nonce(b"VOUCH---", &vouch_nonce), vouch)
             .ok_or(Violation::Cryptographic)?;
         let mut vouched = Reader::new(&vouched);
-        let same = vouched.array::<32>() == Some(client.0)
+        let is_valid = vouched.array::<32>() == Some(client.0)
             && vouched.array::<32>() == Some(self.secret.public().0);
-        if !same {
+        if !is_valid {
             return Err(Violation::KeyExchange);
         }
-        // The cookie key has done its work: a replay on this connection opens nothing.
+        // Erase the cookie key, so that the cookie cannot be replayed on this connection.
         self.random.cookie_key = Zeroizing::new([0; 32]);
         self.shared = Some(shared);
         Ok((long_term, Bytes::copy_from_slice(inner.rest())))
     }
 
-    pub(crate) fn ready(self, metadata: &[u8]) -> Option<(BytesMut, CurveSeal, CurveOpen)> {
+    pub(crate) fn ready(
+        self,
+        metadata: &[u8],
+    ) -> Option<(BytesMut, CurveEncryptor, CurveDecryptor)> {
         let shared = self.shared?;
         let mut body = BytesMut::with_capacity(MIN_READY_BYTES.saturating_add(metadata.len()));
         body.put_slice(b"\x05READY");
@@ -460,78 +465,81 @@ impl CurveServer {
             metadata,
             &mut body,
         );
-        let seal = shared.sealing(SERVER_PREFIX, 2);
-        let open = shared.opening(CLIENT_PREFIX, self.last_nonce);
+        let seal = shared.encryptor(SERVER_PREFIX, 2);
+        let open = shared.decryptor(CLIENT_PREFIX, self.last_nonce);
         Some((body, seal, open))
     }
 }
 
-// === traffic ===
-
 const CLIENT_PREFIX: &[u8; 16] = b"CurveZMQMESSAGEC";
 const SERVER_PREFIX: &[u8; 16] = b"CurveZMQMESSAGES";
 
-/// Seals what leaves on one connection.
-pub struct CurveSeal {
-    boxes: Boxes,
-    next: u64,
+/// Encrypts the outgoing messages of one connection.
+pub struct CurveEncryptor {
+    cipher: MessageCipher,
+    next_nonce: u64,
 }
 
-impl CurveSeal {
-    /// Octets of the MESSAGE for a payload of this size.
+impl CurveEncryptor {
+    /// Returns the size of the MESSAGE command for a payload of this size.
     #[must_use]
     pub const fn sealed_bytes(payload_bytes: usize) -> usize {
         payload_bytes.saturating_add(MIN_MESSAGE_BYTES)
     }
 
-    /// Appends the body of a MESSAGE: `07 MESSAGE`, nonce, box of the flags octet and the payload.
+    /// Appends the body of a MESSAGE command: its name, the nonce, and a box with the flags byte
+    /// and the payload.
     ///
     /// # Errors
     ///
-    /// [`Violation::InvalidSequence`] when the counter is used up; the connection must end.
-    pub fn message(
+    /// Returns [`Violation::InvalidSequence`] if the nonce counter is exhausted. The connection
+    /// must then be closed.
+    pub fn encrypt(
         &mut self,
         flags: u8,
         payload: &[u8],
         out: &mut BytesMut,
     ) -> Result<(), Violation> {
-        let counter = self.next;
-        self.next = counter.checked_add(1).ok_or(Violation::InvalidSequence)?;
+        let counter = self.next_nonce;
+        self.next_nonce = counter.checked_add(1).ok_or(Violation::InvalidSequence)?;
         out.reserve(Self::sealed_bytes(payload.len()));
         out.put_slice(b"\x07MESSAGE");
         out.put_u64(counter);
-        let tag_at = out.len();
+        let tag_offset = out.len();
         out.put_bytes(0, BOX_OVERHEAD_BYTES);
         out.put_u8(flags);
         out.put_slice(payload);
-        let sealed = out.get_mut(tag_at..).ok_or(Violation::MalformedMessage)?;
-        self.boxes.seal(counter, sealed);
+        let sealed = out
+            .get_mut(tag_offset..)
+            .ok_or(Violation::MalformedMessage)?;
+        self.cipher.seal(counter, sealed);
         Ok(())
     }
 }
 
-impl fmt::Debug for CurveSeal {
+impl fmt::Debug for CurveEncryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CurveSeal")
-            .field("next", &self.next)
+            .field("next", &self.next_nonce)
             .finish_non_exhaustive()
     }
 }
 
-/// Opens what arrives on one connection.
-pub struct CurveOpen {
-    boxes: Boxes,
-    last: u64,
+/// Decrypts the incoming messages of one connection.
+pub struct CurveDecryptor {
+    cipher: MessageCipher,
+    last_nonce: u64,
 }
 
-impl CurveOpen {
-    /// Opens the body of a MESSAGE, where it is, into its flags octet and payload.
+impl CurveDecryptor {
+    /// Decrypts the body of a MESSAGE command in place, and returns the flags byte and the payload.
     ///
     /// # Errors
     ///
-    /// [`Violation::UnexpectedMessage`] for anything that is no MESSAGE, [`Violation::MalformedMessage`] for one too
-    /// short, [`Violation::InvalidSequence`] and [`Violation::Cryptographic`].
-    pub fn message(&mut self, mut body: BytesMut) -> Result<(u8, Bytes), Violation> {
+    /// Returns [`Violation::UnexpectedMessage`] for another command,
+    /// [`Violation::MalformedMessage`] if it is too short, [`Violation::InvalidSequence`] for a
+    /// replayed nonce, or [`Violation::Cryptographic`].
+    pub fn decrypt(&mut self, mut body: BytesMut) -> Result<(u8, Bytes), Violation> {
         let mut reader = Reader::new(&body);
         if reader.take(8) != Some(b"\x07MESSAGE".as_slice()) {
             return Err(Violation::UnexpectedMessage);
@@ -541,26 +549,26 @@ impl CurveOpen {
         }
         let counter = reader.array::<8>().ok_or(Violation::MalformedMessage)?;
         let counter = u64::from_be_bytes(counter);
-        if counter <= self.last {
+        if counter <= self.last_nonce {
             return Err(Violation::InvalidSequence);
         }
-        let sealed_at = body.len().saturating_sub(reader.rest().len());
-        body.advance(sealed_at);
-        if !self.boxes.open(counter, &mut body) {
+        let box_offset = body.len().saturating_sub(reader.rest().len());
+        body.advance(box_offset);
+        if !self.cipher.open(counter, &mut body) {
             return Err(Violation::Cryptographic);
         }
         body.advance(TAG_BYTES);
-        self.last = counter;
+        self.last_nonce = counter;
         let flags = *body.first().ok_or(Violation::MalformedMessage)?;
         body.advance(1);
         Ok((flags, body.freeze()))
     }
 }
 
-impl fmt::Debug for CurveOpen {
+impl fmt::Debug for CurveDecryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CurveOpen")
-            .field("last", &self.last)
+            .field("last", &self.last_nonce)
             .finish_non_exhaustive()
     }
 }

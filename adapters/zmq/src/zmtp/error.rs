@@ -1,43 +1,42 @@
-//! What a peer can do wrong, as facts, and the numbers monitors show for them.
+//! Protocol violations, and their codes in monitor events.
 
 use std::fmt;
 
 use super::SocketType;
 
-/// A breach of ZMTP by the peer, or its own statement that it will not go on.
-///
-/// Every variant ends the connection. [zmq 15]
+/// A protocol violation by the peer, or an ERROR command from it. Every variant closes the
+/// connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Violation {
-    /// The first octets are no ZMTP 2+ signature.
+    /// The greeting does not start with the ZMTP signature.
     #[error("not a ZMTP greeting")]
     NotZmtp,
-    /// The peer speaks a version older than 3.0.
+    /// The peer uses a version older than 3.0.
     #[error("unsupported version ZMTP {major}.x: 3.0 or later is required")]
     OldVersion {
         /// The major version announced.
         major: u8,
     },
-    /// The 20 octets of the mechanism differ from ours.
+    /// The peer uses a different security mechanism.
     #[error("security mechanism mismatch")]
     MechanismMismatch,
-    /// Both sides announce to be the security server.
+    /// Both sides announce the server role.
     #[error("both sides are configured as the PLAIN or CURVE server")]
     BothServers,
     /// A frame sets one of the reserved flag bits 3-7.
     #[error("reserved frame flags are set: {flags:#04x}")]
     ReservedFlags {
-        /// The flags octet.
+        /// The flags byte.
         flags: u8,
     },
-    /// A command frame says that more frames follow.
+    /// A command frame has the MORE flag set.
     #[error("command frame has the MORE flag set")]
     CommandWithMore,
     /// A long size has its top bit set.
     #[error("frame size exceeds 2^63-1")]
     SizeTopBit,
-    /// A frame or message is larger than we take.
+    /// A frame or message exceeds the size limit.
     #[error("message too large: {got_bytes} bytes, the limit is {max_bytes}")]
     TooLarge {
         /// Declared or summed size.
@@ -45,19 +44,19 @@ pub enum Violation {
         /// The limit.
         max_bytes: u64,
     },
-    /// A message has more frames than we take.
+    /// A message has too many frames.
     #[error("more than {max} frames in one message")]
     TooManyFrames {
         /// The limit.
         max: usize,
     },
-    /// A message frame came where only commands may come, or in clear text under CURVE.
+    /// A message frame arrived during the handshake, or unencrypted under CURVE.
     #[error("unexpected message frame: the handshake is incomplete or the frame is not encrypted")]
     UnexpectedMessage,
-    /// A command that has no place in this state.
+    /// A command is invalid in the current state.
     #[error("unexpected command {name:?}")]
     UnexpectedCommand {
-        /// At most 32 octets of the name, escaped.
+        /// The first 32 bytes of the name, escaped.
         name: String,
     },
     /// The command frame has no well-formed name.
@@ -84,21 +83,21 @@ pub enum Violation {
     /// A CURVE MESSAGE that does not parse.
     #[error("malformed MESSAGE")]
     MalformedMessage,
-    /// Metadata that breaks a rule beyond its syntax.
-    #[error("invalid metadata: {fact}")]
+    /// The metadata is well-formed but invalid.
+    #[error("invalid metadata: {reason}")]
     InvalidMetadata {
-        /// Which rule.
-        fact: &'static str,
+        /// A description of the problem.
+        reason: &'static str,
     },
-    /// The two socket types do not talk to each other.
+    /// The two socket types are incompatible.
     #[error("incompatible socket type: the peer is {theirs}, this socket is {ours}")]
     IncompatibleSocketType {
-        /// This side.
+        /// The local socket type.
         ours: SocketType,
-        /// The other side, as announced.
+        /// The socket type that the peer announced.
         theirs: SocketType,
     },
-    /// A box does not open, or holds what it must not hold.
+    /// A box failed authentication.
     #[error("cryptographic check failed")]
     Cryptographic,
     /// Cookie or vouch do not belong to this connection.
@@ -107,17 +106,17 @@ pub enum Violation {
     /// A short nonce that is not above the last one.
     #[error("nonce not in sequence")]
     InvalidSequence,
-    /// More unknown commands than we tolerate.
+    /// The peer sent too many unknown commands.
     #[error("more than {max} unknown commands")]
     TooManyUnknownCommands {
         /// The limit.
         max: u32,
     },
-    /// Something well-formed that this socket type cannot take.
-    #[error("{fact}")]
-    Misplaced {
-        /// What it was.
-        fact: &'static str,
+    /// A well-formed message or command is invalid for this socket type.
+    #[error("{reason}")]
+    InvalidForSocketType {
+        /// A description of the problem.
+        reason: &'static str,
     },
     /// The peer sent ERROR.
     #[error("peer sent ERROR: {reason}")]
@@ -125,7 +124,7 @@ pub enum Violation {
         /// The reason with control characters escaped.
         reason: String,
     },
-    /// Our own authentication refused the peer.
+    /// This socket's authentication rejected the peer.
     #[error("authentication failed with ZAP status {status}")]
     AuthenticationRefused {
         /// ZAP status: 300, 400 or 500.
@@ -134,7 +133,7 @@ pub enum Violation {
 }
 
 impl Violation {
-    /// The number a monitor shows for it.
+    /// Returns the code that a monitor event reports.
     #[must_use]
     pub const fn code(&self) -> ProtocolCode {
         match self {
@@ -159,11 +158,11 @@ impl Violation {
         }
     }
 
-    /// Whether dialling the same endpoint again with the same settings is pointless. [zmq 10.4]
+    /// Returns whether reconnecting with the same settings would fail again.
     ///
-    /// `WELCOME` that a client cannot open is [`Violation::Cryptographic`] and means a wrong server key.
+    /// On a client, [`Violation::Cryptographic`] usually indicates a wrong server key.
     #[must_use]
-    pub const fn stops_dialling(&self) -> bool {
+    pub const fn is_permanent(&self) -> bool {
         matches!(
             self,
             Self::PeerError { .. }
@@ -174,7 +173,7 @@ impl Violation {
     }
 }
 
-/// The value of a `HANDSHAKE_FAILED_PROTOCOL` event, in libzmq's numbers. [zmq 12]
+/// The value of a `HandshakeFailedProtocol` event: one of libzmq's `ZMQ_PROTOCOL_ERROR_*` codes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProtocolCode(u32);
 
@@ -201,7 +200,7 @@ impl ProtocolCode {
     pub const ZAP_INVALID_STATUS_CODE: Self = Self(0x2000_0004);
     pub const ZAP_INVALID_METADATA: Self = Self(0x2000_0005);
 
-    /// The number.
+    /// Returns the numeric code.
     #[must_use]
     pub const fn value(self) -> u32 {
         self.0
@@ -214,7 +213,7 @@ impl fmt::Debug for ProtocolCode {
     }
 }
 
-/// Octets of a peer as text that is safe to show: control and non-ASCII octets escaped, at most 255 octets read.
+/// Escapes control and non-ASCII characters in the first 255 bytes of untrusted input.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     bytes
         .iter()

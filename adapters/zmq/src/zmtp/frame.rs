@@ -1,4 +1,4 @@
-//! Frames: flags, size, body. [zmq 2.2]
+//! Encodes and decodes ZMTP frames (37/ZMTP).
 //!
 //! ```text
 //!  7 6 5 4 3    2       1     0
@@ -11,14 +11,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::Violation;
 
-/// Octets of the longest frame header.
+/// Maximum size of a frame header.
 pub const MAX_HEADER_BYTES: usize = 9;
 
 const MORE: u8 = 0x01;
 const LONG: u8 = 0x02;
 const COMMAND: u8 = 0x04;
 
-/// What a frame is, without its size form.
+/// The flags of a frame, except for LONG, which only affects the encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FrameFlags {
     /// Another frame of the same message follows.
@@ -52,13 +52,13 @@ impl FrameFlags {
 /// One frame as received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Its flags.
+    /// The frame's flags.
     pub flags: FrameFlags,
-    /// Its body, a slice of the buffer it was read into.
+    /// The body, as a slice of the read buffer.
     pub body: Bytes,
 }
 
-/// Writes the header of a frame with a body of this many octets, in the shortest form.
+/// Writes the shortest header for a body of `body_bytes`.
 pub fn encode_header(flags: FrameFlags, body_bytes: usize, out: &mut impl BufMut) {
     match u8::try_from(body_bytes) {
         Ok(size) => {
@@ -79,7 +79,7 @@ pub fn encode(flags: FrameFlags, body: &[u8], out: &mut BytesMut) {
     out.put_slice(body);
 }
 
-/// A header that was read.
+/// A decoded frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Header {
     flags: FrameFlags,
@@ -88,8 +88,8 @@ struct Header {
 }
 
 impl Header {
-    fn decode(arrived: &[u8]) -> Result<Option<Self>, Violation> {
-        let Some((&bits, rest)) = arrived.split_first() else {
+    fn decode(input: &[u8]) -> Result<Option<Self>, Violation> {
+        let Some((&bits, rest)) = input.split_first() else {
             return Ok(None);
         };
         if bits & !(MORE | LONG | COMMAND) != 0 {
@@ -109,7 +109,7 @@ impl Header {
                 body_bytes: u64::from(*size),
             }));
         }
-        if rest.first().is_some_and(|octet| octet & 0x80 != 0) {
+        if rest.first().is_some_and(|byte| byte & 0x80 != 0) {
             return Err(Violation::SizeTopBit);
         }
         Ok(rest.first_chunk::<8>().map(|size| Self {
@@ -120,36 +120,37 @@ impl Header {
     }
 }
 
-/// Cuts frames out of what arrives. Sizes are judged before a body is waited for; nothing is allocated for a size.
+/// Splits frames off a read buffer. It checks the declared size before waiting for the body, and
+/// never allocates for it.
 #[derive(Debug, Clone, Copy)]
 pub struct FrameDecoder {
     max_body_bytes: u64,
 }
 
 impl FrameDecoder {
-    /// A decoder that refuses bodies above this size.
+    /// Creates a decoder that rejects bodies larger than `max_body_bytes`.
     #[must_use]
     pub const fn new(max_body_bytes: u64) -> Self {
         Self { max_body_bytes }
     }
 
-    /// Takes the next whole frame off the buffer; `None` needs more octets.
+    /// Removes the next complete frame from `buffer`. Returns `None` if more bytes are needed.
     ///
     /// # Errors
     ///
-    /// [`Violation::ReservedFlags`], [`Violation::CommandWithMore`], [`Violation::SizeTopBit`] and
-    /// [`Violation::TooLarge`]. The buffer is then worthless.
+    /// Returns [`Violation::ReservedFlags`], [`Violation::CommandWithMore`],
+    /// [`Violation::SizeTopBit`] or [`Violation::TooLarge`]. The stream cannot be decoded further.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<Frame>, Violation> {
-        let frame = self.cut(buffer)?;
+        let frame = self.decode_mut(buffer)?;
         Ok(frame.map(|(flags, body)| Frame {
             flags,
             body: body.freeze(),
         }))
     }
 
-    /// As `decode`, with a body that can still be changed where it is.
+    /// Like `decode`, but returns a mutable body for decryption in place.
     #[inline]
-    pub(super) fn cut(
+    pub(super) fn decode_mut(
         &self,
         buffer: &mut BytesMut,
     ) -> Result<Option<(FrameFlags, BytesMut)>, Violation> {
@@ -172,9 +173,9 @@ impl FrameDecoder {
         Ok(Some((header.flags, frame)))
     }
 
-    /// Takes the first `keep` bytes of an oversized message frame off the buffer, and returns them
+    /// Removes the first `keep` bytes of an oversized message frame from `buffer`, and returns them
     /// with the number of bytes that follow. Returns `None` until they have arrived.
-    pub(super) fn cut_start(
+    pub(super) fn decode_truncated(
         buffer: &mut BytesMut,
         keep: u64,
     ) -> Result<Option<(FrameFlags, BytesMut, u64)>, Violation> {
@@ -182,16 +183,16 @@ impl FrameDecoder {
             return Ok(None);
         };
         let keep = keep.min(header.body_bytes);
-        let kept = usize::try_from(keep).unwrap_or(usize::MAX);
-        if buffer.len() < header.header_bytes.saturating_add(kept) {
+        let keep_len = usize::try_from(keep).unwrap_or(usize::MAX);
+        if buffer.len() < header.header_bytes.saturating_add(keep_len) {
             return Ok(None);
         }
         buffer.advance(header.header_bytes);
         let rest = header.body_bytes.saturating_sub(keep);
-        Ok(Some((header.flags, buffer.split_to(kept), rest)))
+        Ok(Some((header.flags, buffer.split_to(keep_len), rest)))
     }
 
-    /// How many octets the frame at the front of the buffer still needs, when its header is there.
+    /// Returns how many bytes of the next frame are missing, if its header is complete.
     #[must_use]
     pub fn missing_bytes(&self, buffer: &BytesMut) -> Option<u64> {
         let header = Header::decode(buffer).ok()??;
@@ -207,11 +208,11 @@ mod tests {
 
     use super::*;
 
-    fn decode_one(octets: &[u8]) -> Result<Option<Frame>, Violation> {
-        FrameDecoder::new(1 << 20).decode(&mut BytesMut::from(octets))
+    fn decode_one(bytes: &[u8]) -> Result<Option<Frame>, Violation> {
+        FrameDecoder::new(1 << 20).decode(&mut BytesMut::from(bytes))
     }
 
-    fn golden(head: &[u8], flags: FrameFlags, body: &[u8]) {
+    fn assert_wire_format(head: &[u8], flags: FrameFlags, body: &[u8]) {
         let mut wire = BytesMut::new();
         encode(flags, body, &mut wire);
         assert_eq!(&wire[..head.len()], head);
@@ -235,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn zmq_2_2_boundary_vectors() {
-        golden(&[0x00, 0x00], FrameFlags::LAST, b"");
-        golden(&[0x00, 0xFF], FrameFlags::LAST, &[7; 255]);
-        golden(&[0x02, 0, 0, 0, 0, 0, 0, 1, 0], FrameFlags::LAST, &[7; 256]);
-        golden(&[0x03, 0, 0, 0, 0, 0, 0, 1, 0], FrameFlags::MORE, &[7; 256]);
-        golden(&[0x01, 0x01], FrameFlags::MORE, b"x");
-        golden(&[0x04, 0x03], FrameFlags::COMMAND, b"abc");
-        golden(
+    fn size_boundaries_match_the_wire_format() {
+        assert_wire_format(&[0x00, 0x00], FrameFlags::LAST, b"");
+        assert_wire_format(&[0x00, 0xFF], FrameFlags::LAST, &[7; 255]);
+        assert_wire_format(&[0x02, 0, 0, 0, 0, 0, 0, 1, 0], FrameFlags::LAST, &[7; 256]);
+        assert_wire_format(&[0x03, 0, 0, 0, 0, 0, 0, 1, 0], FrameFlags::MORE, &[7; 256]);
+        assert_wire_format(&[0x01, 0x01], FrameFlags::MORE, b"x");
+        assert_wire_format(&[0x04, 0x03], FrameFlags::COMMAND, b"abc");
+        assert_wire_format(
             &[0x06, 0, 0, 0, 0, 0, 0, 1, 44],
             FrameFlags::COMMAND,
             &[7; 300],
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_2_2_a_long_header_on_a_short_body_is_legal() {
+    fn long_header_with_a_short_body_is_accepted() {
         let frame = decode_one(&[0x02, 0, 0, 0, 0, 0, 0, 0, 3, b'a', b'b', b'c'])
             .unwrap()
             .unwrap();
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_reserved_flags_close() {
+    fn reserved_flags_are_rejected() {
         for bit in 3..8 {
             let flags = 1 << bit;
             assert_eq!(
@@ -269,18 +270,18 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_command_with_more_closes() {
+    fn command_with_more_flag_is_rejected() {
         assert_eq!(decode_one(&[0x05]), Err(Violation::CommandWithMore));
         assert_eq!(decode_one(&[0x07]), Err(Violation::CommandWithMore));
     }
 
     #[test]
-    fn zmq_15_top_bit_of_a_size_closes_before_the_rest_arrives() {
+    fn size_with_top_bit_is_rejected_early() {
         assert_eq!(decode_one(&[0x02, 0x80]), Err(Violation::SizeTopBit));
     }
 
     #[test]
-    fn zmq_15_a_declared_size_allocates_nothing() {
+    fn declared_size_does_not_allocate() {
         let mut wire = BytesMut::from(&[0x02, 0, 0, 0x40, 0, 0, 0, 0, 0, 1][..]);
         let before = wire.capacity();
         let max_bytes = 1 << 20;
@@ -296,11 +297,10 @@ mod tests {
     }
 
     proptest! {
-        /// Where reads happen to split is invisible to whoever reads frames.
         #[test]
-        fn chunking_is_invisible(
+        fn decoding_is_independent_of_read_boundaries(
             frames in proptest::collection::vec((any::<bool>(), proptest::collection::vec(any::<u8>(), 0..400)), 1..20),
-            cuts in proptest::collection::vec(1usize..64, 1..40),
+            chunk_sizes in proptest::collection::vec(1usize..64, 1..40),
         ) {
             let mut wire = BytesMut::new();
             for (more, body) in &frames {
@@ -308,22 +308,22 @@ mod tests {
             }
             let mut rest = &wire[..];
             let mut buffer = BytesMut::new();
-            let mut seen = Vec::new();
-            let mut cuts = cuts.iter().cycle();
+            let mut decoded = Vec::new();
+            let mut chunk_sizes = chunk_sizes.iter().cycle();
             while !rest.is_empty() {
-                let cut = (*cuts.next().unwrap()).min(rest.len());
-                buffer.extend_from_slice(&rest[..cut]);
-                rest = &rest[cut..];
+                let len = (*chunk_sizes.next().unwrap()).min(rest.len());
+                buffer.extend_from_slice(&rest[..len]);
+                rest = &rest[len..];
                 while let Some(frame) = FrameDecoder::new(1000).decode(&mut buffer).unwrap() {
-                    seen.push((frame.flags.more, frame.body.to_vec()));
+                    decoded.push((frame.flags.more, frame.body.to_vec()));
                 }
             }
-            prop_assert_eq!(seen, frames);
+            prop_assert_eq!(decoded, frames);
         }
 
         #[test]
-        fn any_octets_are_judged_without_panic(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut buffer = BytesMut::from(&octets[..]);
+        fn arbitrary_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let mut buffer = BytesMut::from(&bytes[..]);
             while let Ok(Some(_)) = FrameDecoder::new(1 << 30).decode(&mut buffer) {}
         }
     }

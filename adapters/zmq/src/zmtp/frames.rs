@@ -13,13 +13,14 @@ enum Inner {
 }
 
 impl Frames {
-    /// A message of one frame.
+    /// Creates a single-frame message.
     #[must_use]
     pub const fn one(frame: Bytes) -> Self {
         Self(Inner::One(frame))
     }
 
-    /// A message of these frames; none becomes one empty frame, because a message without frames cannot be sent.
+    /// Creates a message from `frames`. An empty vector produces one empty frame, because ZMTP
+    /// cannot send zero frames.
     #[must_use]
     pub fn many(mut frames: Vec<Bytes>) -> Self {
         match frames.len() {
@@ -29,7 +30,7 @@ impl Frames {
         }
     }
 
-    /// The frames in order.
+    /// Returns the frames.
     #[must_use]
     pub fn as_slice(&self) -> &[Bytes] {
         match &self.0 {
@@ -38,7 +39,7 @@ impl Frames {
         }
     }
 
-    /// The frames in order, owned.
+    /// Converts into a vector of frames.
     #[must_use]
     pub fn into_vec(self) -> Vec<Bytes> {
         match self.0 {
@@ -47,7 +48,7 @@ impl Frames {
         }
     }
 
-    /// Puts the frames behind others.
+    /// Appends the frames to `others`.
     pub fn append_to(self, others: &mut Vec<Bytes>) {
         match self.0 {
             Inner::One(frame) => others.push(frame),
@@ -55,7 +56,7 @@ impl Frames {
         }
     }
 
-    /// The first frame.
+    /// Returns the first frame.
     #[must_use]
     pub fn first(&self) -> &Bytes {
         match &self.0 {
@@ -64,14 +65,14 @@ impl Frames {
         }
     }
 
-    /// How many frames; at least 1.
+    /// Returns the number of frames, which is at least 1.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a message is never empty")]
     pub fn len(&self) -> usize {
         self.as_slice().len()
     }
 
-    /// Octets of all frames.
+    /// Returns the total size of all frames in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match &self.0 {
@@ -82,7 +83,7 @@ impl Frames {
         }
     }
 
-    /// Puts a frame before the others.
+    /// Prepends a frame.
     pub fn push_front(&mut self, frame: Bytes) {
         let mut frames = Vec::with_capacity(self.len().saturating_add(1));
         frames.push(frame);
@@ -90,7 +91,7 @@ impl Frames {
         *self = Self(Inner::Many(frames));
     }
 
-    /// Takes the first frame off; the last frame left stays, and `None` comes back.
+    /// Removes and returns the first frame, or returns `None` if it is the only one.
     pub fn pop_front(&mut self) -> Option<Bytes> {
         match &mut self.0 {
             Inner::One(_) => None,

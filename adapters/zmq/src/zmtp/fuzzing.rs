@@ -1,64 +1,65 @@
-//! Bodies of the fuzz targets: each takes any bytes and panics only when a law of the codec is broken.
+//! Bodies of the fuzz targets. Each accepts arbitrary bytes and panics only if a codec invariant is
+//! violated.
 
 use bytes::{Bytes, BytesMut};
 use zeroize::Zeroizing;
 
 use super::curve::{CurveRandom, CurveSecret};
 use super::{
-    Command, FrameDecoder, Greeting, Handshake, Incoming, Limits, LocalPeer, Mechanism, Metadata,
-    Progress, SocketType, TrafficDecoder, Violation,
+    Command, FrameDecoder, Greeting, Handshake, Incoming, LocalPeer, Mechanism, MessageLimits,
+    Metadata, Progress, SocketType, TrafficDecoder, Violation,
 };
 
-/// Any bytes as a greeting: judged the same whole and octet by octet.
+/// Checks that a greeting decodes the same at once and byte by byte.
 pub fn greeting(data: &[u8]) {
     let whole = Greeting::decode(data);
-    let grown = (0..=data.len()).find_map(|length| {
+    let incremental = (0..=data.len()).find_map(|length| {
         match Greeting::decode(data.get(..length).unwrap_or(data)) {
             Ok(None) => None,
-            judged => Some(judged),
+            result => Some(result),
         }
     });
-    assert_eq!(grown.unwrap_or(Ok(None)), whole);
+    assert_eq!(incremental.unwrap_or(Ok(None)), whole);
 }
 
-/// Any bytes as traffic, split at any place: the same messages and commands come out.
+/// Checks that traffic decodes the same regardless of how it is split into reads.
 pub fn frames(data: &[u8]) {
-    let Some((&cut, data)) = data.split_first() else {
+    let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
     let mut whole = Vec::new();
     let first = drain(
-        &mut TrafficDecoder::new(Limits::default(), None),
+        &mut TrafficDecoder::new(MessageLimits::default(), None),
         &mut BytesMut::from(data),
         &mut whole,
     );
-    let mut pieces = Vec::new();
-    let mut decoder = TrafficDecoder::new(Limits::default(), None);
+    let mut chunked = Vec::new();
+    let mut decoder = TrafficDecoder::new(MessageLimits::default(), None);
     let mut buffer = BytesMut::new();
     let mut second = Ok(());
-    for chunk in data.chunks(usize::from(cut).max(1)) {
+    for chunk in data.chunks(usize::from(chunk_size).max(1)) {
         buffer.extend_from_slice(chunk);
-        second = drain(&mut decoder, &mut buffer, &mut pieces);
+        second = drain(&mut decoder, &mut buffer, &mut chunked);
         if second.is_err() {
             break;
         }
     }
     assert_eq!(first.is_err(), second.is_err());
-    assert_eq!(whole, pieces);
+    assert_eq!(whole, chunked);
 }
 
 fn drain(
     decoder: &mut TrafficDecoder,
     buffer: &mut BytesMut,
-    seen: &mut Vec<Incoming>,
+    decoded: &mut Vec<Incoming>,
 ) -> Result<(), Violation> {
     while let Some(incoming) = decoder.decode(buffer)? {
-        seen.push(incoming);
+        decoded.push(incoming);
     }
     Ok(())
 }
 
-/// Any bytes as the body of a command.
+/// Checks that a decoded command encodes to the same bytes.
 pub fn commands(data: &[u8]) {
     let body = Bytes::copy_from_slice(data);
     if let Ok(command) = Command::decode(&body)
@@ -68,20 +69,20 @@ pub fn commands(data: &[u8]) {
     }
 }
 
-/// Any bytes as metadata.
+/// Checks that decoded metadata encodes to the same bytes.
 pub fn metadata(data: &[u8]) {
     if let Ok(metadata) =
         Metadata::decode(&Bytes::copy_from_slice(data), &Violation::MalformedReady)
     {
-        let mut again = BytesMut::new();
-        metadata.encode(&mut again);
-        assert_eq!(&again[..], data);
-        let _known: Result<_, Violation> = metadata.socket_type();
+        let mut encoded = BytesMut::new();
+        metadata.encode(&mut encoded);
+        assert_eq!(&encoded[..], data);
+        let _socket_type: Result<_, Violation> = metadata.socket_type();
     }
 }
 
-/// Any bytes after a good greeting, to each role of each mechanism; the first byte chooses. None may be admitted
-/// under CURVE without the keys.
+/// Feeds a valid greeting and then `data` to a handshake. The first byte selects the mechanism and
+/// role. A CURVE handshake must never succeed.
 pub fn curve_boxes(data: &[u8]) {
     let Some((&choice, data)) = data.split_first() else {
         return;
@@ -117,11 +118,11 @@ pub fn curve_boxes(data: &[u8]) {
     let mut local = LocalPeer::new(SocketType::Dealer);
     local.check_identity = choice & 16 != 0;
     let mut handshake = Handshake::new(local, mechanism);
-    let mut ours = handshake.take_output().to_vec();
-    if let Some(as_server) = ours.get_mut(32) {
+    let mut greeting = handshake.take_output().to_vec();
+    if let Some(as_server) = greeting.get_mut(32) {
         *as_server = 0;
     }
-    let mut buffer = BytesMut::from(&ours[..]);
+    let mut buffer = BytesMut::from(&greeting[..]);
     buffer.extend_from_slice(data);
     loop {
         match handshake.advance(&mut buffer) {
@@ -130,13 +131,13 @@ pub fn curve_boxes(data: &[u8]) {
                 assert!(!is_curve, "a CURVE handshake succeeded without the keys");
                 break;
             }
-            Ok(Progress::Admit) => {
+            Ok(Progress::CheckIdentity) => {
                 assert!(
                     !is_curve,
                     "CURVE checks the routing ID during authentication"
                 );
-                let admitted = handshake.admit();
-                drop(admitted);
+                let accepted = handshake.accept_identity();
+                drop(accepted);
                 break;
             }
             Ok(Progress::Authenticate(_)) => {

@@ -1,4 +1,4 @@
-//! The 64 octets that open a connection. [zmq 2.1] [ZMTP31 greeting]
+//! The 64-byte greeting that opens a connection (37/ZMTP).
 //!
 //! ```text
 //! FF 00*8 7F | major minor | mechanism 20 | as-server | filler 31
@@ -9,10 +9,10 @@ use std::fmt;
 
 use super::Violation;
 
-/// Octets of a greeting.
+/// Size of a greeting.
 pub const GREETING_BYTES: usize = 64;
 
-/// A mechanism as it stands in a greeting: 20 octets, zero padded.
+/// The mechanism field of a greeting: 20 bytes, padded with zeros.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MechanismName([u8; 20]);
 
@@ -21,7 +21,7 @@ impl MechanismName {
     pub const NULL: Self = Self::padded(b"NULL");
     /// User and password.
     pub const PLAIN: Self = Self::padded(b"PLAIN");
-    /// Elliptic curves.
+    /// CurveZMQ encryption and authentication.
     pub const CURVE: Self = Self::padded(b"CURVE");
 
     #[expect(
@@ -30,16 +30,16 @@ impl MechanismName {
         reason = "constants only"
     )]
     const fn padded(name: &[u8]) -> Self {
-        let mut octets = [0; 20];
-        let mut at = 0;
-        while at < name.len() {
-            octets[at] = name[at];
-            at += 1;
+        let mut bytes = [0; 20];
+        let mut index = 0;
+        while index < name.len() {
+            bytes[index] = name[index];
+            index += 1;
         }
-        Self(octets)
+        Self(bytes)
     }
 
-    /// The octets of the greeting.
+    /// Returns the padded name.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 20] {
         &self.0
@@ -48,28 +48,28 @@ impl MechanismName {
 
 impl fmt::Debug for MechanismName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = self.0.split(|octet| *octet == 0).next().unwrap_or_default();
+        let name = self.0.split(|byte| *byte == 0).next().unwrap_or_default();
         f.write_str(&super::error::escape(name))
     }
 }
 
-/// What one side says first.
+/// A ZMTP greeting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greeting {
     /// Major version, at least 3.
     pub major: u8,
-    /// Minor version; 0 of major 3 selects the 3.0 dialect.
+    /// Minor version.
     pub minor: u8,
     /// Security mechanism.
     pub mechanism: MechanismName,
-    /// Whether this side is the security server; libzmq always says no.
+    /// Whether the sender is the security server. libzmq always sends `false`.
     pub as_server: bool,
 }
 
 impl Greeting {
-    /// What we send.
+    /// Creates the ZMTP 3.1 greeting that this implementation sends.
     #[must_use]
-    pub const fn ours(mechanism: MechanismName, as_server: bool) -> Self {
+    pub const fn new(mechanism: MechanismName, as_server: bool) -> Self {
         Self {
             major: 3,
             minor: 1,
@@ -78,46 +78,48 @@ impl Greeting {
         }
     }
 
-    /// Whether the sender understands commands after the handshake. [zmq 2.5]
+    /// Returns whether the sender uses ZMTP 3.1 or later, and so accepts commands after the
+    /// handshake.
     #[must_use]
-    pub const fn speaks_3_1(&self) -> bool {
+    pub const fn is_zmtp_3_1(&self) -> bool {
         self.major > 3 || self.minor > 0
     }
 
-    /// The octets.
+    /// Encodes the greeting.
     #[must_use]
     pub fn encode(&self) -> [u8; GREETING_BYTES] {
-        let mut octets = [0; GREETING_BYTES];
+        let mut bytes = [0; GREETING_BYTES];
         let head = [0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0x7F, self.major, self.minor];
-        let all = head
+        let fields = head
             .into_iter()
             .chain(self.mechanism.0)
             .chain([u8::from(self.as_server)]);
-        for (octet, value) in octets.iter_mut().zip(all) {
-            *octet = value;
+        for (byte, value) in bytes.iter_mut().zip(fields) {
+            *byte = value;
         }
-        octets
+        bytes
     }
 
-    /// Reads what has arrived so far; `None` needs more. A wrong octet is known as soon as it is there.
+    /// Decodes a greeting, or returns `None` if more bytes are needed. An invalid byte is reported
+    /// as soon as it arrives.
     ///
     /// # Errors
     ///
-    /// [`Violation::NotZmtp`] and [`Violation::OldVersion`].
-    pub fn decode(arrived: &[u8]) -> Result<Option<Self>, Violation> {
-        if arrived.first().is_some_and(|octet| *octet != 0xFF) {
+    /// Returns [`Violation::NotZmtp`] or [`Violation::OldVersion`].
+    pub fn decode(input: &[u8]) -> Result<Option<Self>, Violation> {
+        if input.first().is_some_and(|byte| *byte != 0xFF) {
             return Err(Violation::NotZmtp);
         }
-        if arrived.get(9).is_some_and(|octet| *octet != 0x7F) {
+        if input.get(9).is_some_and(|byte| *byte != 0x7F) {
             return Err(Violation::NotZmtp);
         }
-        if let Some(&major) = arrived.get(10)
+        if let Some(&major) = input.get(10)
             && major < 3
         {
             return Err(Violation::OldVersion { major });
         }
         let Some(&[_, _, _, _, _, _, _, _, _, _, major, minor, ref rest @ ..]) =
-            arrived.first_chunk::<GREETING_BYTES>()
+            input.first_chunk::<GREETING_BYTES>()
         else {
             return Ok(None);
         };
@@ -137,7 +139,7 @@ impl Greeting {
 mod tests {
     use super::*;
 
-    /// Captured from a libzmq 4.3.5 SUB; its octet 8 is not zero and must not matter.
+    /// Captured from a libzmq 4.3.5 SUB socket. Its padding byte 8 is not zero and must be ignored.
     const LIBZMQ: &str = "ff00000000000000017f03014e554c4c00000000000000000000000000000000\
                           0000000000000000000000000000000000000000000000000000000000000000";
 
@@ -145,84 +147,84 @@ mod tests {
         let text: String = text.split_whitespace().collect();
         (0..text.len())
             .step_by(2)
-            .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+            .map(|index| u8::from_str_radix(&text[index..index + 2], 16).unwrap())
             .collect()
     }
 
     #[test]
-    fn zmq_2_1_a_libzmq_greeting_is_read_and_every_prefix_needs_more() {
-        let octets = hex(LIBZMQ);
-        let greeting = Greeting::decode(&octets).unwrap().unwrap();
-        assert_eq!(greeting, Greeting::ours(MechanismName::NULL, false));
+    fn decodes_a_libzmq_greeting_incrementally() {
+        let bytes = hex(LIBZMQ);
+        let greeting = Greeting::decode(&bytes).unwrap().unwrap();
+        assert_eq!(greeting, Greeting::new(MechanismName::NULL, false));
         for length in 0..GREETING_BYTES {
-            assert_eq!(Greeting::decode(&octets[..length]), Ok(None), "{length}");
+            assert_eq!(Greeting::decode(&bytes[..length]), Ok(None), "{length}");
         }
     }
 
     #[test]
-    fn zmq_2_1_what_we_send_is_byte_exact() {
-        let mut wanted = vec![0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0x7F, 3, 1];
-        wanted.extend(b"CURVE");
-        wanted.resize(32, 0);
-        wanted.push(1);
-        wanted.resize(64, 0);
+    fn greeting_matches_the_wire_format() {
+        let mut expected = vec![0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0x7F, 3, 1];
+        expected.extend(b"CURVE");
+        expected.resize(32, 0);
+        expected.push(1);
+        expected.resize(64, 0);
         assert_eq!(
-            Greeting::ours(MechanismName::CURVE, true).encode().to_vec(),
-            wanted
+            Greeting::new(MechanismName::CURVE, true).encode().to_vec(),
+            expected
         );
     }
 
     #[test]
-    fn zmq_15_first_octet_is_judged_at_once() {
+    fn invalid_first_byte_is_rejected_immediately() {
         assert_eq!(Greeting::decode(b"G"), Err(Violation::NotZmtp));
         assert_eq!(Greeting::decode(&[0x16, 3, 1]), Err(Violation::NotZmtp));
         assert_eq!(Greeting::decode(&[0x01, 0]), Err(Violation::NotZmtp));
     }
 
     #[test]
-    fn zmq_15_octet_nine_must_be_7f() {
-        let mut octets = hex(LIBZMQ);
-        octets[9] = 0x7D;
-        assert_eq!(Greeting::decode(&octets[..10]), Err(Violation::NotZmtp));
+    fn invalid_signature_end_is_rejected() {
+        let mut bytes = hex(LIBZMQ);
+        bytes[9] = 0x7D;
+        assert_eq!(Greeting::decode(&bytes[..10]), Err(Violation::NotZmtp));
     }
 
     #[test]
-    fn zmq_15_older_majors_are_refused_and_newer_ones_taken() {
-        let mut octets = hex(LIBZMQ);
+    fn older_versions_are_rejected_and_newer_ones_accepted() {
+        let mut bytes = hex(LIBZMQ);
         for major in 0..3 {
-            octets[10] = major;
+            bytes[10] = major;
             assert_eq!(
-                Greeting::decode(&octets[..11]),
+                Greeting::decode(&bytes[..11]),
                 Err(Violation::OldVersion { major })
             );
         }
-        octets[10] = 4;
-        octets[11] = 0;
-        assert!(Greeting::decode(&octets).unwrap().unwrap().speaks_3_1());
-        octets[10] = 3;
-        assert!(!Greeting::decode(&octets).unwrap().unwrap().speaks_3_1());
+        bytes[10] = 4;
+        bytes[11] = 0;
+        assert!(Greeting::decode(&bytes).unwrap().unwrap().is_zmtp_3_1());
+        bytes[10] = 3;
+        assert!(!Greeting::decode(&bytes).unwrap().unwrap().is_zmtp_3_1());
     }
 
     #[test]
-    fn zmq_15_padding_and_filler_are_ignored() {
-        let mut octets = hex(LIBZMQ);
-        octets[1..9].fill(0xAA);
-        octets[33..].fill(0x55);
-        assert!(Greeting::decode(&octets).unwrap().is_some());
+    fn padding_and_filler_are_ignored() {
+        let mut bytes = hex(LIBZMQ);
+        bytes[1..9].fill(0xAA);
+        bytes[33..].fill(0x55);
+        assert!(Greeting::decode(&bytes).unwrap().is_some());
     }
 
     #[test]
-    fn zmq_15_junk_after_the_mechanism_makes_another_name() {
-        let mut octets = hex(LIBZMQ);
-        octets[31] = b'x';
+    fn mechanism_name_is_compared_exactly() {
+        let mut bytes = hex(LIBZMQ);
+        bytes[31] = b'x';
         assert_ne!(
-            Greeting::decode(&octets).unwrap().unwrap().mechanism,
+            Greeting::decode(&bytes).unwrap().unwrap().mechanism,
             MechanismName::NULL
         );
-        octets[31] = 0;
-        octets[12..16].copy_from_slice(b"null");
+        bytes[31] = 0;
+        bytes[12..16].copy_from_slice(b"null");
         assert_ne!(
-            Greeting::decode(&octets).unwrap().unwrap().mechanism,
+            Greeting::decode(&bytes).unwrap().unwrap().mechanism,
             MechanismName::NULL
         );
     }

@@ -1,11 +1,15 @@
-//! From the first octet to traffic: greeting, mechanism, metadata, as one state machine. [zmq 2, 3]
+//! The handshake state machine: greeting, security mechanism and metadata exchange.
 //!
 //! ```text
-//!            greeting                  mechanism                    verdict           READY
-//! Greeting ------------> NULL: AwaitReady ----------------> (Authenticate) --------> Done
-//!                        PLAIN/CURVE client: AwaitWelcome -> AwaitReady -----------> Done
-//!                        PLAIN/CURVE server: AwaitHello --> (AwaitInitiate) -> Authenticate -> Done
+//! Greeting -+-> NullReady -------------------------------------------> Done
+//!           +-> PlainWelcome -> PlainReady --------------------------> Done  (client)
+//!           +-> PlainHello -> PlainAuthenticating -> PlainInitiate --> Done  (server)
+//!           +-> CurveWelcome -> CurveReady --------------------------> Done  (client)
+//!           +-> CurveHello -> CurveInitiate -> CurveAuthenticating --> Done  (server)
 //! ```
+//!
+//! Most states are named after the command that they wait for. With `check_identity`, a PLAIN
+//! server passes through `PlainCheckingIdentity` before `Done`.
 
 use std::fmt;
 
@@ -14,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::command::{self, Command};
 use super::curve::{
-    CurveClient, CurveKey, CurveOpen, CurveRandom, CurveSeal, CurveSecret, CurveServer,
+    CurveClient, CurveDecryptor, CurveEncryptor, CurveKey, CurveRandom, CurveSecret, CurveServer,
 };
 use super::frame::{self, FrameDecoder, FrameFlags};
 use super::greeting::{GREETING_BYTES, Greeting, MechanismName};
@@ -22,28 +26,30 @@ use super::metadata::{IDENTITY, MAX_METADATA_BYTES, Metadata, SOCKET_TYPE};
 use super::reader::Reader;
 use super::{SocketType, Violation};
 
-/// Largest handshake command, whatever the message limit is.
+/// Maximum size of a handshake command, independent of the message size limit.
 pub const MAX_HANDSHAKE_COMMAND_BYTES: u64 = 64 * 1024;
 
-/// What this side says about itself.
+/// The properties and handshake settings of the local socket.
 #[derive(Debug, Clone)]
 pub struct LocalPeer {
     /// Type of the socket.
     pub socket_type: SocketType,
-    /// Routing id to announce; only REQ, DEALER and ROUTER do.
+    /// The routing ID to announce. Only used by REQ, DEALER and ROUTER.
     pub identity: Option<Bytes>,
     /// Application properties, names starting with `X-`.
     pub properties: Metadata,
-    /// Refuse peers that do not state their type.
+    /// Reject peers that do not announce their socket type.
     pub require_socket_type: bool,
-    /// Pause with [`Progress::Admit`] before our READY, so that the peer's routing id can be judged first.
+    /// Pause with [`Progress::CheckIdentity`] before sending READY, so that the caller can check
+    /// the peer's routing ID.
     ///
-    /// Only for the side that accepted the connection: two sides that both wait would wait for ever.
+    /// Set this only on the side that accepted the connection. If both sides wait, the handshake
+    /// deadlocks.
     pub check_identity: bool,
 }
 
 impl LocalPeer {
-    /// A socket of this type with nothing else to say.
+    /// Creates the default settings for a socket type.
     #[must_use]
     pub const fn new(socket_type: SocketType) -> Self {
         Self {
@@ -57,50 +63,50 @@ impl LocalPeer {
 
     fn metadata(&self) -> BytesMut {
         let mut out = BytesMut::new();
-        let mut known = Metadata::new();
+        let mut standard = Metadata::new();
         let name = Bytes::from_static(self.socket_type.as_str().as_bytes());
-        let pushed = known.push(SOCKET_TYPE, name);
+        let pushed = standard.push(SOCKET_TYPE, name);
         debug_assert_eq!(pushed, Ok(()));
         if self.socket_type.has_identity()
             && let Some(identity) = &self.identity
         {
-            let pushed = known.push(IDENTITY, identity.clone());
+            let pushed = standard.push(IDENTITY, identity.clone());
             debug_assert_eq!(pushed, Ok(()));
         }
-        known.encode(&mut out);
+        standard.encode(&mut out);
         self.properties.encode(&mut out);
         out
     }
 }
 
-/// Mechanism and role of this side, with its secrets.
+/// The local security mechanism and role, with its secrets.
 pub enum Mechanism {
-    /// No security; `authenticate` asks for a verdict before READY is sent.
+    /// NULL: no security.
     Null {
-        /// Whether a handler is to be asked.
+        /// Whether to authenticate the peer before sending READY.
         authenticate: bool,
     },
-    /// User and password, presenting them.
+    /// PLAIN client.
     PlainClient {
-        /// At most 255 octets.
+        /// The user name, at most 255 bytes.
         user: Bytes,
-        /// At most 255 octets.
+        /// The password, at most 255 bytes.
         password: Zeroizing<Vec<u8>>,
     },
-    /// User and password, judging them.
+    /// PLAIN server.
     PlainServer,
-    /// CURVE, calling.
+    /// CURVE client.
     CurveClient {
-        /// Our long-term secret.
+        /// The client's long-term secret key.
         secret: CurveSecret,
-        /// The server's long-term key.
+        /// The server's long-term public key.
         server: CurveKey,
         /// Randomness of this connection.
         random: CurveRandom,
     },
-    /// CURVE, called.
+    /// CURVE server.
     CurveServer {
-        /// Our long-term secret.
+        /// The server's long-term secret key.
         secret: CurveSecret,
         /// Randomness of this connection.
         random: CurveRandom,
@@ -127,19 +133,19 @@ impl fmt::Debug for Mechanism {
     }
 }
 
-/// What a peer proves, or claims, and a handler judges.
+/// The credentials that a peer presented.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credentials {
-    /// Nothing.
+    /// None (NULL mechanism).
     Null,
     /// User and password.
     Plain {
-        /// Claimed name.
+        /// The user name.
         user: Bytes,
         /// Password.
         password: Zeroizing<Vec<u8>>,
     },
-    /// A long-term key the peer has proved to hold.
+    /// The client's long-term public key. The handshake has verified that the client owns it.
     Curve(CurveKey),
 }
 
@@ -159,41 +165,42 @@ impl fmt::Debug for Credentials {
 /// Result of a finished handshake.
 #[derive(Debug)]
 pub struct Established {
-    /// The peer's type; `None` when it did not say.
+    /// The peer's socket type, if it announced one.
     pub socket_type: Option<SocketType>,
-    /// The peer's own claim of a routing id; empty means none.
+    /// The routing ID that the peer announced, or empty.
     pub identity: Bytes,
-    /// Everything else it said.
+    /// All properties that the peer announced.
     pub metadata: Metadata,
     /// Whether commands may be sent after the handshake.
-    pub speaks_3_1: bool,
-    /// The long-term key a CURVE client proved.
+    pub is_zmtp_3_1: bool,
+    /// The long-term public key of a CURVE client.
     pub curve_key: Option<CurveKey>,
-    /// Seals what leaves, under CURVE.
-    pub seal: Option<CurveSeal>,
-    /// Opens what arrives, under CURVE.
-    pub open: Option<CurveOpen>,
+    /// CURVE only: encrypts outgoing frames.
+    pub encryptor: Option<CurveEncryptor>,
+    /// CURVE only: decrypts incoming frames.
+    pub decryptor: Option<CurveDecryptor>,
 }
 
-/// Where the handshake stands after what arrived.
+/// The next step that a handshake needs from its caller.
 #[derive(Debug)]
 pub enum Progress {
-    /// Needs more octets from the peer.
+    /// Read more bytes from the peer.
     NeedMore,
-    /// Needs [`Handshake::accept`] or [`Handshake::refuse`]; octets that follow stay in the buffer.
+    /// Call [`Handshake::accept`] or [`Handshake::refuse`]. Further input stays in the buffer.
     Authenticate(Credentials),
-    /// Needs [`Handshake::admit`]; [`Handshake::claimed_identity`] says whom. Only with `check_identity`.
-    Admit,
-    /// Done. Octets that follow are traffic.
+    /// Check [`Handshake::announced_identity`], then call [`Handshake::accept_identity`]. Only
+    /// returned with `check_identity`.
+    CheckIdentity,
+    /// The handshake is complete. The remaining input is traffic.
     Done(Box<Established>),
 }
 
 enum State {
     Greeting(Mechanism),
     NullReady {
-        ours_sent: bool,
+        ready_sent: bool,
         authenticate: bool,
-        theirs: Option<Metadata>,
+        peer_metadata: Option<Metadata>,
     },
     PlainHello,
     PlainWelcome,
@@ -203,9 +210,9 @@ enum State {
     CurveWelcome(CurveClient),
     CurveInitiate(CurveServer),
     CurveReady(CurveClient),
-    PlainVerdict,
-    PlainAdmit(Box<Established>),
-    CurveVerdict {
+    PlainAuthenticating,
+    PlainCheckingIdentity(Box<Established>),
+    CurveAuthenticating {
         server: CurveServer,
         key: CurveKey,
         metadata: Metadata,
@@ -213,55 +220,56 @@ enum State {
     Done,
 }
 
-/// One handshake.
+/// The handshake of one connection.
 pub struct Handshake {
     local: LocalPeer,
     state: State,
     out: BytesMut,
-    speaks_3_1: bool,
+    is_zmtp_3_1: bool,
 }
 
 impl Handshake {
-    /// Starts a handshake; our greeting is at once in [`Handshake::take_output`].
+    /// Starts a handshake. The greeting is immediately available from [`Handshake::take_output`].
     #[must_use]
     pub fn new(local: LocalPeer, mechanism: Mechanism) -> Self {
         let mut out = BytesMut::with_capacity(512);
-        out.put_slice(&Greeting::ours(mechanism.name(), mechanism.is_server()).encode());
+        out.put_slice(&Greeting::new(mechanism.name(), mechanism.is_server()).encode());
         Self {
             local,
             state: State::Greeting(mechanism),
             out,
-            speaks_3_1: false,
+            is_zmtp_3_1: false,
         }
     }
 
-    /// Octets to send now; also after an error, before closing.
+    /// Returns the bytes to send. Call this after an error too, before closing the connection.
     pub fn take_output(&mut self) -> Bytes {
         self.out.split().freeze()
     }
 
-    /// Whether the handshake still waits for the peer's greeting.
+    /// Returns whether the handshake is waiting for the peer's greeting.
     #[must_use]
     pub const fn in_greeting(&self) -> bool {
         matches!(self.state, State::Greeting(_))
     }
 
-    /// Goes as far as the octets in the buffer reach, and takes those off it.
+    /// Consumes input from `buffer` and advances as far as possible.
     ///
     /// # Errors
     ///
-    /// What the peer did wrong; the connection is to be closed after [`Handshake::take_output`] was sent.
+    /// Returns the peer's protocol violation. Send [`Handshake::take_output`], then close the
+    /// connection.
     pub fn advance(&mut self, buffer: &mut BytesMut) -> Result<Progress, Violation> {
         if let State::Greeting(_) = self.state {
             let Some(greeting) = Greeting::decode(buffer)? else {
                 return Ok(Progress::NeedMore);
             };
             let _greeting = buffer.split_to(GREETING_BYTES);
-            self.greeted(greeting)?;
+            self.handle_greeting(greeting)?;
         }
         loop {
             if let State::NullReady {
-                ours_sent: false,
+                ready_sent: false,
                 authenticate: true,
                 ..
             } = self.state
@@ -269,15 +277,15 @@ impl Handshake {
                 return Ok(Progress::Authenticate(Credentials::Null));
             }
             if let State::NullReady {
-                ours_sent: false,
-                theirs: Some(_),
+                ready_sent: false,
+                peer_metadata: Some(_),
                 ..
             } = self.state
             {
-                return Ok(Progress::Admit);
+                return Ok(Progress::CheckIdentity);
             }
-            if let Some(done) = self.finish_null()? {
-                return Ok(Progress::Done(done));
+            if let Some(established) = self.finish_null()? {
+                return Ok(Progress::Done(established));
             }
             let decoder = FrameDecoder::new(MAX_HANDSHAKE_COMMAND_BYTES);
             let Some(frame) = decoder.decode(buffer)? else {
@@ -286,75 +294,81 @@ impl Handshake {
             if !frame.flags.command {
                 return Err(Violation::UnexpectedMessage);
             }
-            if let Some(progress) = self.command(&frame.body)? {
+            if let Some(progress) = self.handle_command(&frame.body)? {
                 return Ok(progress);
             }
         }
     }
 
-    /// The handler admits the peer; continue with [`Handshake::advance`], or be done.
+    /// Accepts the peer's credentials. If this returns `None`, continue with
+    /// [`Handshake::advance`].
     ///
     /// # Errors
     ///
-    /// [`Violation::KeyExchange`] when no verdict was asked for.
+    /// Returns [`Violation::KeyExchange`] if the handshake is not waiting for authentication.
     pub fn accept(&mut self) -> Result<Option<Box<Established>>, Violation> {
         match std::mem::replace(&mut self.state, State::Done) {
-            State::NullReady { theirs, .. } => {
-                let ours_sent = !self.local.check_identity;
-                if ours_sent {
+            State::NullReady {
+                peer_metadata: theirs,
+                ..
+            } => {
+                let ready_sent = !self.local.check_identity;
+                if ready_sent {
                     self.send_ready();
                 }
                 self.state = State::NullReady {
-                    ours_sent,
+                    ready_sent,
                     authenticate: false,
-                    theirs,
+                    peer_metadata: theirs,
                 };
                 Ok(None)
             }
-            State::PlainVerdict => {
+            State::PlainAuthenticating => {
                 frame::encode(FrameFlags::COMMAND, b"\x07WELCOME", &mut self.out);
                 self.state = State::PlainInitiate;
                 Ok(None)
             }
-            State::CurveVerdict {
+            State::CurveAuthenticating {
                 server,
                 key,
                 metadata,
             } => {
-                let (body, seal, open) = server
+                let (body, encryptor, decryptor) = server
                     .ready(&self.local.metadata())
                     .ok_or(Violation::KeyExchange)?;
                 frame::encode(FrameFlags::COMMAND, &body, &mut self.out);
-                let mut done = self.established(metadata)?;
-                done.curve_key = Some(key);
-                done.seal = Some(seal);
-                done.open = Some(open);
-                Ok(Some(done))
+                let mut established = self.established(metadata)?;
+                established.curve_key = Some(key);
+                established.encryptor = Some(encryptor);
+                established.decryptor = Some(decryptor);
+                Ok(Some(established))
             }
             _ => Err(Violation::KeyExchange),
         }
     }
 
-    /// The peer's routing id is fine: our READY goes out and the handshake is done.
+    /// Accepts the peer's routing ID, sends READY and completes the handshake.
     ///
     /// # Errors
     ///
-    /// What its metadata breaks, or [`Violation::KeyExchange`] when there is nothing to admit.
-    pub fn admit(&mut self) -> Result<Box<Established>, Violation> {
-        let done = match std::mem::replace(&mut self.state, State::Done) {
+    /// Fails if the peer's metadata is invalid. Returns [`Violation::KeyExchange`] if no check is
+    /// pending.
+    pub fn accept_identity(&mut self) -> Result<Box<Established>, Violation> {
+        let established = match std::mem::replace(&mut self.state, State::Done) {
             State::NullReady {
-                ours_sent: false,
-                theirs: Some(metadata),
+                ready_sent: false,
+                peer_metadata: Some(metadata),
                 ..
             } => self.check_before_ready(metadata)?,
-            State::PlainAdmit(done) => done,
+            State::PlainCheckingIdentity(established) => established,
             _ => return Err(Violation::KeyExchange),
         };
         self.send_ready();
-        Ok(done)
+        Ok(established)
     }
 
-    /// The handler refuses the peer: 300 closes without a word, others send ERROR with the status. [zmq 4]
+    /// Rejects the peer with a ZAP status. Status 300 sends nothing; any other is sent in an ERROR
+    /// command.
     pub fn refuse(&mut self, status: u16) -> Violation {
         if status != 300 {
             self.refuse_with(&status.to_string());
@@ -363,49 +377,48 @@ impl Handshake {
         Violation::AuthenticationRefused { status }
     }
 
-    /// Puts an ERROR of these words into the output; for refusals that happen before READY.
+    /// Rejects the peer before READY by sending ERROR with `reason`.
     pub fn refuse_with(&mut self, reason: &str) {
         Command::Error(reason.to_owned()).encode(&mut self.out);
         self.state = State::Done;
     }
 
-    /// The routing id the peer claims, once its metadata is known and before our last word is sent.
+    /// Returns the routing ID that the peer announced, between receiving its metadata and sending
+    /// READY.
     #[must_use]
-    pub fn claimed_identity(&self) -> Option<&Bytes> {
+    pub fn announced_identity(&self) -> Option<&Bytes> {
         match &self.state {
-            State::CurveVerdict { metadata, .. }
+            State::CurveAuthenticating { metadata, .. }
             | State::NullReady {
-                theirs: Some(metadata),
+                peer_metadata: Some(metadata),
                 ..
             } => metadata.get(IDENTITY),
-            State::PlainAdmit(done) => Some(&done.identity),
+            State::PlainCheckingIdentity(established) => Some(&established.identity),
             _ => None,
         }
     }
 
-    // === steps ===
-
-    fn greeted(&mut self, theirs: Greeting) -> Result<(), Violation> {
+    fn handle_greeting(&mut self, greeting: Greeting) -> Result<(), Violation> {
         let State::Greeting(mechanism) = std::mem::replace(&mut self.state, State::Done) else {
             return Ok(());
         };
-        if theirs.mechanism != mechanism.name() {
+        if greeting.mechanism != mechanism.name() {
             return Err(Violation::MechanismMismatch);
         }
-        if theirs.as_server && mechanism.is_server() {
+        if greeting.as_server && mechanism.is_server() {
             return Err(Violation::BothServers);
         }
-        self.speaks_3_1 = theirs.speaks_3_1();
+        self.is_zmtp_3_1 = greeting.is_zmtp_3_1();
         self.state = match mechanism {
             Mechanism::Null { authenticate } => {
-                let ours_sent = !authenticate && !self.local.check_identity;
-                if ours_sent {
+                let ready_sent = !authenticate && !self.local.check_identity;
+                if ready_sent {
                     self.send_ready();
                 }
                 State::NullReady {
-                    ours_sent,
+                    ready_sent,
                     authenticate,
-                    theirs: None,
+                    peer_metadata: None,
                 }
             }
             Mechanism::PlainClient { user, password } => {
@@ -432,9 +445,10 @@ impl Handshake {
         Ok(())
     }
 
-    fn command(&mut self, body: &Bytes) -> Result<Option<Progress>, Violation> {
-        // libzmq's PLAIN server has the length of the name and its first letter in one octet, up to 4.3.5 at least. Not understood, a
-        // wrong password would be tried for ever.
+    fn handle_command(&mut self, body: &Bytes) -> Result<Option<Progress>, Violation> {
+        // libzmq's PLAIN server (up to at least 4.3.5) encodes the length byte and the `E` of ERROR
+        // as the single byte 0x5E. Without this case, a client would retry a wrong password
+        // forever.
         if matches!(self.state, State::PlainWelcome | State::PlainReady)
             && let Some(data) = body.strip_prefix(b"^RROR")
         {
@@ -451,17 +465,17 @@ impl Handshake {
         match (std::mem::replace(&mut self.state, State::Done), name) {
             (
                 State::NullReady {
-                    ours_sent,
+                    ready_sent,
                     authenticate,
-                    theirs: None,
+                    peer_metadata: None,
                 },
                 b"READY",
             ) => {
                 let metadata = Metadata::decode(&body.slice_ref(data), &Violation::MalformedReady)?;
                 self.state = State::NullReady {
-                    ours_sent,
+                    ready_sent,
                     authenticate,
-                    theirs: Some(metadata),
+                    peer_metadata: Some(metadata),
                 };
                 Ok(None)
             }
@@ -474,7 +488,7 @@ impl Handshake {
                 ) else {
                     return Err(Violation::MalformedHello);
                 };
-                self.state = State::PlainVerdict;
+                self.state = State::PlainAuthenticating;
                 Ok(Some(Progress::Authenticate(Credentials::Plain {
                     user: Bytes::copy_from_slice(user),
                     password: Zeroizing::new(password.to_vec()),
@@ -493,13 +507,13 @@ impl Handshake {
             (State::PlainInitiate, b"INITIATE") => {
                 let metadata =
                     Metadata::decode(&body.slice_ref(data), &Violation::MalformedInitiate)?;
-                let done = self.check_before_ready(metadata)?;
+                let established = self.check_before_ready(metadata)?;
                 if self.local.check_identity {
-                    self.state = State::PlainAdmit(done);
-                    return Ok(Some(Progress::Admit));
+                    self.state = State::PlainCheckingIdentity(established);
+                    return Ok(Some(Progress::CheckIdentity));
                 }
                 self.send_ready();
-                Ok(Some(Progress::Done(done)))
+                Ok(Some(Progress::Done(established)))
             }
             (State::PlainReady, b"READY") => {
                 let metadata = Metadata::decode(&body.slice_ref(data), &Violation::MalformedReady)?;
@@ -522,7 +536,7 @@ impl Handshake {
                 let (key, metadata) = server.initiate(body)?;
                 let metadata = Metadata::decode(&metadata, &Violation::MalformedInitiate)?;
                 self.check_before_ready(metadata.clone())?;
-                self.state = State::CurveVerdict {
+                self.state = State::CurveAuthenticating {
                     server,
                     key,
                     metadata,
@@ -530,12 +544,12 @@ impl Handshake {
                 Ok(Some(Progress::Authenticate(Credentials::Curve(key))))
             }
             (State::CurveReady(client), b"READY") => {
-                let (metadata, seal, open) = client.ready(body)?;
+                let (metadata, encryptor, decryptor) = client.ready(body)?;
                 let metadata = Metadata::decode(&metadata, &Violation::MalformedReady)?;
-                let mut done = self.established(metadata)?;
-                done.seal = Some(seal);
-                done.open = Some(open);
-                Ok(Some(Progress::Done(done)))
+                let mut established = self.established(metadata)?;
+                established.encryptor = Some(encryptor);
+                established.decryptor = Some(decryptor);
+                Ok(Some(Progress::Done(established)))
             }
             (_, name) => Err(command::unexpected(name)),
         }
@@ -544,8 +558,8 @@ impl Handshake {
     fn finish_null(&mut self) -> Result<Option<Box<Established>>, Violation> {
         match &mut self.state {
             State::NullReady {
-                ours_sent: true,
-                theirs,
+                ready_sent: true,
+                peer_metadata: theirs,
                 ..
             } => match theirs.take() {
                 Some(metadata) => {
@@ -565,7 +579,7 @@ impl Handshake {
         frame::encode(FrameFlags::COMMAND, &body, &mut self.out);
     }
 
-    /// As [`Self::established`]; tells the peer when its type does not fit.
+    /// Like [`Self::established`], but sends ERROR if the socket types are incompatible.
     fn check_before_ready(&mut self, metadata: Metadata) -> Result<Box<Established>, Violation> {
         let checked = self.established(metadata);
         if let Err(Violation::IncompatibleSocketType { .. }) = checked {
@@ -579,34 +593,34 @@ impl Handshake {
         match socket_type {
             None if self.local.require_socket_type => {
                 return Err(Violation::InvalidMetadata {
-                    fact: "missing Socket-Type",
+                    reason: "missing Socket-Type",
                 });
             }
-            Some(theirs) if !self.local.socket_type.accepts(theirs) => {
+            Some(peer_type) if !self.local.socket_type.accepts(peer_type) => {
                 return Err(Violation::IncompatibleSocketType {
                     ours: self.local.socket_type,
-                    theirs,
+                    theirs: peer_type,
                 });
             }
             _ => {}
         }
         let mut identity = Bytes::new();
         if socket_type.is_none_or(SocketType::has_identity)
-            && let Some(claimed) = metadata.get(IDENTITY)
+            && let Some(announced) = metadata.get(IDENTITY)
         {
-            if claimed.len() > 255 || claimed.first() == Some(&0) {
-                return Err(Violation::InvalidMetadata { fact: "Identity" });
+            if announced.len() > 255 || announced.first() == Some(&0) {
+                return Err(Violation::InvalidMetadata { reason: "Identity" });
             }
-            identity = claimed.clone();
+            identity = announced.clone();
         }
         Ok(Box::new(Established {
             socket_type,
             identity,
             metadata,
-            speaks_3_1: self.speaks_3_1,
+            is_zmtp_3_1: self.is_zmtp_3_1,
             curve_key: None,
-            seal: None,
-            open: None,
+            encryptor: None,
+            decryptor: None,
         }))
     }
 }

@@ -1,4 +1,4 @@
-//! Properties that a peer states in READY or INITIATE. [zmq 2.4]
+//! The properties that a peer announces in READY or INITIATE (37/ZMTP).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -6,21 +6,21 @@ use super::command::put_name;
 use super::reader::Reader;
 use super::{SocketType, Violation};
 
-/// Most properties of one peer.
+/// Maximum number of properties per peer.
 pub const MAX_PROPERTIES: usize = 64;
-/// Most octets of one property list.
+/// Maximum encoded size of a property list.
 pub const MAX_METADATA_BYTES: usize = 64 * 1024;
 
-/// Named values; names are compared without case.
+/// A list of properties with case-insensitive names.
 ///
-/// All of it is a claim of the peer. It says nothing about who the peer is.
+/// A peer's properties are not authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Metadata {
     properties: Vec<(String, Bytes)>,
 }
 
 impl Metadata {
-    /// No property.
+    /// Creates an empty list.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -32,33 +32,34 @@ impl Metadata {
     ///
     /// # Errors
     ///
-    /// [`Violation::InvalidMetadata`] when the name is empty, longer than 255 octets or has other characters than
-    /// `A-Z a-z 0-9 - _ . +`, when the value is above 64 KiB, or when there are 64 properties already.
+    /// Returns [`Violation::InvalidMetadata`] if the name is not 1 to 255 characters of
+    /// `A-Z a-z 0-9 - _ . +`, if the value exceeds 64 KiB, or if the list already has 64
+    /// properties.
     pub fn push(&mut self, name: &str, value: Bytes) -> Result<(), Violation> {
         if !is_name(name.as_bytes()) {
             return Err(Violation::InvalidMetadata {
-                fact: "invalid property name",
+                reason: "invalid property name",
             });
         }
         if value.len() > MAX_METADATA_BYTES || self.properties.len() >= MAX_PROPERTIES {
             return Err(Violation::InvalidMetadata {
-                fact: "more than 64 properties, or a value larger than 64 KiB",
+                reason: "more than 64 properties, or a value larger than 64 KiB",
             });
         }
         self.properties.push((name.to_owned(), value));
         Ok(())
     }
 
-    /// The first value of this name.
+    /// Returns the first value with this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Bytes> {
         self.properties
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
             .map(|(_, value)| value)
     }
 
-    /// All properties in the order they came.
+    /// Returns all properties in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.properties
             .iter()
@@ -74,16 +75,16 @@ impl Metadata {
         }
     }
 
-    /// Reads a list that fills the body to its last octet.
+    /// Decodes a property list that spans all of `body`.
     ///
     /// # Errors
     ///
-    /// `malformed` for what does not parse, [`Violation::InvalidMetadata`] for a breach of a limit or a repeated
-    /// Socket-Type.
+    /// Returns `malformed` for a syntax error, and [`Violation::InvalidMetadata`] for an exceeded
+    /// limit or a duplicate Socket-Type.
     pub fn decode(body: &Bytes, malformed: &Violation) -> Result<Self, Violation> {
         if body.len() > MAX_METADATA_BYTES {
             return Err(Violation::InvalidMetadata {
-                fact: "larger than 64 KiB",
+                reason: "larger than 64 KiB",
             });
         }
         let mut reader = Reader::new(body);
@@ -95,13 +96,13 @@ impl Metadata {
             }
             if metadata.properties.len() >= MAX_PROPERTIES {
                 return Err(Violation::InvalidMetadata {
-                    fact: "more than 64 properties",
+                    reason: "more than 64 properties",
                 });
             }
             let name = String::from_utf8_lossy(name).into_owned();
             if name.eq_ignore_ascii_case(SOCKET_TYPE) && metadata.get(SOCKET_TYPE).is_some() {
                 return Err(Violation::InvalidMetadata {
-                    fact: "duplicate Socket-Type",
+                    reason: "duplicate Socket-Type",
                 });
             }
             metadata.properties.push((name, body.slice_ref(value)));
@@ -109,18 +110,18 @@ impl Metadata {
         Ok(metadata)
     }
 
-    /// The announced type; `None` when the peer said nothing.
+    /// Returns the announced socket type, if any.
     ///
     /// # Errors
     ///
-    /// [`Violation::InvalidMetadata`] for a type that is unknown.
+    /// Returns [`Violation::InvalidMetadata`] if the type is unknown.
     pub fn socket_type(&self) -> Result<Option<SocketType>, Violation> {
         match self.get(SOCKET_TYPE) {
             None => Ok(None),
             Some(name) => SocketType::parse(name)
                 .map(Some)
                 .ok_or(Violation::InvalidMetadata {
-                    fact: "unknown Socket-Type",
+                    reason: "unknown Socket-Type",
                 }),
         }
     }
@@ -145,7 +146,7 @@ fn is_name(name: &[u8]) -> bool {
         && name.len() <= 255
         && name
             .iter()
-            .all(|octet| octet.is_ascii_alphanumeric() || b"-_.+".contains(octet))
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.+".contains(byte))
 }
 
 #[cfg(test)]
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_2_4_golden_list_and_every_prefix() {
+    fn property_list_matches_the_wire_format() {
         let wire = b"\x0bSocket-Type\0\0\0\x06DEALER\x08Identity\0\0\0\0";
         let metadata = decode(wire).unwrap();
         assert_eq!(metadata.socket_type(), Ok(Some(SocketType::Dealer)));
@@ -168,17 +169,21 @@ mod tests {
             Some(&Bytes::new()),
             "names are case-insensitive"
         );
-        let mut again = BytesMut::new();
-        metadata.encode(&mut again);
-        assert_eq!(&again[..], wire);
+        let mut encoded = BytesMut::new();
+        metadata.encode(&mut encoded);
+        assert_eq!(&encoded[..], wire);
         for length in 0..wire.len() {
-            let whole = [0, 22].contains(&length);
-            assert_eq!(decode(&wire[..length]).is_ok(), whole, "prefix {length}");
+            let is_complete = [0, 22].contains(&length);
+            assert_eq!(
+                decode(&wire[..length]).is_ok(),
+                is_complete,
+                "prefix {length}"
+            );
         }
     }
 
     #[test]
-    fn zmq_15_ready_that_does_not_parse() {
+    fn malformed_property_list_is_rejected() {
         assert_eq!(
             decode(b"\0\0\0\0\0"),
             Err(Violation::MalformedReady),
@@ -206,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_ready_with_too_much() {
+    fn oversized_property_list_is_rejected() {
         let one = b"\x01a\0\0\0\0";
         assert!(decode(&one.repeat(64)).is_ok());
         assert!(matches!(
@@ -222,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_socket_type_unknown_or_twice() {
+    fn unknown_or_duplicate_socket_type_is_rejected() {
         let one = b"\x0bsocket-TYPE\0\0\0\x03SUB";
         assert!(decode(one).is_ok());
         assert!(matches!(
@@ -236,13 +241,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_octets_are_judged_and_what_decodes_encodes_the_same(
-            octets in proptest::collection::vec(any::<u8>(), 0..120)
+        fn decoded_metadata_round_trips(
+            bytes in proptest::collection::vec(any::<u8>(), 0..120)
         ) {
-            if let Ok(metadata) = decode(&octets) {
-                let mut again = BytesMut::new();
-                metadata.encode(&mut again);
-                prop_assert_eq!(&again[..], &octets[..]);
+            if let Ok(metadata) = decode(&bytes) {
+                let mut encoded = BytesMut::new();
+                metadata.encode(&mut encoded);
+                prop_assert_eq!(&encoded[..], &bytes[..]);
             }
         }
     }

@@ -1,9 +1,9 @@
-//! Floor 1: ZMTP 3.1 as values and state machines. No socket, no clock, no task lives here.
+//! A sans-I/O implementation of ZMTP 3.1 (37/ZMTP) with the NULL, PLAIN and CURVE mechanisms.
 //!
-//! Bytes go in as slices or a `BytesMut`, values come out; randomness is an argument. Every function is total: no
-//! input of a peer makes it panic, recurse, or allocate more than the octets that arrived plus a constant. [zmq 2, 3, 15]
+//! This module uses no sockets, clocks or tasks, and takes randomness as an argument. No peer input
+//! can make it panic, recurse, or allocate more than the received bytes plus a constant.
 
-// Tests index what they have just made.
+// Tests may index and do arithmetic freely.
 #![cfg_attr(
     not(test),
     warn(
@@ -13,7 +13,7 @@
     )
 )]
 
-mod boxes;
+mod cipher;
 pub mod command;
 pub mod curve;
 mod error;
@@ -28,7 +28,7 @@ mod reader;
 mod socket_type;
 pub mod traffic;
 
-pub use command::{Command, is_group};
+pub use command::{Command, is_valid_group};
 pub use error::{ProtocolCode, Violation};
 pub use frame::{Frame, FrameDecoder, FrameFlags};
 pub use frames::Frames;
@@ -36,4 +36,4 @@ pub use greeting::{Greeting, MechanismName};
 pub use handshake::{Credentials, Established, Handshake, LocalPeer, Mechanism, Progress};
 pub use metadata::Metadata;
 pub use socket_type::SocketType;
-pub use traffic::{Incoming, Limits, TrafficDecoder};
+pub use traffic::{Incoming, MessageLimits, TrafficDecoder};

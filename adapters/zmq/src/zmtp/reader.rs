@@ -1,6 +1,6 @@
 //! A borrowed cursor that cannot read past its end.
 
-/// What is left of a body.
+/// A cursor over the unread part of a byte slice.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -30,10 +30,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn u8(&mut self) -> Option<u8> {
-        self.array::<1>().map(|[octet]| octet)
+        self.array::<1>().map(|[byte]| byte)
     }
 
-    /// One length octet, then that many octets.
+    /// Reads a string with a one-byte length prefix.
     pub(crate) fn short_string(&mut self) -> Option<&'a [u8]> {
         let length = self.u8()?;
         self.take(usize::from(length))

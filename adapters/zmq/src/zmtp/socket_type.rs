@@ -1,4 +1,4 @@
-//! Socket types and which of them talk to each other. [zmq 2.6]
+//! Socket types and their compatibility rules.
 
 use std::fmt;
 
@@ -66,7 +66,7 @@ socket_types! {
 }
 
 impl SocketType {
-    /// Reads the name on the wire; exact and case-sensitive.
+    /// Parses a case-sensitive wire name.
     #[must_use]
     pub fn parse(name: &[u8]) -> Option<Self> {
         Self::ALL
@@ -75,7 +75,7 @@ impl SocketType {
             .find(|kind| kind.as_str().as_bytes() == name)
     }
 
-    /// Whether a socket of this type takes a peer of the other type.
+    /// Returns whether this socket type is compatible with `peer`.
     #[must_use]
     pub const fn accepts(self, peer: Self) -> bool {
         matches!(
@@ -100,19 +100,19 @@ impl SocketType {
         )
     }
 
-    /// Whether this type announces a routing id.
+    /// Returns whether this type announces a routing ID.
     #[must_use]
     pub const fn has_identity(self) -> bool {
         matches!(self, Self::Req | Self::Dealer | Self::Router)
     }
 
-    /// Whether a sender of this type names the peer it sends to.
+    /// Returns whether this type addresses each outgoing message to a peer.
     #[must_use]
     pub const fn addresses_peers(self) -> bool {
         matches!(self, Self::Router | Self::Server | Self::Peer)
     }
 
-    /// Whether messages of this type have exactly one frame.
+    /// Returns whether messages of this type have exactly one frame.
     #[must_use]
     pub const fn is_single_frame(self) -> bool {
         matches!(
@@ -121,13 +121,13 @@ impl SocketType {
         )
     }
 
-    /// Whether peers send this type SUBSCRIBE and CANCEL.
+    /// Returns whether this type receives SUBSCRIBE and CANCEL.
     #[must_use]
     pub const fn is_publisher(self) -> bool {
         matches!(self, Self::Pub | Self::XPub)
     }
 
-    /// Whether this type sends SUBSCRIBE and CANCEL.
+    /// Returns whether this type sends SUBSCRIBE and CANCEL.
     #[must_use]
     pub const fn is_subscriber(self) -> bool {
         matches!(self, Self::Sub | Self::XSub)
@@ -144,9 +144,8 @@ impl fmt::Display for SocketType {
 mod tests {
     use super::*;
 
-    /// The whole table, stable types, in both roles. [zmq 2.6]
     #[test]
-    fn zmq_2_6_every_stable_pair_is_accepted_or_refused_as_the_table_says() {
+    fn compatibility_matches_the_rfc() {
         // Rows and columns: REQ REP DEALER ROUTER PUB SUB XPUB XSUB PUSH PULL PAIR.
         let rows = [
             ("REQ", ".x.x......."),

@@ -1,14 +1,15 @@
-//! The traffic phase: messages and commands out of frames, with or without CURVE. [zmq 2.2, 3.3, 16]
+//! Decodes and encodes the traffic after the handshake: messages and commands, optionally encrypted
+//! with CURVE.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::Violation;
 use super::command::Command;
-use super::curve::{CurveOpen, CurveSeal};
+use super::curve::{CurveDecryptor, CurveEncryptor};
 use super::frame::{self, FrameDecoder, FrameFlags};
 use super::frames::Frames;
 
-/// Most unknown commands before a connection is closed.
+/// Maximum number of unknown commands before the connection is closed.
 pub const MAX_UNKNOWN_COMMANDS: u32 = 1000;
 
 /// The largest CURVE frame that is truncated. A frame can only be authenticated as a whole.
@@ -17,16 +18,16 @@ const MAX_SEALED_BYTES: u64 = 64 << 20;
 const CURVE_MORE: u8 = 0x01;
 const CURVE_COMMAND: u8 = 0x02;
 
-/// Bounds on what one peer may send.
+/// Limits on the messages that a peer may send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Octets of all frames of one message; default 64 MiB.
+pub struct MessageLimits {
+    /// Maximum total size of a message. Default 64 MiB.
     pub max_message_bytes: u64,
-    /// Frames of one message; default 1024.
+    /// Maximum number of frames in a message. Default 1024.
     pub max_frames: usize,
 }
 
-impl Default for Limits {
+impl Default for MessageLimits {
     fn default() -> Self {
         Self {
             max_message_bytes: 64 * 1024 * 1024,
@@ -35,7 +36,7 @@ impl Default for Limits {
     }
 }
 
-/// One thing that arrived whole.
+/// A complete message or command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Incoming {
     /// A message.
@@ -44,12 +45,12 @@ pub enum Incoming {
     Command(Command),
 }
 
-/// Turns octets into messages and commands.
+/// Decodes a byte stream into messages and commands.
 #[derive(Debug)]
 pub struct TrafficDecoder {
-    limits: Limits,
+    limits: MessageLimits,
     frames: FrameDecoder,
-    open: Option<CurveOpen>,
+    decryptor: Option<CurveDecryptor>,
     partial: Vec<Bytes>,
     partial_bytes: u64,
     unknown: u32,
@@ -59,16 +60,16 @@ pub struct TrafficDecoder {
 }
 
 impl TrafficDecoder {
-    /// A decoder for one connection.
+    /// Creates a decoder for one connection.
     #[must_use]
-    pub fn new(limits: Limits, open: Option<CurveOpen>) -> Self {
-        let overhead = if open.is_some() { 33 } else { 0 };
-        // Commands are small; SUBSCRIBE has its own limit above this floor.
+    pub fn new(limits: MessageLimits, decryptor: Option<CurveDecryptor>) -> Self {
+        let overhead = if decryptor.is_some() { 33 } else { 0 };
+        // Allow for the CURVE MESSAGE overhead. Commands share this limit.
         let max_body = limits.max_message_bytes.saturating_add(overhead);
         Self {
             limits,
             frames: FrameDecoder::new(max_body),
-            open,
+            decryptor,
             partial: Vec::new(),
             partial_bytes: 0,
             unknown: 0,
@@ -77,49 +78,49 @@ impl TrafficDecoder {
         }
     }
 
-    /// Cuts an oversized message to one byte more than the limit, instead of failing. The receiver
-    /// recognizes it by that size.
+    /// Truncates an oversized message to one byte more than the limit, instead of failing. The
+    /// receiver recognizes it by that size.
     #[must_use]
     pub fn truncating(mut self) -> Self {
         self.truncates = true;
-        if self.open.is_some() {
+        if self.decryptor.is_some() {
             let max_bytes = self.limits.max_message_bytes;
             self.frames = FrameDecoder::new(max_bytes.saturating_add(MAX_SEALED_BYTES));
         }
         self
     }
 
-    /// Whether a message has begun and not ended.
+    /// Returns whether a multipart message is partly decoded.
     #[must_use]
     pub const fn in_message(&self) -> bool {
         !self.partial.is_empty()
     }
 
-    /// Unknown commands seen so far.
+    /// Returns the number of unknown commands received.
     #[must_use]
     pub const fn unknown_commands(&self) -> u32 {
         self.unknown
     }
 
-    /// Octets still missing from the frame at the front of the buffer.
+    /// Returns how many bytes of the next frame are missing, if its header is complete.
     #[must_use]
     pub fn missing_bytes(&self, buffer: &BytesMut) -> Option<u64> {
         self.frames.missing_bytes(buffer)
     }
 
-    /// Takes the next message or command off the buffer; `None` needs more octets.
+    /// Removes the next message or command from `buffer`. Returns `None` if more bytes are needed.
     ///
     /// # Errors
     ///
-    /// Any breach; the connection must be closed.
+    /// Returns the peer's protocol violation. The connection must then be closed.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Incoming>, Violation> {
         loop {
             let Some((flags, body)) = self.next_frame(buffer)? else {
                 return Ok(None);
             };
-            let (flags, body) = match &mut self.open {
+            let (flags, body) = match &mut self.decryptor {
                 None => (flags, body.freeze()),
-                Some(open) => unseal(open, flags, body)?,
+                Some(decryptor) => decrypt_frame(decryptor, flags, body)?,
             };
             if flags.command {
                 self.check_size(u64::try_from(body.len()).unwrap_or(u64::MAX))?;
@@ -146,16 +147,17 @@ impl TrafficDecoder {
         buffer: &mut BytesMut,
     ) -> Result<Option<(FrameFlags, BytesMut)>, Violation> {
         if self.skip > 0 {
-            let arrived = usize::try_from(self.skip)
+            let available = usize::try_from(self.skip)
                 .unwrap_or(usize::MAX)
                 .min(buffer.len());
-            buffer.advance(arrived);
-            self.skip = self.skip.saturating_sub(arrived as u64);
+            buffer.advance(available);
+            self.skip = self.skip.saturating_sub(available as u64);
         }
-        match self.frames.cut(buffer) {
-            Err(Violation::TooLarge { .. }) if self.truncates && self.open.is_none() => {
+        match self.frames.decode_mut(buffer) {
+            Err(Violation::TooLarge { .. }) if self.truncates && self.decryptor.is_none() => {
                 let keep = self.limits.max_message_bytes.saturating_add(1);
-                let Some((flags, body, rest)) = FrameDecoder::cut_start(buffer, keep)? else {
+                let Some((flags, body, rest)) = FrameDecoder::decode_truncated(buffer, keep)?
+                else {
                     return Ok(None);
                 };
                 self.skip = rest;
@@ -211,15 +213,15 @@ impl TrafficDecoder {
     }
 }
 
-fn unseal(
-    open: &mut CurveOpen,
+fn decrypt_frame(
+    decryptor: &mut CurveDecryptor,
     outer: FrameFlags,
     body: BytesMut,
 ) -> Result<(FrameFlags, Bytes), Violation> {
     if outer.more {
         return Err(Violation::MalformedMessage);
     }
-    let (bits, payload) = open.message(body)?;
+    let (bits, payload) = decryptor.decrypt(body)?;
     if bits & !(CURVE_MORE | CURVE_COMMAND) != 0 || bits == CURVE_MORE | CURVE_COMMAND {
         return Err(Violation::MalformedMessage);
     }
@@ -230,27 +232,31 @@ fn unseal(
     Ok((flags, payload))
 }
 
-/// Appends one frame, sealed when there is a seal.
+/// Appends one frame, encrypted if an `encryptor` is given.
 ///
 /// # Errors
 ///
-/// [`Violation::InvalidSequence`] when the seal has used up its counter.
+/// Returns [`Violation::InvalidSequence`] if the nonce counter is exhausted.
 pub fn encode_frame(
-    seal: Option<&mut CurveSeal>,
+    encryptor: Option<&mut CurveEncryptor>,
     flags: FrameFlags,
     body: &[u8],
     out: &mut BytesMut,
 ) -> Result<(), Violation> {
-    match seal {
+    match encryptor {
         None => {
             frame::encode(flags, body, out);
             Ok(())
         }
-        Some(seal) => {
+        Some(encryptor) => {
             let bits = if flags.more { CURVE_MORE } else { 0 }
                 | if flags.command { CURVE_COMMAND } else { 0 };
-            frame::encode_header(FrameFlags::LAST, CurveSeal::sealed_bytes(body.len()), out);
-            seal.message(bits, body, out)
+            frame::encode_header(
+                FrameFlags::LAST,
+                CurveEncryptor::sealed_bytes(body.len()),
+                out,
+            );
+            encryptor.encrypt(bits, body, out)
         }
     }
 }
@@ -261,15 +267,15 @@ pub fn encode_frame(
 ///
 /// As [`encode_frame`].
 pub fn encode_message(
-    mut seal: Option<&mut CurveSeal>,
+    mut encryptor: Option<&mut CurveEncryptor>,
     frames: &Frames,
     out: &mut BytesMut,
 ) -> Result<(), Violation> {
     if let Some((last, rest)) = frames.as_slice().split_last() {
         for body in rest {
-            encode_frame(seal.as_deref_mut(), FrameFlags::MORE, body, out)?;
+            encode_frame(encryptor.as_deref_mut(), FrameFlags::MORE, body, out)?;
         }
-        encode_frame(seal, FrameFlags::LAST, last, out)?;
+        encode_frame(encryptor, FrameFlags::LAST, last, out)?;
     }
     Ok(())
 }
@@ -278,21 +284,25 @@ pub fn encode_message(
 mod tests {
     use super::*;
 
-    fn decode_all(limits: Limits, wire: &[u8]) -> Result<Vec<Incoming>, Violation> {
+    fn decode_all(limits: MessageLimits, wire: &[u8]) -> Result<Vec<Incoming>, Violation> {
         let mut decoder = TrafficDecoder::new(limits, None);
         let mut buffer = BytesMut::from(wire);
-        let mut seen = Vec::new();
+        let mut decoded = Vec::new();
         while let Some(incoming) = decoder.decode(&mut buffer)? {
-            seen.push(incoming);
+            decoded.push(incoming);
         }
-        Ok(seen)
+        Ok(decoded)
     }
 
     #[test]
-    fn zmq_2_2_a_command_between_the_frames_of_a_message_is_tolerated() {
-        let seen = decode_all(Limits::default(), b"\x01\x01a\x04\x05\x04PONG\x00\x01b").unwrap();
+    fn command_between_message_frames_is_accepted() {
+        let decoded = decode_all(
+            MessageLimits::default(),
+            b"\x01\x01a\x04\x05\x04PONG\x00\x01b",
+        )
+        .unwrap();
         assert_eq!(
-            seen,
+            decoded,
             [
                 Incoming::Command(Command::Pong(Bytes::new())),
                 Incoming::Message(Frames::many(vec![
@@ -304,10 +314,10 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_the_sum_of_the_frames_is_limited() {
-        let limits = Limits {
+    fn total_message_size_is_limited() {
+        let limits = MessageLimits {
             max_message_bytes: 4,
-            ..Limits::default()
+            ..MessageLimits::default()
         };
         assert_eq!(
             decode_all(limits, b"\x01\x02ab\x00\x02cd").unwrap().len(),
@@ -326,9 +336,9 @@ mod tests {
 
     #[test]
     fn oversized_message_is_truncated_and_the_next_one_is_intact() {
-        let limits = Limits {
+        let limits = MessageLimits {
             max_message_bytes: 4,
-            ..Limits::default()
+            ..MessageLimits::default()
         };
         let wire = b"\x00\x07abcdefg\x01\x02ab\x01\x06cdefgh\x01\x01i\x00\x09jklmnopqr\x00\x02ok";
         for read_size in 1..=wire.len() {
@@ -351,10 +361,10 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_the_count_of_the_frames_is_limited() {
-        let limits = Limits {
+    fn frame_count_is_limited() {
+        let limits = MessageLimits {
             max_frames: 3,
-            ..Limits::default()
+            ..MessageLimits::default()
         };
         let three = b"\x01\0\x01\0\x00\0";
         let four = b"\x01\0\x01\0\x01\0\x00\0";
@@ -366,13 +376,16 @@ mod tests {
     }
 
     #[test]
-    fn zmq_15_a_thousand_unknown_commands_are_ignored_and_no_more() {
+    fn unknown_commands_are_ignored_up_to_a_limit() {
         let one = b"\x04\x03\x02HI";
         let mut wire = one.repeat(1000);
         wire.extend(b"\x00\x01x");
-        assert_eq!(decode_all(Limits::default(), &wire).unwrap().len(), 1);
         assert_eq!(
-            decode_all(Limits::default(), &one.repeat(1001)),
+            decode_all(MessageLimits::default(), &wire).unwrap().len(),
+            1
+        );
+        assert_eq!(
+            decode_all(MessageLimits::default(), &one.repeat(1001)),
             Err(Violation::TooManyUnknownCommands { max: 1000 })
         );
     }

@@ -1,40 +1,43 @@
-//! What a peer says of itself is shown, and decides nothing. [zmq 8.1] [weida 20]
+//! A peer's routing ID is only a label, never an identity.
 
-use weida_bridge::{MemoryFabric, Outcome, Pattern};
+use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, DealerSocket, Message, SocketOptions};
 
-use crate::world::{World, eventually, ingress, listener, soon};
+use crate::support::{TestAdapter, eventually, listener, source_route, with_timeout};
 
-const ANSWER: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
+const FINGERPRINT: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
-fn named(id: &str) -> DealerSocket {
+fn dealer_with_id(id: &str) -> DealerSocket {
     let mut options = SocketOptions::default();
     options.routing_id = Some(id.to_owned().into());
     DealerSocket::with_options(&Context::new(), options).unwrap()
 }
 
-/// A routing id shaped like a fingerprint is a label: quoted as a claim, in the metadata only when the route says so, and
-/// nowhere near the peer.
+/// A routing ID that looks like a key fingerprint appears only in the session and the optional
+/// headers.
 #[tokio::test]
-async fn zmq_s8_31_a_routing_id_is_a_label_and_nothing_else() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+async fn routing_id_is_not_treated_as_an_identity() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let mut config = listener(SocketPattern::Router);
-    let mut route = ingress("ask", Pattern::Request, FrameLayout::Single);
-    route.route.labels = true;
+    let mut route = source_route("ask", Pattern::Request, FrameLayout::Single);
+    route.route.add_client_headers = true;
     config.routes.sources.push(route);
-    let world = World::start(config, &fabric).await;
-    let dealer = named(ANSWER);
-    dealer.connect(&world.endpoint).unwrap();
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let dealer = dealer_with_id(FINGERPRINT);
+    dealer.connect(&adapter.endpoint).unwrap();
     dealer.send(Message::multipart(["", "q"])).await.unwrap();
-    let message = soon(probe.next()).await;
+    let message = with_timeout(probe.next()).await;
     assert_eq!(message.peer, None);
     let session = message.session.unwrap();
     assert_eq!(session.principal.as_ref().unwrap().as_str(), "anonymous");
-    let hex: String = ANSWER.bytes().map(|it| format!("{it:02x}")).collect();
-    assert_eq!(&*session.foreign, hex);
-    let headers: Vec<_> = message.meta.iter().collect();
+    let hex: String = FINGERPRINT
+        .bytes()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    assert_eq!(&*session.client_id, hex);
+    let headers: Vec<_> = message.headers.iter().collect();
     assert_eq!(
         headers,
         [
@@ -44,33 +47,32 @@ async fn zmq_s8_31_a_routing_id_is_a_label_and_nothing_else() {
     );
 }
 
-/// Nothing of a peer outlives its connection: the same id comes back as somebody who has asked nothing.
 #[tokio::test]
-async fn zmq_s8_30_a_peer_has_no_state_beyond_its_connection() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+async fn peer_state_is_released_on_disconnect() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let mut config = listener(SocketPattern::Router);
     config
         .routes
         .sources
-        .push(ingress("ask", Pattern::Request, FrameLayout::Single));
-    let world = World::start(config, &fabric).await;
+        .push(source_route("ask", Pattern::Request, FrameLayout::Single));
+    let adapter = TestAdapter::start(config, &route_table).await;
     probe.hold();
-    for visit in 1..=3 {
-        let dealer = named("again");
-        dealer.connect(&world.endpoint).unwrap();
+    for round in 1..=3 {
+        let dealer = dealer_with_id("again");
+        dealer.connect(&adapter.endpoint).unwrap();
         dealer.send(Message::multipart(["", "q"])).await.unwrap();
-        eventually("asked", || probe.seen() == visit).await;
+        eventually("asked", || probe.seen() == round).await;
         drop(dealer);
-        eventually("left", || world.metrics.peers.get() == 0).await;
+        eventually("left", || adapter.metrics.peers.get() == 0).await;
     }
     probe.release_all();
-    eventually("nothing is kept", || world.metrics.pending.get() == 0).await;
+    eventually("nothing is kept", || adapter.metrics.pending.get() == 0).await;
 }
 
-/// Whether a second claim of an id is the same peer come back or a rogue cannot be known; both addresses are told.
+/// A duplicate ID may be a reconnecting peer or an impostor, so the log names both addresses.
 #[test]
-fn zmq_s8_35_a_second_claim_is_logged_with_both_addresses() {
+fn duplicate_routing_id_is_logged_with_both_addresses() {
     use std::io::Write;
     use std::sync::{Arc, Mutex};
 
@@ -100,20 +102,20 @@ fn zmq_s8_35_a_second_claim_is_logged_with_both_addresses() {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let fabric = MemoryFabric::new();
-            let _probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+            let route_table = MemoryRouteTable::new();
+            let _probe = route_table.add_ingress("ask", Outcome::Indeterminate);
             let mut config = listener(SocketPattern::Router);
             config
                 .routes
                 .sources
-                .push(ingress("ask", Pattern::Request, FrameLayout::Single));
-            let world = World::start(config, &fabric).await;
-            let (first, second) = (named("one"), named("one"));
-            first.connect(&world.endpoint).unwrap();
-            soon(first.wait_for_peers(1)).await.unwrap();
-            second.connect(&world.endpoint).unwrap();
+                .push(source_route("ask", Pattern::Request, FrameLayout::Single));
+            let adapter = TestAdapter::start(config, &route_table).await;
+            let (first, second) = (dealer_with_id("one"), dealer_with_id("one"));
+            first.connect(&adapter.endpoint).unwrap();
+            with_timeout(first.wait_for_peers(1)).await.unwrap();
+            second.connect(&adapter.endpoint).unwrap();
             eventually("the duplicate is counted", || {
-                world.metrics.duplicate_ids.get() > 0
+                adapter.metrics.duplicate_ids.get() > 0
             })
             .await;
         });

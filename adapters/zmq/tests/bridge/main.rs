@@ -1,14 +1,15 @@
-//! The bridge over a fabric in memory, with this library's own sockets and raw peers as the foreign side. [zmq 17]
+//! Tests of the gateway adapter against an in-memory route table, with this crate's sockets and raw
+//! TCP clients as peers.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-mod doors;
+mod authentication;
 mod identity;
-mod publishing;
-mod pushing;
+mod pipeline;
+mod pub_sink;
 #[path = "../sockets/support.rs"]
 #[expect(dead_code, reason = "shared with the tests of the library")]
 mod raw;
-mod requesting;
-mod subscribing;
-mod world;
+mod request_reply;
+mod sub_source;
+mod support;

@@ -3,7 +3,7 @@
 use tokio::net::TcpListener;
 use weida_zmq::{Context, Error, EventToken, SocketOptions, SubSocket, XPubEvent, XPubSocket};
 
-use crate::support::{GREETING, Raw, eventually, ready, soon};
+use crate::support::{GREETING, RawPeer, eventually, ready_command, with_timeout};
 
 fn publisher(options: SocketOptions) -> (XPubSocket, String) {
     let xpub = XPubSocket::with_admission(&Context::new(), options).unwrap();
@@ -27,8 +27,8 @@ fn commands(changes: &[&str]) -> Vec<u8> {
     wire
 }
 
-async fn subscriber(endpoint: &str, changes: &[&str]) -> Raw {
-    let mut raw = Raw::connect(endpoint, "SUB").await;
+async fn subscriber(endpoint: &str, changes: &[&str]) -> RawPeer {
+    let mut raw = RawPeer::connect(endpoint, "SUB").await;
     raw.send(&commands(changes)).await;
     raw
 }
@@ -46,7 +46,7 @@ fn describe(event: XPubEvent) -> (String, EventToken) {
 }
 
 async fn expect(xpub: &mut XPubSocket, expected: &str) -> EventToken {
-    let (change, token) = describe(soon(xpub.recv()).await.unwrap());
+    let (change, token) = describe(with_timeout(xpub.recv()).await.unwrap());
     assert_eq!(change, expected);
     token
 }
@@ -79,9 +79,9 @@ async fn each_subscriber_needs_its_own_admission() {
     }
     xpub.send("secret.a after").await.unwrap();
 
-    assert_eq!(first.frame().await.1, b"secret.a before");
+    assert_eq!(first.read_frame().await.1, b"secret.a before");
     for (raw, ..) in &mut others {
-        assert_eq!(raw.frame().await.1, b"secret.a after");
+        assert_eq!(raw.read_frame().await.1, b"secret.a after");
     }
 }
 
@@ -99,7 +99,7 @@ async fn admission_covers_only_the_requested_prefix() {
         assert!(xpub.admit(token, "public."));
         xpub.send("secret.1").await.unwrap();
         xpub.send("public.1").await.unwrap();
-        assert_eq!(raw.frame().await.1, b"public.1");
+        assert_eq!(raw.read_frame().await.1, b"public.1");
     }
 }
 
@@ -118,19 +118,19 @@ async fn unsubscribing_ends_the_admission_and_the_request() {
     for topic in ["A", "B", "C"] {
         xpub.send(topic).await.unwrap();
     }
-    assert_eq!(raw.frame().await.1, b"C");
+    assert_eq!(raw.read_frame().await.1, b"C");
 }
 
 /// A connect endpoint normally keeps its queue across connections.
 #[tokio::test]
-async fn next_peer_at_an_endpoint_inherits_neither_admission_nor_queue() {
+async fn next_peer_inherits_neither_admission_nor_queue() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let accept = async || {
-        let (stream, _) = soon(listener.accept()).await.unwrap();
-        let mut raw = Raw { stream };
-        raw.send(&[&GREETING[..], &ready("SUB", b"")].concat())
+        let (stream, _) = with_timeout(listener.accept()).await.unwrap();
+        let mut raw = RawPeer { stream };
+        raw.send(&[&GREETING[..], &ready_command("SUB", b"")].concat())
             .await;
-        raw.pass_handshake().await;
+        raw.read_handshake().await;
         raw.send(&commands(&["+A"])).await;
         raw
     };
@@ -152,7 +152,7 @@ async fn next_peer_at_an_endpoint_inherits_neither_admission_nor_queue() {
     xpub.send("A before").await.unwrap();
     assert!(xpub.admit(token, "A"));
     xpub.send("A after").await.unwrap();
-    assert!(second.frame().await.1 == b"A after");
+    assert!(second.read_frame().await.1 == b"A after");
     assert!(xpub.counters().lost_on_disconnect > 0);
 }
 
@@ -163,7 +163,7 @@ async fn pending_subscriptions_and_unread_events_are_bounded() {
     options.recv_hwm = 8;
     let (mut xpub, endpoint) = publisher(options);
     let mut greedy = subscriber(&endpoint, &["+A", "+B", "+C"]).await;
-    assert!(greedy.rest().await.ends_with(b"subscription limit"));
+    assert!(greedy.read_to_end().await.ends_with(b"subscription limit"));
     assert_eq!(queued_events(&mut xpub), [""; 0]);
 
     let _flood = subscriber(&endpoint, &["+A"; 100]).await;
@@ -186,7 +186,7 @@ fn invert_matching_is_rejected() {
 }
 
 #[tokio::test]
-async fn refusal_ends_exactly_the_subscriptions_that_the_application_has_seen() {
+async fn refusal_cancels_only_subscriptions_that_were_reported() {
     let context = Context::new();
     let mut verbose = SocketOptions::default();
     verbose.xpub_verbose = true;
@@ -212,7 +212,7 @@ async fn refusal_ends_exactly_the_subscriptions_that_the_application_has_seen() 
         xpub.refuse("not allowed").unwrap();
         assert!(!xpub.admit(token, "C"));
         assert_eq!(xpub.topics_count(), 0);
-        raw.rest().await;
+        raw.read_to_end().await;
         assert_eq!(queued_events(&mut xpub), ["-B", "-A", "-C"]);
     }
 }
@@ -228,8 +228,10 @@ async fn without_admission_a_second_subscriber_raises_no_event() {
     let second = SubSocket::new(&context).unwrap();
     second.subscribe("A").unwrap();
     second.connect(&endpoint).unwrap();
-    soon(xpub.wait_for_subscribers(b"A", 2)).await.unwrap();
+    with_timeout(xpub.wait_for_subscribers(b"A", 2))
+        .await
+        .unwrap();
     xpub.send("A1").await.unwrap();
-    assert_eq!(soon(second.recv()).await.unwrap().first(), "A1");
+    assert_eq!(with_timeout(second.recv()).await.unwrap().first(), "A1");
     assert_eq!(queued_events(&mut xpub), [""; 0]);
 }

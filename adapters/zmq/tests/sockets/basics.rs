@@ -1,4 +1,4 @@
-//! Every pattern over every transport.
+//! The basic behavior of each socket type on each transport.
 
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PairSocket, PubSocket, PullSocket, PushSocket,
@@ -6,7 +6,7 @@ use weida_zmq::{
     XSubSocket,
 };
 
-use crate::support::{eventually, soon};
+use crate::support::{eventually, with_timeout};
 
 const TRANSPORTS: [&str; 3] = ["tcp://127.0.0.1:*", "ipc://*", "inproc://basics"];
 
@@ -15,7 +15,7 @@ fn frames(message: &Message) -> Vec<&[u8]> {
 }
 
 #[tokio::test]
-async fn zmq_5_push_and_pull_over_every_transport() {
+async fn push_and_pull_over_every_transport() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let pull = PullSocket::new(&context).unwrap();
@@ -31,7 +31,7 @@ async fn zmq_5_push_and_pull_over_every_transport() {
             .unwrap();
         }
         for number in 0..1000u32 {
-            let message = soon(pull.recv()).await.unwrap();
+            let message = with_timeout(pull.recv()).await.unwrap();
             assert_eq!(
                 message.first(),
                 number.to_string().as_bytes(),
@@ -43,7 +43,7 @@ async fn zmq_5_push_and_pull_over_every_transport() {
 }
 
 #[tokio::test]
-async fn zmq_7_req_and_rep_over_every_transport() {
+async fn req_and_rep_over_every_transport() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let mut rep = RepSocket::new(&context).unwrap();
@@ -60,7 +60,7 @@ async fn zmq_7_req_and_rep_over_every_transport() {
             .await
             .unwrap();
             assert_eq!(req.send("too early").await, Err(Error::State));
-            let request = soon(rep.recv()).await.unwrap();
+            let request = with_timeout(rep.recv()).await.unwrap();
             assert_eq!(
                 request.frames().len(),
                 3,
@@ -70,7 +70,7 @@ async fn zmq_7_req_and_rep_over_every_transport() {
             rep.send(request).await.unwrap();
             assert_eq!(rep.send("too late").await, Err(Error::State));
             assert_eq!(
-                soon(req.recv()).await.unwrap().frames()[2],
+                with_timeout(req.recv()).await.unwrap().frames()[2],
                 number.to_string()
             );
         }
@@ -78,33 +78,33 @@ async fn zmq_7_req_and_rep_over_every_transport() {
 }
 
 #[tokio::test]
-async fn zmq_19_25_late_bind_delivers_what_was_queued() {
+async fn late_bind_delivers_what_was_queued() {
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect("inproc://late").unwrap();
-    // libzmq#859: the first message, and an empty one at that.
+    // Regression test for libzmq#859: the first message is empty.
     push.send("").await.unwrap();
     push.send("second").await.unwrap();
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://late").unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "");
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "second");
+    assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "");
+    assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "second");
 }
 
-/// libzmq#859, in the order that always worked.
+/// Like libzmq#859, but binding first.
 #[tokio::test]
-async fn zmq_19_25_inproc_keeps_a_first_empty_message() {
+async fn inproc_delivers_an_empty_first_message() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://first").unwrap();
     let push = PushSocket::new(&context).unwrap();
     push.connect("inproc://first").unwrap();
     push.send("").await.unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "");
+    assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "");
 }
 
 #[tokio::test]
-async fn zmq_6_subscriptions_filter_at_the_publisher() {
+async fn subscriptions_filter_at_the_publisher() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let publisher = PubSocket::new(&context).unwrap();
@@ -113,18 +113,20 @@ async fn zmq_6_subscriptions_filter_at_the_publisher() {
         sub.connect(&endpoint).unwrap();
         sub.subscribe("a").unwrap();
         sub.subscribe("a").unwrap();
-        soon(publisher.wait_for_subscribers(b"a", 1)).await.unwrap();
+        with_timeout(publisher.wait_for_subscribers(b"a", 1))
+            .await
+            .unwrap();
         publisher.send("b").await.unwrap();
         publisher
             .send(Message::multipart(["ab", "payload"]))
             .await
             .unwrap();
-        let message = soon(sub.recv()).await.unwrap();
+        let message = with_timeout(sub.recv()).await.unwrap();
         assert_eq!(frames(&message), [&b"ab"[..], b"payload"]);
         assert_eq!(sub.unsubscribe("a"), Ok(true));
         publisher.send("a2").await.unwrap();
         assert_eq!(
-            soon(sub.recv()).await.unwrap().first(),
+            with_timeout(sub.recv()).await.unwrap().first(),
             "a2",
             "one reference remains"
         );
@@ -140,7 +142,7 @@ async fn zmq_6_subscriptions_filter_at_the_publisher() {
 }
 
 #[tokio::test]
-async fn zmq_7_router_addresses_dealers_by_their_id() {
+async fn router_addresses_dealers_by_their_id() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let router = RouterSocket::new(&context).unwrap();
@@ -155,7 +157,7 @@ async fn zmq_7_router_addresses_dealers_by_their_id() {
             dealers.push(dealer);
         }
         for _ in 0..2 {
-            let message = soon(router.recv()).await.unwrap();
+            let message = with_timeout(router.recv()).await.unwrap();
             assert_eq!(message.frames()[0], message.frames()[1], "{transport}");
             let id = message.frames()[0].clone();
             router
@@ -165,7 +167,7 @@ async fn zmq_7_router_addresses_dealers_by_their_id() {
         }
         for (dealer, name) in dealers.iter().zip(["ann", "bob"]) {
             assert_eq!(
-                frames(&soon(dealer.recv()).await.unwrap()),
+                frames(&with_timeout(dealer.recv()).await.unwrap()),
                 [name.as_bytes()]
             );
         }
@@ -173,19 +175,19 @@ async fn zmq_7_router_addresses_dealers_by_their_id() {
 }
 
 #[tokio::test]
-async fn zmq_8_generated_ids_are_zero_and_sixteen_random_octets() {
+async fn generated_routing_id_is_a_zero_and_16_bytes() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     let dealer = DealerSocket::new(&context).unwrap();
     dealer.connect(&endpoint).unwrap();
     dealer.send("x").await.unwrap();
-    let message = soon(router.recv()).await.unwrap();
+    let message = with_timeout(router.recv()).await.unwrap();
     assert_eq!((message.first().len(), message.first()[0]), (17, 0));
 }
 
 #[tokio::test]
-async fn zmq_7_router_without_mandatory_counts_what_it_drops() {
+async fn router_without_mandatory_counts_what_it_drops() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
     router
@@ -201,14 +203,14 @@ async fn zmq_7_router_without_mandatory_counts_what_it_drops() {
 }
 
 #[tokio::test]
-async fn zmq_6_3_xpub_sees_the_first_subscriber_and_the_last_leaver() {
+async fn xpub_reports_first_subscribe_and_last_unsubscribe() {
     let context = Context::new();
     let mut xpub = XPubSocket::new(&context).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let first = SubSocket::new(&context).unwrap();
     first.connect(&endpoint).unwrap();
     first.subscribe("A").unwrap();
-    let event = soon(xpub.recv()).await.unwrap();
+    let event = with_timeout(xpub.recv()).await.unwrap();
     assert!(
         matches!(&event, XPubEvent::Subscribe { prefix, .. } if prefix == "A"),
         "{event:?}"
@@ -216,7 +218,9 @@ async fn zmq_6_3_xpub_sees_the_first_subscriber_and_the_last_leaver() {
     let second = SubSocket::new(&context).unwrap();
     second.connect(&endpoint).unwrap();
     second.subscribe("A").unwrap();
-    soon(xpub.wait_for_subscribers(b"A", 2)).await.unwrap();
+    with_timeout(xpub.wait_for_subscribers(b"A", 2))
+        .await
+        .unwrap();
     assert_eq!(
         xpub.try_recv().unwrap_err(),
         Error::Again,
@@ -226,7 +230,7 @@ async fn zmq_6_3_xpub_sees_the_first_subscriber_and_the_last_leaver() {
     eventually(|| xpub.peers().len() == 1).await;
     assert_eq!(xpub.try_recv().unwrap_err(), Error::Again);
     second.close(None).await;
-    let event = soon(xpub.recv()).await.unwrap();
+    let event = with_timeout(xpub.recv()).await.unwrap();
     assert!(
         matches!(&event, XPubEvent::Unsubscribe { prefix, .. } if prefix == "A"),
         "{event:?}"
@@ -235,28 +239,34 @@ async fn zmq_6_3_xpub_sees_the_first_subscriber_and_the_last_leaver() {
 }
 
 #[tokio::test]
-async fn zmq_6_4_xsub_sends_subscriptions_and_messages_upstream() {
+async fn xsub_sends_subscriptions_and_messages_upstream() {
     let context = Context::new();
     let mut xpub = XPubSocket::new(&context).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let xsub = XSubSocket::new(&context).unwrap();
     xsub.connect(&endpoint).unwrap();
-    soon(xsub.wait_for_peers(1)).await.unwrap();
+    with_timeout(xsub.wait_for_peers(1)).await.unwrap();
     xsub.send(&b"\x01B"[..]).await.unwrap();
     xsub.send("hello upstream").await.unwrap();
-    assert_eq!(soon(xpub.recv_raw()).await.unwrap().first(), &b"\x01B"[..]);
     assert_eq!(
-        soon(xpub.recv_raw()).await.unwrap().first(),
+        with_timeout(xpub.recv_raw()).await.unwrap().first(),
+        &b"\x01B"[..]
+    );
+    assert_eq!(
+        with_timeout(xpub.recv_raw()).await.unwrap().first(),
         "hello upstream"
     );
     xpub.send("B1").await.unwrap();
-    assert_eq!(soon(xsub.recv()).await.unwrap().first(), "B1");
+    assert_eq!(with_timeout(xsub.recv()).await.unwrap().first(), "B1");
     xsub.unsubscribe("B").await.unwrap();
-    assert_eq!(soon(xpub.recv_raw()).await.unwrap().first(), &b"\x00B"[..]);
+    assert_eq!(
+        with_timeout(xpub.recv_raw()).await.unwrap().first(),
+        &b"\x00B"[..]
+    );
 }
 
 #[tokio::test]
-async fn zmq_6_3_manual_mode_applies_what_the_application_says() {
+async fn manual_xpub_uses_the_applied_prefix() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.xpub_manual = true;
@@ -269,17 +279,17 @@ async fn zmq_6_3_manual_mode_applies_what_the_application_says() {
     let sub = SubSocket::new(&context).unwrap();
     sub.connect(&endpoint).unwrap();
     sub.subscribe("A").unwrap();
-    soon(xpub.recv()).await.unwrap();
+    with_timeout(xpub.recv()).await.unwrap();
     xpub.send("A0").await.unwrap();
     xpub.subscribe("A1").unwrap();
     xpub.send("A").await.unwrap();
     xpub.send("A1 yes").await.unwrap();
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "A1 yes");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A1 yes");
 }
 
-/// libzmq#1568: fifty at once, each gets exactly what was applied for it.
+/// Regression test for libzmq#1568.
 #[tokio::test]
-async fn zmq_19_11_manual_applies_to_the_peer_of_the_event() {
+async fn manual_xpub_applies_to_the_peer_of_the_event() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.xpub_manual = true;
@@ -294,7 +304,8 @@ async fn zmq_19_11_manual_applies_to_the_peer_of_the_event() {
         })
         .collect();
     for _ in 0..50 {
-        let XPubEvent::Subscribe { prefix, token, .. } = soon(xpub.recv()).await.unwrap() else {
+        let XPubEvent::Subscribe { prefix, token, .. } = with_timeout(xpub.recv()).await.unwrap()
+        else {
             panic!("a subscription");
         };
         xpub.apply_event(token, &prefix).unwrap();
@@ -304,16 +315,16 @@ async fn zmq_19_11_manual_applies_to_the_peer_of_the_event() {
     }
     for (number, sub) in subs.iter().enumerate() {
         assert_eq!(
-            soon(sub.recv()).await.unwrap().first(),
+            with_timeout(sub.recv()).await.unwrap().first(),
             format!("{number:02}").as_bytes()
         );
         assert_eq!(sub.try_recv(), Err(Error::Again));
     }
 }
 
-/// libzmq#4137: a manual subscription for a peer that has gone touches nobody else.
+/// Regression test for libzmq#4137.
 #[tokio::test]
-async fn zmq_19_12_manual_for_a_peer_that_left_is_an_error() {
+async fn manual_subscribe_for_a_disconnected_peer_fails() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.xpub_manual = true;
@@ -322,16 +333,16 @@ async fn zmq_19_12_manual_for_a_peer_that_left_is_an_error() {
     let sub = SubSocket::new(&context).unwrap();
     sub.connect(&endpoint).unwrap();
     sub.subscribe("A").unwrap();
-    soon(xpub.recv()).await.unwrap();
+    with_timeout(xpub.recv()).await.unwrap();
     sub.close(None).await;
     eventually(|| xpub.peers().is_empty()).await;
     assert_eq!(xpub.subscribe("A"), Err(weida_zmq::RefuseError::NoPeer));
     assert_eq!(xpub.topics_count(), 0);
 }
 
-/// libzmq#3510: the last value goes only to who has just subscribed.
+/// Regression test for libzmq#3510.
 #[tokio::test]
-async fn zmq_19_15_manual_last_value_reaches_the_new_subscriber_only() {
+async fn manual_last_value_reaches_the_new_subscriber_only() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.xpub_manual_last_value = true;
@@ -342,23 +353,23 @@ async fn zmq_19_15_manual_last_value_reaches_the_new_subscriber_only() {
         let sub = SubSocket::new(&context).unwrap();
         sub.connect(&endpoint).unwrap();
         sub.subscribe("A").unwrap();
-        soon(xpub.recv()).await.unwrap();
+        with_timeout(xpub.recv()).await.unwrap();
         xpub.subscribe("A").unwrap();
         xpub.send(format!("A last {number}")).await.unwrap();
         assert_eq!(
-            soon(sub.recv()).await.unwrap().first(),
+            with_timeout(sub.recv()).await.unwrap().first(),
             format!("A last {number}").as_bytes()
         );
         subs.push(sub);
     }
     xpub.send("A live").await.unwrap();
     for sub in &subs {
-        assert_eq!(soon(sub.recv()).await.unwrap().first(), "A live");
+        assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A live");
     }
 }
 
 #[tokio::test]
-async fn zmq_6_3_welcome_message_comes_first() {
+async fn welcome_message_comes_first() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.xpub_welcome_msg = Some("W".into());
@@ -367,11 +378,11 @@ async fn zmq_6_3_welcome_message_comes_first() {
     let sub = SubSocket::new(&context).unwrap();
     sub.subscribe("W").unwrap();
     sub.connect(&endpoint).unwrap();
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "W");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "W");
 }
 
 #[tokio::test]
-async fn zmq_6_3_invert_matching_sends_to_the_others() {
+async fn invert_matching_delivers_non_matching_messages() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.invert_matching = true;
@@ -380,36 +391,38 @@ async fn zmq_6_3_invert_matching_sends_to_the_others() {
     let sub = SubSocket::with_options(&context, options).unwrap();
     sub.connect(&endpoint).unwrap();
     sub.subscribe("A").unwrap();
-    soon(publisher.wait_for_subscribers(b"A", 1)).await.unwrap();
+    with_timeout(publisher.wait_for_subscribers(b"A", 1))
+        .await
+        .unwrap();
     publisher.send("A1").await.unwrap();
     publisher.send("B1").await.unwrap();
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "B1");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "B1");
 }
 
 #[tokio::test]
-async fn zmq_5_pair_talks_to_one_peer_and_closes_the_second() {
+async fn pair_accepts_only_one_peer() {
     let context = Context::new();
     let pair = PairSocket::new(&context).unwrap();
     let endpoint = pair.bind("tcp://127.0.0.1:*").unwrap();
     let first = PairSocket::new(&context).unwrap();
     first.connect(&endpoint).unwrap();
-    soon(pair.wait_for_peers(1)).await.unwrap();
+    with_timeout(pair.wait_for_peers(1)).await.unwrap();
     let mut options = SocketOptions::default();
     options.reconnect_ivl = None;
     let second = PairSocket::with_options(&context, options).unwrap();
     let mut monitor = second.monitor(u32::MAX);
     second.connect(&endpoint).unwrap();
-    crate::support::event(&mut monitor, weida_zmq::EventKind::Disconnected).await;
+    crate::support::wait_for_event(&mut monitor, weida_zmq::EventKind::Disconnected).await;
     first.send("a").await.unwrap();
-    assert_eq!(soon(pair.recv()).await.unwrap().first(), "a");
+    assert_eq!(with_timeout(pair.recv()).await.unwrap().first(), "a");
     pair.send("b").await.unwrap();
-    assert_eq!(soon(first.recv()).await.unwrap().first(), "b");
+    assert_eq!(with_timeout(first.recv()).await.unwrap().first(), "b");
     assert_eq!(pair.peers().len(), 1);
 }
 
-/// libzmq#1690, #1695, #857: given up and asked again, the reply always matches the last request.
+/// Regression test for libzmq#857, #1690 and #1695.
 #[tokio::test]
-async fn zmq_19_27_a_thousand_rounds_of_giving_up() {
+async fn relaxed_req_receives_only_the_latest_reply() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
     let endpoint = router.bind("inproc://relaxed").unwrap();
@@ -422,18 +435,18 @@ async fn zmq_19_27_a_thousand_rounds_of_giving_up() {
         req.send(format!("old {round}")).await.unwrap();
         req.send(format!("new {round}")).await.unwrap();
         for _ in 0..2 {
-            let request = soon(router.recv()).await.unwrap();
+            let request = with_timeout(router.recv()).await.unwrap();
             router.send(request).await.unwrap();
         }
         assert_eq!(
-            soon(req.recv()).await.unwrap().first(),
+            with_timeout(req.recv()).await.unwrap().first(),
             format!("new {round}").as_bytes()
         );
     }
 }
 
 #[tokio::test]
-async fn zmq_7_req_can_learn_that_its_peer_left() {
+async fn req_reports_a_lost_peer() {
     let context = Context::new();
     let mut rep = RepSocket::new(&context).unwrap();
     let endpoint = rep.bind("tcp://127.0.0.1:*").unwrap();
@@ -442,13 +455,13 @@ async fn zmq_7_req_can_learn_that_its_peer_left() {
     let mut req = ReqSocket::with_options(&context, options).unwrap();
     req.connect(&endpoint).unwrap();
     req.send("x").await.unwrap();
-    soon(rep.recv()).await.unwrap();
+    with_timeout(rep.recv()).await.unwrap();
     rep.close(None).await;
-    assert_eq!(soon(req.recv()).await, Err(Error::PeerLost));
+    assert_eq!(with_timeout(req.recv()).await, Err(Error::PeerLost));
 }
 
 #[tokio::test]
-async fn zmq_2_6_incompatible_inproc_peers_fail_for_good() {
+async fn incompatible_inproc_peer_fails_permanently() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://types").unwrap();
@@ -464,7 +477,7 @@ async fn zmq_2_6_incompatible_inproc_peers_fail_for_good() {
 }
 
 #[tokio::test]
-async fn zmq_5_round_robin_goes_around_full_peers() {
+async fn push_distributes_round_robin() {
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     let pulls: Vec<_> = (0..3)
@@ -475,14 +488,14 @@ async fn zmq_5_round_robin_goes_around_full_peers() {
             pull
         })
         .collect();
-    soon(push.wait_for_peers(3)).await.unwrap();
+    with_timeout(push.wait_for_peers(3)).await.unwrap();
     for number in 0..9 {
         push.send(number.to_string()).await.unwrap();
     }
-    for (at, pull) in pulls.iter().enumerate() {
+    for (index, pull) in pulls.iter().enumerate() {
         for round in 0..3 {
-            let message = soon(pull.recv()).await.unwrap();
-            assert_eq!(message.first(), (at + 3 * round).to_string().as_bytes());
+            let message = with_timeout(pull.recv()).await.unwrap();
+            assert_eq!(message.first(), (index + 3 * round).to_string().as_bytes());
         }
     }
 }

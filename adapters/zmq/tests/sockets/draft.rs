@@ -1,16 +1,16 @@
-//! The draft types. [zmq 5]
+//! Tests of the draft socket types.
 
 use weida_zmq::{
     ChannelSocket, ClientSocket, Context, DishSocket, Error, GatherSocket, PeerSocket, RadioSocket,
     ScatterSocket, ServerSocket,
 };
 
-use crate::support::{Raw, eventually, soon};
+use crate::support::{RawPeer, eventually, with_timeout};
 
 const TRANSPORTS: [&str; 3] = ["tcp://127.0.0.1:*", "ipc://*", "inproc://draft"];
 
 #[tokio::test]
-async fn zmq_20_client_server_talk_by_number() {
+async fn server_addresses_clients_by_numeric_id() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let server = ServerSocket::new(&context).unwrap();
@@ -26,14 +26,14 @@ async fn zmq_20_client_server_talk_by_number() {
             .collect();
         let mut numbers = Vec::new();
         for _ in 0..2 {
-            let (number, message) = soon(server.recv()).await.unwrap();
+            let (number, message) = with_timeout(server.recv()).await.unwrap();
             server.send_to(number, message.first().clone()).unwrap();
             numbers.push(number);
         }
         assert!(numbers[0] != numbers[1] && !numbers.contains(&0));
         for (client, name) in clients.iter().zip(["ann", "bob"]) {
             assert_eq!(
-                soon(client.recv()).await.unwrap().frames(),
+                with_timeout(client.recv()).await.unwrap().frames(),
                 [name],
                 "{transport}"
             );
@@ -43,7 +43,7 @@ async fn zmq_20_client_server_talk_by_number() {
 }
 
 #[tokio::test]
-async fn zmq_20_radio_dish_match_whole_groups() {
+async fn radio_and_dish_match_groups_exactly() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let radio = RadioSocket::new(&context).unwrap();
@@ -51,14 +51,18 @@ async fn zmq_20_radio_dish_match_whole_groups() {
         let dish = DishSocket::new(&context).unwrap();
         dish.join("early").unwrap();
         dish.connect(&endpoint).unwrap();
-        soon(radio.wait_for_members(b"early", 1)).await.unwrap();
+        with_timeout(radio.wait_for_members(b"early", 1))
+            .await
+            .unwrap();
         dish.join("late").unwrap();
-        soon(radio.wait_for_members(b"late", 1)).await.unwrap();
+        with_timeout(radio.wait_for_members(b"late", 1))
+            .await
+            .unwrap();
         for group in ["earl", "early bird", "early", "late"] {
             radio.send(group, format!("to {group}")).await.unwrap();
         }
         for group in ["early", "late"] {
-            let message = soon(dish.recv()).await.unwrap();
+            let message = with_timeout(dish.recv()).await.unwrap();
             assert_eq!(
                 message.frames(),
                 [group, &format!("to {group}")],
@@ -76,32 +80,34 @@ async fn zmq_20_radio_dish_match_whole_groups() {
     }
 }
 
-/// JOIN and LEAVE, and a message of two frames. [zmq 5]
 #[tokio::test]
-async fn zmq_2_3_groups_on_the_wire() {
+async fn groups_match_the_wire_format() {
     let context = Context::new();
     let radio = RadioSocket::new(&context).unwrap();
     let endpoint = radio.bind("tcp://127.0.0.1:*").unwrap();
-    let mut raw = Raw::connect(endpoint.as_str(), "DISH").await;
+    let mut raw = RawPeer::connect(endpoint.as_str(), "DISH").await;
     raw.send(b"\x04\x06\x04JOINA").await;
-    soon(radio.wait_for_members(b"A", 1)).await.unwrap();
+    with_timeout(radio.wait_for_members(b"A", 1)).await.unwrap();
     radio.send("A", "body").await.unwrap();
-    assert_eq!(raw.frame().await, (1, b"A".to_vec()));
-    assert_eq!(raw.frame().await, (0, b"body".to_vec()));
+    assert_eq!(raw.read_frame().await, (1, b"A".to_vec()));
+    assert_eq!(raw.read_frame().await, (0, b"body".to_vec()));
     raw.send(b"\x04\x07\x05LEAVEA\x04\x0a\x09SUBSCRIBE").await;
     assert!(
-        raw.rest().await.is_empty(),
+        raw.read_to_end().await.is_empty(),
         "RADIO must close the connection on SUBSCRIBE"
     );
 
     let dish = DishSocket::new(&context).unwrap();
     dish.join("B").unwrap();
     let endpoint = dish.bind("tcp://127.0.0.1:*").unwrap();
-    let mut raw = Raw::connect(endpoint.as_str(), "RADIO").await;
-    assert_eq!(raw.frame().await, (4, b"\x04JOINB".to_vec()));
+    let mut raw = RawPeer::connect(endpoint.as_str(), "RADIO").await;
+    assert_eq!(raw.read_frame().await, (4, b"\x04JOINB".to_vec()));
     raw.send(b"\x00\x01B\x01\x01C\x00\x01c\x01\x01B\x00\x01b")
         .await;
-    assert_eq!(soon(dish.recv()).await.unwrap().frames(), ["B", "b"]);
+    assert_eq!(
+        with_timeout(dish.recv()).await.unwrap().frames(),
+        ["B", "b"]
+    );
     let counters = dish.counters();
     assert_eq!(
         (counters.dropped_malformed, counters.dropped_unwanted),
@@ -110,7 +116,7 @@ async fn zmq_2_3_groups_on_the_wire() {
 }
 
 #[tokio::test]
-async fn zmq_20_scatter_gather_go_round() {
+async fn scatter_distributes_round_robin() {
     let context = Context::new();
     let scatter = ScatterSocket::new(&context).unwrap();
     let gathers: Vec<_> = (0..2)
@@ -125,13 +131,13 @@ async fn zmq_20_scatter_gather_go_round() {
         scatter.send(number.to_string()).await.unwrap();
     }
     for number in 0..4 {
-        let message = soon(gathers[number % 2].recv()).await.unwrap();
+        let message = with_timeout(gathers[number % 2].recv()).await.unwrap();
         assert_eq!(message.frames(), [number.to_string()]);
     }
 }
 
 #[tokio::test]
-async fn zmq_20_peer_knows_the_number_before_the_connection() {
+async fn connect_peer_returns_a_usable_id_immediately() {
     for transport in TRANSPORTS {
         let context = Context::new();
         let a = PeerSocket::new(&context).unwrap();
@@ -139,10 +145,10 @@ async fn zmq_20_peer_knows_the_number_before_the_connection() {
         let b = PeerSocket::new(&context).unwrap();
         let number = b.connect_peer(&endpoint).unwrap();
         b.send_to(number, "hello").unwrap();
-        let (back, message) = soon(a.recv()).await.unwrap();
+        let (back, message) = with_timeout(a.recv()).await.unwrap();
         assert_eq!(message.first(), "hello");
         a.send_to(back, "hello yourself").unwrap();
-        let (from, message) = soon(b.recv()).await.unwrap();
+        let (from, message) = with_timeout(b.recv()).await.unwrap();
         assert_eq!(
             (from, &message.first()[..]),
             (number, &b"hello yourself"[..])
@@ -152,16 +158,15 @@ async fn zmq_20_peer_knows_the_number_before_the_connection() {
     }
 }
 
-/// One frame a message is a rule for the peer as well.
 #[tokio::test]
-async fn zmq_20_channel_takes_single_frames_only() {
+async fn channel_drops_multipart_messages() {
     let context = Context::new();
     let a = ChannelSocket::new(&context).unwrap();
     let endpoint = a.bind("tcp://127.0.0.1:*").unwrap();
-    let mut raw = Raw::connect(endpoint.as_str(), "CHANNEL").await;
+    let mut raw = RawPeer::connect(endpoint.as_str(), "CHANNEL").await;
     raw.send(b"\x01\x01x\x00\x01y\x00\x01z").await;
-    assert_eq!(soon(a.recv()).await.unwrap().first(), "z");
+    assert_eq!(with_timeout(a.recv()).await.unwrap().first(), "z");
     assert_eq!(a.counters().dropped_malformed, 1);
     a.send("back").await.unwrap();
-    assert_eq!(raw.frame().await, (0, b"back".to_vec()));
+    assert_eq!(raw.read_frame().await, (0, b"back".to_vec()));
 }

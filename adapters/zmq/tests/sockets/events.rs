@@ -1,4 +1,4 @@
-//! What a socket tells beside its messages: monitor, notifications, metadata, messages about connections. [zmq 7, 12, 20]
+//! Monitor events, ROUTER notifications, peer metadata, connection messages and split sockets.
 
 use std::time::Duration;
 
@@ -8,18 +8,17 @@ use weida_zmq::{
     RouterEvent, RouterSocket, SocketOptions, SubSocket, XPubSocket,
 };
 
-use crate::support::{Raw, event, eventually, soon};
+use crate::support::{RawPeer, eventually, wait_for_event, with_timeout};
 
-fn with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
+fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
     let mut options = SocketOptions::default();
     options.reconnect_ivl = Some(Duration::from_millis(5));
     change(&mut options);
     options
 }
 
-/// Both sides, in the order of the table, to the last event.
 #[tokio::test]
-async fn zmq_12_and_zmq_20_monitor_tells_the_life_of_a_connection() {
+async fn monitor_reports_the_connection_lifecycle() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     let mut server = pull.monitor(u32::MAX);
@@ -28,38 +27,37 @@ async fn zmq_12_and_zmq_20_monitor_tells_the_life_of_a_connection() {
     let mut client = push.monitor(u32::MAX);
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
-    soon(pull.recv()).await.unwrap();
+    with_timeout(pull.recv()).await.unwrap();
     push.close(None).await;
-    let mut seen = Vec::new();
-    while let Some(event) = soon(client.next()).await {
-        seen.push(event.kind);
+    let mut kinds = Vec::new();
+    while let Some(event) = with_timeout(client.next()).await {
+        kinds.push(event.kind);
     }
-    let wanted = [
+    let expected = [
         EventKind::ConnectDelayed,
         EventKind::Connected,
         EventKind::HandshakeSucceeded,
         EventKind::Disconnected,
         EventKind::MonitorStopped,
     ];
-    assert_eq!(seen, wanted);
+    assert_eq!(kinds, expected);
     for kind in [
         EventKind::Listening,
         EventKind::Accepted,
         EventKind::HandshakeSucceeded,
         EventKind::Disconnected,
     ] {
-        let event = soon(server.next()).await.unwrap();
+        let event = with_timeout(server.next()).await.unwrap();
         assert_eq!((event.kind, &event.endpoint[..]), (kind, endpoint.as_str()));
     }
-    let taken = pull.bind(&endpoint).unwrap_err();
-    assert!(matches!(taken, Error::AddrInUse { .. }));
-    let failed = event(&mut server, EventKind::BindFailed).await;
+    let error = pull.bind(&endpoint).unwrap_err();
+    assert!(matches!(error, Error::AddrInUse { .. }));
+    let failed = wait_for_event(&mut server, EventKind::BindFailed).await;
     assert_eq!(failed.value, 98, "EADDRINUSE");
 }
 
-/// Whoever knows libzmq's monitor reads ours.
 #[tokio::test]
-async fn zmq_12_the_monitor_speaks_the_encoding_of_libzmq() {
+async fn monitor_socket_uses_the_libzmq_encoding() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     let mask = EventKind::Listening as u16 | EventKind::Accepted as u16;
@@ -68,9 +66,9 @@ async fn zmq_12_the_monitor_speaks_the_encoding_of_libzmq() {
     let reader = PairSocket::new(&context).unwrap();
     reader.connect("inproc://monitor").unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let raw = Raw::connect(endpoint.as_str(), "PUSH").await;
+    let raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     let next = async || {
-        let message = soon(reader.recv()).await.unwrap();
+        let message = with_timeout(reader.recv()).await.unwrap();
         let [head, endpoint] = message.frames() else {
             panic!("{message:?}");
         };
@@ -91,16 +89,17 @@ async fn zmq_12_the_monitor_speaks_the_encoding_of_libzmq() {
 }
 
 #[tokio::test]
-async fn zmq_20_router_notify_names_who_comes_and_goes() {
+async fn router_notifications_report_connects_and_disconnects() {
     for transport in ["tcp://127.0.0.1:*", "inproc://notify"] {
         let context = Context::new();
         let router = RouterSocket::new(&context).unwrap();
         let mut events = router.notifications();
         let endpoint = router.bind(transport).unwrap();
-        let options = with(|o| o.routing_id = Some("ann".into()));
+        let options = options_with(|o| o.routing_id = Some("ann".into()));
         let dealer = DealerSocket::with_options(&context, options).unwrap();
         dealer.connect(&endpoint).unwrap();
-        let Some(RouterEvent::Connected { routing_id, .. }) = soon(events.next()).await else {
+        let Some(RouterEvent::Connected { routing_id, .. }) = with_timeout(events.next()).await
+        else {
             panic!("{transport}: connected");
         };
         assert_eq!(routing_id, "ann");
@@ -108,9 +107,11 @@ async fn zmq_20_router_notify_names_who_comes_and_goes() {
             .send(Message::multipart(["ann", "hello"]))
             .await
             .unwrap();
-        assert_eq!(soon(dealer.recv()).await.unwrap().first(), "hello");
+        assert_eq!(with_timeout(dealer.recv()).await.unwrap().first(), "hello");
         drop(dealer);
-        let Some(RouterEvent::Disconnected { routing_id, peer }) = soon(events.next()).await else {
+        let Some(RouterEvent::Disconnected { routing_id, peer }) =
+            with_timeout(events.next()).await
+        else {
             panic!("{transport}: disconnected");
         };
         assert_eq!(
@@ -118,71 +119,74 @@ async fn zmq_20_router_notify_names_who_comes_and_goes() {
             (&b"ann"[..], &b"ann"[..])
         );
         drop(router);
-        assert!(soon(events.next()).await.is_none());
+        assert!(with_timeout(events.next()).await.is_none());
     }
 }
 
 #[tokio::test]
-async fn zmq_20_hello_msg_comes_first() {
+async fn hello_msg_comes_first() {
     let context = Context::new();
-    let router = RouterSocket::with_options(&context, with(|o| o.hello_msg = Some("H".into())));
+    let router =
+        RouterSocket::with_options(&context, options_with(|o| o.hello_msg = Some("H".into())));
     let router = router.unwrap();
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     for _ in 0..2 {
         let dealer = DealerSocket::new(&context).unwrap();
         dealer.connect(&endpoint).unwrap();
-        assert_eq!(soon(dealer.recv()).await.unwrap().frames(), ["H"]);
+        assert_eq!(with_timeout(dealer.recv()).await.unwrap().frames(), ["H"]);
     }
 }
 
-/// The application reads, in order with the messages of a peer, that it has left.
 #[tokio::test]
-async fn zmq_20_disconnect_msg_is_the_last_of_a_peer() {
+async fn disconnect_msg_follows_the_peers_messages() {
     for transport in ["tcp://127.0.0.1:*", "inproc://last"] {
         let context = Context::new();
-        let options = with(|o| o.disconnect_msg = Some("gone".into()));
+        let options = options_with(|o| o.disconnect_msg = Some("gone".into()));
         let router = RouterSocket::with_options(&context, options).unwrap();
         let endpoint = router.bind(transport).unwrap();
-        let options = with(|o| o.routing_id = Some("ann".into()));
+        let options = options_with(|o| o.routing_id = Some("ann".into()));
         let dealer = DealerSocket::with_options(&context, options).unwrap();
         dealer.connect(&endpoint).unwrap();
         dealer.send("last words").await.unwrap();
         drop(dealer);
         assert_eq!(
-            soon(router.recv()).await.unwrap().frames(),
+            with_timeout(router.recv()).await.unwrap().frames(),
             ["ann", "last words"]
         );
-        assert_eq!(soon(router.recv()).await.unwrap().frames(), ["ann", "gone"]);
+        assert_eq!(
+            with_timeout(router.recv()).await.unwrap().frames(),
+            ["ann", "gone"]
+        );
     }
 }
 
-/// A connection that we made broke: one message says so, however often it breaks before anybody reads.
+/// Repeated interruptions queue only one unread message.
 #[tokio::test]
-async fn zmq_20_hiccup_msg_tells_of_a_broken_connection() {
+async fn hiccup_msg_reports_an_interrupted_connection() {
     let context = Context::new();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let options = with(|o| o.hiccup_msg = Some("hiccup".into()));
+    let options = options_with(|o| o.hiccup_msg = Some("hiccup".into()));
     let dealer = DealerSocket::with_options(&context, options).unwrap();
     dealer
         .connect(format!("tcp://{}", listener.local_addr().unwrap()))
         .unwrap();
     for _ in 0..3 {
-        let (stream, _) = soon(listener.accept()).await.unwrap();
-        let mut raw = Raw { stream };
+        let (stream, _) = with_timeout(listener.accept()).await.unwrap();
+        let mut raw = RawPeer { stream };
         raw.send(&crate::support::GREETING).await;
-        raw.send(&crate::support::ready("ROUTER", b"")).await;
-        raw.pass_handshake().await;
-        soon(dealer.wait_for_peers(1)).await.unwrap();
+        raw.send(&crate::support::ready_command("ROUTER", b""))
+            .await;
+        raw.read_handshake().await;
+        with_timeout(dealer.wait_for_peers(1)).await.unwrap();
         drop(raw);
         eventually(|| dealer.peers().is_empty()).await;
     }
-    assert_eq!(soon(dealer.recv()).await.unwrap().first(), "hiccup");
+    assert_eq!(with_timeout(dealer.recv()).await.unwrap().first(), "hiccup");
     assert_eq!(dealer.try_recv(), Err(Error::Again));
 }
 
-/// What a peer says about itself comes with each of its messages.
 #[tokio::test]
-async fn zmq_20_metadata_and_zmq_20_app_meta_come_with_a_message() {
+async fn messages_carry_peer_metadata() {
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://meta"] {
         let context = Context::new();
         let pull = PullSocket::new(&context).unwrap();
@@ -192,7 +196,7 @@ async fn zmq_20_metadata_and_zmq_20_app_meta_come_with_a_message() {
         let push = PushSocket::with_options(&context, options).unwrap();
         push.connect(&endpoint).unwrap();
         push.send("x").await.unwrap();
-        let message = soon(pull.recv()).await.unwrap();
+        let message = with_timeout(pull.recv()).await.unwrap();
         let peer = message.peer().unwrap();
         assert_eq!(
             peer.metadata.get("x-HELLO"),
@@ -214,9 +218,8 @@ async fn zmq_20_metadata_and_zmq_20_app_meta_come_with_a_message() {
     );
 }
 
-/// Two tasks, one socket.
 #[tokio::test]
-async fn zmq_1_2_halves_work_for_themselves() {
+async fn split_halves_work_independently() {
     let context = Context::new();
     let a = DealerSocket::new(&context).unwrap();
     let endpoint = a.bind("tcp://127.0.0.1:*").unwrap();
@@ -231,14 +234,14 @@ async fn zmq_1_2_halves_work_for_themselves() {
     });
     for number in 0..100 {
         assert_eq!(
-            soon(b.recv()).await.unwrap().first(),
+            with_timeout(b.recv()).await.unwrap().first(),
             number.to_string().as_bytes()
         );
     }
-    soon(sending.join_next()).await.unwrap().unwrap();
-    // One half is dropped, the socket lives on.
+    with_timeout(sending.join_next()).await.unwrap().unwrap();
+    // The socket stays open while one half exists.
     b.send("back").await.unwrap();
-    assert_eq!(soon(receiver.recv()).await.unwrap().first(), "back");
+    assert_eq!(with_timeout(receiver.recv()).await.unwrap().first(), "back");
     drop(receiver);
     eventually(|| context.sockets() == 1).await;
 
@@ -248,8 +251,8 @@ async fn zmq_1_2_halves_work_for_themselves() {
     let sub = SubSocket::new(&context).unwrap();
     sub.subscribe("").unwrap();
     sub.connect(&endpoint).unwrap();
-    soon(events.recv()).await.unwrap();
+    with_timeout(events.recv()).await.unwrap();
     sender.try_send("x").unwrap();
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "x");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "x");
     events.refuse("enough").unwrap();
 }

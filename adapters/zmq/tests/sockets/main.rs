@@ -1,21 +1,21 @@
-//! Sockets of this library against each other, over real loopback and in one process, and against a raw peer.
+//! Tests of the socket types against each other and against raw peers, over TCP, IPC and `inproc`.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod admission;
 mod basics;
-mod complaints;
 #[cfg(feature = "draft")]
 mod draft;
 mod endpoints;
 mod events;
-mod hostile;
-mod life;
+mod lifecycle;
+mod malformed_input;
+mod malformed_mechanisms;
 mod proxies;
 mod queues;
-mod raw;
 mod refuse;
 mod refused;
+mod regressions;
 mod requests;
 mod security;
 mod subscriptions;

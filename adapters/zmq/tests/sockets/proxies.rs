@@ -1,4 +1,4 @@
-//! Proxies: forwarder, queue and streamer. [zmq 13]
+//! Tests of the proxy functions.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use weida_zmq::{
     RepSocket, ReqSocket, RouterSocket, SubSocket, XPubSocket, XSubSocket, proxy, proxy_steerable,
 };
 
-use crate::support::{eventually, soon};
+use crate::support::{eventually, with_timeout};
 
-/// libzmq#3927: a publisher that comes late learns what was subscribed before.
+/// Regression test for libzmq#3927.
 #[tokio::test]
-async fn zmq_19_10_a_late_publisher_learns_the_subscriptions_through_a_proxy() {
+async fn late_publisher_receives_existing_subscriptions() {
     let context = Context::new();
     let front = XSubSocket::new(&context).unwrap();
     let publishers = front.bind("tcp://127.0.0.1:*").unwrap();
@@ -19,56 +19,58 @@ async fn zmq_19_10_a_late_publisher_learns_the_subscriptions_through_a_proxy() {
     let subscribers = back.bind("tcp://127.0.0.1:*").unwrap();
     let capture = PairSocket::new(&context).unwrap();
     capture.bind("inproc://capture").unwrap();
-    let seen = PairSocket::new(&context).unwrap();
-    seen.connect("inproc://capture").unwrap();
-    let scene = async {
+    let captured = PairSocket::new(&context).unwrap();
+    captured.connect("inproc://capture").unwrap();
+    let scenario = async {
         let sub = SubSocket::new(&context).unwrap();
         sub.subscribe("A").unwrap();
         sub.connect(&subscribers).unwrap();
         eventually(|| back.topics_count() == 1).await;
         let publisher = PubSocket::new(&context).unwrap();
         publisher.connect(&publishers).unwrap();
-        soon(publisher.wait_for_subscribers(b"A", 1)).await.unwrap();
+        with_timeout(publisher.wait_for_subscribers(b"A", 1))
+            .await
+            .unwrap();
         publisher.send("A1").await.unwrap();
-        assert_eq!(soon(sub.recv()).await.unwrap().first(), "A1");
+        assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A1");
         assert_eq!(
-            soon(seen.recv()).await.unwrap().first(),
+            with_timeout(captured.recv()).await.unwrap().first(),
             &b"\x01A"[..],
             "subscriptions are captured too"
         );
-        assert_eq!(soon(seen.recv()).await.unwrap().first(), "A1");
+        assert_eq!(with_timeout(captured.recv()).await.unwrap().first(), "A1");
         context.shutdown(Duration::from_millis(100)).await;
     };
-    let (ended, ()) = tokio::join!(proxy(&front, &back, Some(&capture)), scene);
-    assert_eq!(ended, Err(Error::Terminated));
+    let (result, ()) = tokio::join!(proxy(&front, &back, Some(&capture)), scenario);
+    assert_eq!(result, Err(Error::Terminated));
 }
 
 #[tokio::test]
-async fn zmq_13_a_queue_can_be_paused_asked_and_ended() {
+async fn steerable_proxy_pauses_resumes_and_terminates() {
     let context = Context::new();
     let front = RouterSocket::new(&context).unwrap();
     let clients = front.bind("tcp://127.0.0.1:*").unwrap();
     let back = DealerSocket::new(&context).unwrap();
     let workers = back.bind("tcp://127.0.0.1:*").unwrap();
     let (control, running) = proxy_steerable(&front, &back, None);
-    let scene = async {
+    let scenario = async {
         let mut rep = RepSocket::new(&context).unwrap();
         rep.connect(&workers).unwrap();
         let mut req = ReqSocket::new(&context).unwrap();
         req.connect(&clients).unwrap();
         for _ in 0..3 {
             req.send("12345").await.unwrap();
-            let request = soon(rep.recv()).await.unwrap();
+            let request = with_timeout(rep.recv()).await.unwrap();
             rep.send(request).await.unwrap();
-            assert_eq!(soon(req.recv()).await.unwrap().first(), "12345");
+            assert_eq!(with_timeout(req.recv()).await.unwrap().first(), "12345");
         }
-        let passed = control.statistics().await.unwrap();
+        let stats = control.statistics().await.unwrap();
         assert_eq!(
             (
-                passed.front_in,
-                passed.back_out,
-                passed.back_in,
-                passed.front_out
+                stats.front_in,
+                stats.back_out,
+                stats.back_in,
+                stats.front_out
             ),
             (3, 3, 3, 3)
         );
@@ -78,23 +80,22 @@ async fn zmq_13_a_queue_can_be_paused_asked_and_ended() {
         eventually(|| front.peers()[0].recv_queue == 1).await;
         assert!(rep.try_recv().is_err());
         control.send(ProxyCommand::Resume).await.unwrap();
-        assert_eq!(soon(rep.recv()).await.unwrap().first(), "held");
+        assert_eq!(with_timeout(rep.recv()).await.unwrap().first(), "held");
         control.send(ProxyCommand::Terminate).await.unwrap();
     };
-    let (ended, ()) = tokio::join!(running, scene);
-    assert_eq!(ended, Ok(()));
+    let (result, ()) = tokio::join!(running, scenario);
+    assert_eq!(result, Ok(()));
 }
 
-/// A direction that is stuck does not hold the other one up.
 #[tokio::test]
-async fn zmq_13_a_stuck_direction_leaves_the_other_alone() {
+async fn blocked_direction_does_not_block_the_other() {
     let context = Context::new();
     let front = DealerSocket::new(&context).unwrap();
     front.bind("inproc://front").unwrap();
     let back = DealerSocket::new(&context).unwrap();
     back.bind("inproc://back").unwrap();
     let (control, running) = proxy_steerable(&front, &back, None);
-    let scene = async {
+    let scenario = async {
         let a = DealerSocket::new(&context).unwrap();
         a.connect("inproc://front").unwrap();
         let b = DealerSocket::new(&context).unwrap();
@@ -103,41 +104,40 @@ async fn zmq_13_a_stuck_direction_leaves_the_other_alone() {
         limited.send_timeout = Some(Duration::from_millis(100));
         let flood = DealerSocket::with_options(&context, limited).unwrap();
         flood.connect("inproc://front").unwrap();
-        soon(back.wait_for_peers(1)).await.unwrap();
+        with_timeout(back.wait_for_peers(1)).await.unwrap();
         while flood.send("flood").await.is_ok() {}
         b.send("against the stream").await.unwrap();
         b.send("and again").await.unwrap();
-        soon(a.recv()).await.unwrap();
+        with_timeout(a.recv()).await.unwrap();
         control.send(ProxyCommand::Terminate).await.unwrap();
     };
-    let (ended, ()) = tokio::join!(running, scene);
-    assert_eq!(ended, Ok(()));
+    let (result, ()) = tokio::join!(running, scenario);
+    assert_eq!(result, Ok(()));
 }
 
 #[tokio::test]
-async fn zmq_13_a_streamer_moves_one_way() {
+async fn pull_push_proxy_forwards_messages() {
     let context = Context::new();
     let front = PullSocket::new(&context).unwrap();
     front.bind("inproc://in").unwrap();
     let back = PushSocket::new(&context).unwrap();
     back.bind("inproc://out").unwrap();
     let (control, running) = proxy_steerable(&front, &back, None);
-    let scene = async {
+    let scenario = async {
         let push = PushSocket::new(&context).unwrap();
         push.connect("inproc://in").unwrap();
         let pull = PullSocket::new(&context).unwrap();
         pull.connect("inproc://out").unwrap();
         push.send("x").await.unwrap();
-        assert_eq!(soon(pull.recv()).await.unwrap().first(), "x");
+        assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "x");
         control.send(ProxyCommand::Terminate).await.unwrap();
     };
-    let (ended, ()) = tokio::join!(running, scene);
-    assert_eq!(ended, Ok(()));
+    let (result, ()) = tokio::join!(running, scenario);
+    assert_eq!(result, Ok(()));
 }
 
-/// The control words of libzmq, by a REQ that gets its replies.
 #[tokio::test]
-async fn zmq_20_proxy_steerable_obeys_a_socket() {
+async fn control_socket_steers_the_proxy() {
     let context = Context::new();
     let front = PullSocket::new(&context).unwrap();
     let endpoint = front.bind("inproc://front").unwrap();
@@ -145,22 +145,22 @@ async fn zmq_20_proxy_steerable_obeys_a_socket() {
     back.bind("inproc://back").unwrap();
     let control = RepSocket::new(&context).unwrap();
     control.bind("inproc://control").unwrap();
-    let scene = async {
+    let scenario = async {
         let push = PushSocket::new(&context).unwrap();
         push.connect(&endpoint).unwrap();
         let pull = PullSocket::new(&context).unwrap();
         pull.connect("inproc://back").unwrap();
-        let mut steer = ReqSocket::new(&context).unwrap();
-        steer.connect("inproc://control").unwrap();
-        let mut say = async |word: &'static str| {
-            steer.send(word).await.unwrap();
-            soon(steer.recv()).await.unwrap()
+        let mut commander = ReqSocket::new(&context).unwrap();
+        commander.connect("inproc://control").unwrap();
+        let mut send_command = async |command: &'static str| {
+            commander.send(command).await.unwrap();
+            with_timeout(commander.recv()).await.unwrap()
         };
         push.send("12345").await.unwrap();
-        assert_eq!(soon(pull.recv()).await.unwrap().first(), "12345");
-        assert_eq!(say("PAUSE").await.frames(), [""]);
+        assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "12345");
+        assert_eq!(send_command("PAUSE").await.frames(), [""]);
         push.send("678").await.unwrap();
-        let numbers: Vec<u64> = say("STATISTICS")
+        let numbers: Vec<u64> = send_command("STATISTICS")
             .await
             .frames()
             .iter()
@@ -168,19 +168,19 @@ async fn zmq_20_proxy_steerable_obeys_a_socket() {
             .collect();
         assert_eq!(numbers, [1, 5, 0, 0, 0, 0, 1, 5]);
         assert!(pull.try_recv().is_err(), "the proxy is paused");
-        assert_eq!(say("nonsense").await.frames(), [""]);
-        assert_eq!(say("RESUME").await.frames(), [""]);
-        assert_eq!(soon(pull.recv()).await.unwrap().first(), "678");
-        assert_eq!(say("TERMINATE").await.frames(), [""]);
+        assert_eq!(send_command("nonsense").await.frames(), [""]);
+        assert_eq!(send_command("RESUME").await.frames(), [""]);
+        assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "678");
+        assert_eq!(send_command("TERMINATE").await.frames(), [""]);
     };
     let running = weida_zmq::proxy_controlled(&front, &back, None, &control);
-    let (ended, ()) = soon(async { tokio::join!(running, scene) }).await;
-    assert_eq!(ended, Ok(()));
+    let (result, ()) = with_timeout(async { tokio::join!(running, scenario) }).await;
+    assert_eq!(result, Ok(()));
 }
 
-/// A full end is felt at the beginning: a proxy holds one message and no queue of its own.
+/// A proxy buffers only one message per direction.
 #[tokio::test]
-async fn zmq_20_proxy_hwm_passes_the_pressure_on() {
+async fn proxy_propagates_backpressure() {
     let context = Context::new();
     let mut small = weida_zmq::SocketOptions::default();
     small.send_hwm = 2;
@@ -191,22 +191,22 @@ async fn zmq_20_proxy_hwm_passes_the_pressure_on() {
     back.bind("inproc://back").unwrap();
     let pull = PullSocket::with_options(&context, small.clone()).unwrap();
     pull.connect("inproc://back").unwrap();
-    let scene = async {
+    let scenario = async {
         let push = PushSocket::with_options(&context, small).unwrap();
         push.connect(&endpoint).unwrap();
-        let mut taken = 0;
+        let mut queued = 0;
         for _ in 0..500 {
-            taken += usize::from(push.try_send(taken.to_string()).is_ok());
+            queued += usize::from(push.try_send(queued.to_string()).is_ok());
             tokio::task::yield_now().await;
         }
-        assert!((8..=9).contains(&taken), "{taken}");
-        for number in 0..taken {
-            let message = soon(pull.recv()).await.unwrap();
+        assert!((8..=9).contains(&queued), "{queued}");
+        for number in 0..queued {
+            let message = with_timeout(pull.recv()).await.unwrap();
             assert_eq!(message.first(), number.to_string().as_bytes());
         }
     };
     tokio::select! {
-        ended = proxy(&front, &back, None) => panic!("{ended:?}"),
-        () = scene => {}
+        result = proxy(&front, &back, None) => panic!("{result:?}"),
+        () = scenario => {}
     }
 }

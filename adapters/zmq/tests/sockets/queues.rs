@@ -1,4 +1,4 @@
-//! High-water marks, conflate, back-pressure and fairness. [zmq 9]
+//! High-water marks, conflation, backpressure, fair queuing and cancel safety.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use weida_zmq::{
     SocketOptions, SubOverflow, SubSocket, XPubSocket,
 };
 
-use crate::support::{Raw, eventually, soon};
+use crate::support::{RawPeer, eventually, with_timeout};
 
 fn hwm(send: usize, recv: usize) -> SocketOptions {
     let mut options = SocketOptions::default();
@@ -17,50 +17,50 @@ fn hwm(send: usize, recv: usize) -> SocketOptions {
 }
 
 #[tokio::test]
-async fn zmq_9_a_push_that_never_connected_takes_exactly_its_mark() {
+async fn unconnected_push_queues_up_to_its_hwm() {
     let context = Context::new();
     let push = PushSocket::with_options(&context, hwm(5, 1)).unwrap();
     push.connect("inproc://nowhere").unwrap();
-    let taken = (0..20)
+    let queued = (0..20)
         .filter(|n: &u32| push.try_send(n.to_string()).is_ok())
         .count();
-    assert_eq!(taken, 5);
+    assert_eq!(queued, 5);
 }
 
 #[tokio::test]
-async fn zmq_9_inproc_takes_the_sum_of_both_marks() {
+async fn inproc_capacity_is_the_sum_of_both_hwms() {
     let context = Context::new();
     let pull = PullSocket::with_options(&context, hwm(1, 7)).unwrap();
     pull.bind("inproc://sum").unwrap();
     let push = PushSocket::with_options(&context, hwm(5, 1)).unwrap();
     push.connect("inproc://sum").unwrap();
-    let mut taken = 0;
+    let mut queued = 0;
     for _ in 0..200 {
-        taken += usize::from(push.try_send("x").is_ok());
+        queued += usize::from(push.try_send("x").is_ok());
         tokio::task::yield_now().await;
     }
-    assert_eq!(taken, 12);
+    assert_eq!(queued, 12);
     for _ in 0..12 {
-        soon(pull.recv()).await.unwrap();
+        with_timeout(pull.recv()).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn zmq_9_bytes_are_bounded_as_well() {
+async fn queue_bytes_limits_the_queue() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.queue_bytes = 10_000;
     options.send_hwm = 0;
     let push = PushSocket::with_options(&context, options).unwrap();
     push.connect("inproc://nowhere").unwrap();
-    let taken = (0..100)
+    let queued = (0..100)
         .filter(|_| push.try_send(vec![0; 1000]).is_ok())
         .count();
-    assert_eq!(taken, 10);
+    assert_eq!(queued, 10);
 }
 
 #[tokio::test]
-async fn zmq_9_a_slow_pull_stops_its_push_and_loses_nothing() {
+async fn slow_pull_applies_backpressure_without_loss() {
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://slow"] {
         let context = Context::new();
         let pull = PullSocket::with_options(&context, hwm(1, 10)).unwrap();
@@ -84,23 +84,28 @@ async fn zmq_9_a_slow_pull_stops_its_push_and_loses_nothing() {
         assert!(sent >= 20, "{transport}: {sent}");
         for number in 0..sent {
             assert_eq!(
-                soon(pull.recv()).await.unwrap().first(),
+                with_timeout(pull.recv()).await.unwrap().first(),
                 number.to_string().as_bytes()
             );
         }
         push.send("room again").await.unwrap();
-        assert_eq!(soon(pull.recv()).await.unwrap().first(), "room again");
+        assert_eq!(
+            with_timeout(pull.recv()).await.unwrap().first(),
+            "room again"
+        );
     }
 }
 
 #[tokio::test]
-async fn zmq_5_pub_drops_for_the_slow_and_counts() {
+async fn pub_drops_and_counts_for_a_slow_subscriber() {
     let context = Context::new();
     let publisher = PubSocket::with_options(&context, hwm(10, 1)).unwrap();
     let endpoint = publisher.bind("tcp://127.0.0.1:*").unwrap();
-    let mut raw = Raw::connect(endpoint.as_str(), "SUB").await;
+    let mut raw = RawPeer::connect(endpoint.as_str(), "SUB").await;
     raw.send(b"\x04\x0a\x09SUBSCRIBE").await;
-    soon(publisher.wait_for_subscribers(b"", 1)).await.unwrap();
+    with_timeout(publisher.wait_for_subscribers(b"", 1))
+        .await
+        .unwrap();
     for _ in 0..200 {
         publisher.send(vec![0; 100_000]).await.unwrap();
     }
@@ -108,20 +113,22 @@ async fn zmq_5_pub_drops_for_the_slow_and_counts() {
     assert_eq!(publisher.peers().len(), 1);
 }
 
-/// Whoever sends without a pause lets the connection have its turn before its queue is full.
+/// A publisher that sends in a tight loop yields to the driver before its queue overflows.
 #[tokio::test]
-async fn a_subscriber_that_keeps_up_misses_nothing() {
+async fn fast_subscriber_misses_nothing() {
     let context = Context::new();
     let publisher = PubSocket::new(&context).unwrap();
     let endpoint = publisher.bind("tcp://127.0.0.1:*").unwrap();
     let subscriber = SubSocket::new(&context).unwrap();
     subscriber.subscribe("").unwrap();
     subscriber.connect(&endpoint).unwrap();
-    soon(publisher.wait_for_subscribers(b"", 1)).await.unwrap();
+    with_timeout(publisher.wait_for_subscribers(b"", 1))
+        .await
+        .unwrap();
     let mut reading = tokio::task::JoinSet::new();
     reading.spawn(async move {
         for number in 0..5000 {
-            let message = soon(subscriber.recv()).await.unwrap();
+            let message = with_timeout(subscriber.recv()).await.unwrap();
             assert_eq!(message.first(), number.to_string().as_bytes());
         }
     });
@@ -132,9 +139,9 @@ async fn a_subscriber_that_keeps_up_misses_nothing() {
     reading.join_next().await.unwrap().unwrap();
 }
 
-/// Large messages are taken one by one: half of them gone, the pusher may go on.
+/// Large messages are not prefetched, so reading them frees capacity immediately.
 #[tokio::test]
-async fn a_queue_full_of_large_messages_has_room_when_half_of_it_was_taken() {
+async fn byte_limited_queue_resumes_at_half_capacity() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.queue_bytes = 1_000_000;
@@ -142,24 +149,24 @@ async fn a_queue_full_of_large_messages_has_room_when_half_of_it_was_taken() {
     pull.bind("inproc://large").unwrap();
     let push = PushSocket::with_options(&context, hwm(1, 1)).unwrap();
     push.connect("inproc://large").unwrap();
-    let mut taken = 0;
+    let mut queued = 0;
     for _ in 0..200 {
-        taken += usize::from(push.try_send(vec![0; 100_000]).is_ok());
+        queued += usize::from(push.try_send(vec![0; 100_000]).is_ok());
         tokio::task::yield_now().await;
     }
     assert_eq!(
-        taken, 11,
+        queued, 11,
         "ten in the receive queue and one in the send queue"
     );
     for _ in 0..6 {
-        soon(pull.recv()).await.unwrap();
+        with_timeout(pull.recv()).await.unwrap();
     }
     eventually(|| push.try_send("more").is_ok()).await;
 }
 
-/// libzmq#3996: what could not be sent on A leaves nothing behind for B.
+/// Regression test for libzmq#3996: a failed send on topic A does not affect the next send on B.
 #[tokio::test]
-async fn zmq_19_14_nodrop_gives_back_and_keeps_no_matches() {
+async fn nodrop_failure_leaves_no_stale_matches() {
     let context = Context::new();
     let mut options = hwm(1, 1);
     options.xpub_nodrop = true;
@@ -171,8 +178,12 @@ async fn zmq_19_14_nodrop_gives_back_and_keeps_no_matches() {
     let b = SubSocket::with_options(&context, hwm(1, 1)).unwrap();
     b.subscribe("B").unwrap();
     b.connect(&endpoint).unwrap();
-    soon(xpub.wait_for_subscribers(b"A", 1)).await.unwrap();
-    soon(xpub.wait_for_subscribers(b"B", 1)).await.unwrap();
+    with_timeout(xpub.wait_for_subscribers(b"A", 1))
+        .await
+        .unwrap();
+    with_timeout(xpub.wait_for_subscribers(b"B", 1))
+        .await
+        .unwrap();
     let mut sent = 0;
     loop {
         match xpub.try_send(format!("A{sent}")) {
@@ -187,11 +198,11 @@ async fn zmq_19_14_nodrop_gives_back_and_keeps_no_matches() {
         tokio::task::yield_now().await;
     }
     xpub.try_send("B").unwrap();
-    assert_eq!(soon(b.recv()).await.unwrap().first(), "B");
+    assert_eq!(with_timeout(b.recv()).await.unwrap().first(), "B");
     assert_eq!(b.try_recv(), Err(Error::Again));
     for number in 0..sent {
         assert_eq!(
-            soon(a.recv()).await.unwrap().first(),
+            with_timeout(a.recv()).await.unwrap().first(),
             format!("A{number}").as_bytes()
         );
     }
@@ -203,9 +214,9 @@ async fn zmq_19_14_nodrop_gives_back_and_keeps_no_matches() {
     assert_eq!(xpub.counters().dropped_hwm, 0);
 }
 
-/// libzmq#3323: each of several subscribers sees the last value.
+/// Regression test for libzmq#3323.
 #[tokio::test]
-async fn zmq_19_18_conflate_serves_every_subscriber() {
+async fn conflate_serves_every_subscriber() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.conflate = true;
@@ -219,20 +230,22 @@ async fn zmq_19_18_conflate_serves_every_subscriber() {
             sub
         })
         .collect();
-    soon(publisher.wait_for_subscribers(b"", 5)).await.unwrap();
+    with_timeout(publisher.wait_for_subscribers(b"", 5))
+        .await
+        .unwrap();
     for number in 0..100 {
         publisher.send(number.to_string()).await.unwrap();
     }
     publisher.send("last").await.unwrap();
     for sub in &subs {
-        while soon(sub.recv()).await.unwrap().first() != "last" {}
+        while with_timeout(sub.recv()).await.unwrap().first() != "last" {}
         assert_eq!(sub.try_recv(), Err(Error::Again));
     }
 }
 
-/// libzmq#4399, #1688: conflated messages of two frames are never torn.
+/// Regression test for libzmq#1688 and #4399.
 #[tokio::test]
-async fn zmq_19_19_conflate_keeps_whole_messages() {
+async fn conflate_keeps_whole_messages() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.conflate = true;
@@ -255,7 +268,7 @@ async fn zmq_19_19_conflate_keeps_whole_messages() {
         tokio::task::yield_now().await;
     }
     while last != 499 {
-        let message = soon(pull.recv()).await.unwrap();
+        let message = with_timeout(pull.recv()).await.unwrap();
         assert_eq!(message.frames().len(), 2);
         last = std::str::from_utf8(message.first())
             .unwrap()
@@ -264,9 +277,8 @@ async fn zmq_19_19_conflate_keeps_whole_messages() {
     }
 }
 
-/// One peer that floods and nine that send one message each.
 #[tokio::test]
-async fn zmq_5_a_flood_starves_nobody() {
+async fn flooding_peer_does_not_starve_others() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://fair").unwrap();
@@ -293,15 +305,15 @@ async fn zmq_5_a_flood_starves_nobody() {
     .await;
     let mut seen = 0;
     for _ in 0..20 {
-        seen += usize::from(soon(pull.recv()).await.unwrap().first() == "slow");
+        seen += usize::from(with_timeout(pull.recv()).await.unwrap().first() == "slow");
     }
     assert_eq!(seen, 9);
     drop(slow);
 }
 
-/// Somebody who begins while another one floods has the next turn, however much of the flood was drawn already.
+/// A new peer is served next, even if messages of a flooding peer have been prefetched.
 #[tokio::test]
-async fn zmq_5_a_newcomer_is_not_behind_a_flood() {
+async fn new_peer_interrupts_prefetching() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://newcomer").unwrap();
@@ -312,45 +324,44 @@ async fn zmq_5_a_newcomer_is_not_behind_a_flood() {
     }
     eventually(|| pull.peers().iter().any(|peer| peer.recv_queue == 1000)).await;
     let mut next = 0;
-    for turn in 0..3 {
+    for round in 0..3 {
         for _ in 0..5 {
-            let message = soon(pull.recv()).await.unwrap();
+            let message = with_timeout(pull.recv()).await.unwrap();
             assert_eq!(message.first(), next.to_string().as_bytes());
             next += 1;
         }
-        let newcomer = PushSocket::new(&context).unwrap();
-        newcomer.connect("inproc://newcomer").unwrap();
-        newcomer.send("newcomer").await.unwrap();
-        let waiting = || {
+        let new_peer = PushSocket::new(&context).unwrap();
+        new_peer.connect("inproc://newcomer").unwrap();
+        new_peer.send("newcomer").await.unwrap();
+        let readable_peers = || {
             pull.peers()
                 .iter()
                 .filter(|peer| peer.recv_queue > 0)
                 .count()
         };
-        eventually(|| waiting() == 2).await;
-        let mut seen = false;
+        eventually(|| readable_peers() == 2).await;
+        let mut served = false;
         for _ in 0..2 {
-            let message = soon(pull.recv()).await.unwrap();
+            let message = with_timeout(pull.recv()).await.unwrap();
             if message.first() == "newcomer" {
-                seen = true;
+                served = true;
             } else {
                 assert_eq!(message.first(), next.to_string().as_bytes());
                 next += 1;
             }
         }
-        assert!(seen, "turn {turn}");
-        newcomer.close(Some(Duration::from_secs(1))).await;
+        assert!(served, "turn {round}");
+        new_peer.close(Some(Duration::from_secs(1))).await;
     }
     while next < 1000 {
-        let message = soon(pull.recv()).await.unwrap();
+        let message = with_timeout(pull.recv()).await.unwrap();
         assert_eq!(message.first(), next.to_string().as_bytes());
         next += 1;
     }
 }
 
-/// What was drawn and not taken counts: nobody can send more than was received beyond both marks.
 #[tokio::test]
-async fn zmq_9_what_is_in_hand_counts() {
+async fn prefetched_messages_count_toward_the_hwm() {
     let context = Context::new();
     let pull = PullSocket::with_options(&context, hwm(1, 16)).unwrap();
     pull.bind("inproc://hand").unwrap();
@@ -365,14 +376,13 @@ async fn zmq_9_what_is_in_hand_counts() {
         assert!(sent <= received + 20, "{sent} after {received}");
         assert!(sent >= received + 8, "{sent} after {received}");
         assert!(pull.peers()[0].recv_queue <= 16);
-        let message = soon(pull.recv()).await.unwrap();
+        let message = with_timeout(pull.recv()).await.unwrap();
         assert_eq!(message.first(), received.to_string().as_bytes());
     }
 }
 
-/// A peer that is gone has left its messages, drawn or not; a socket that is closed gives nothing any more.
 #[tokio::test]
-async fn zmq_9_what_is_in_hand_outlives_its_peer_and_not_its_context() {
+async fn prefetched_messages_outlive_the_peer_but_not_the_context() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://left").unwrap();
@@ -382,12 +392,12 @@ async fn zmq_9_what_is_in_hand_outlives_its_peer_and_not_its_context() {
         for number in 0..size {
             push.send(number.to_string()).await.unwrap();
         }
-        assert_eq!(soon(pull.recv()).await.unwrap().first(), "0");
+        assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "0");
         push.close(Some(Duration::from_secs(5))).await;
         eventually(|| pull.peers().is_empty()).await;
         for number in 1..size {
             assert_eq!(
-                soon(pull.recv()).await.unwrap().first(),
+                with_timeout(pull.recv()).await.unwrap().first(),
                 number.to_string().as_bytes()
             );
         }
@@ -398,15 +408,15 @@ async fn zmq_9_what_is_in_hand_outlives_its_peer_and_not_its_context() {
     for _ in 0..100 {
         push.send("x").await.unwrap();
     }
-    soon(pull.recv()).await.unwrap();
+    with_timeout(pull.recv()).await.unwrap();
     context.shutdown(Duration::from_secs(1)).await;
     assert_eq!(pull.try_recv(), Err(Error::Terminated));
     assert_eq!(pull.recv().await, Err(Error::Terminated));
 }
 
-/// zmq.rs#188, pyzmq#1925: cancelled at every wait, nothing is lost or doubled.
+/// Regression test for zmq.rs#188 and pyzmq#1925.
 #[tokio::test]
-async fn zmq_19_30_cancelled_receives_lose_nothing() {
+async fn recv_is_cancel_safe() {
     let context = Context::new();
     let a = DealerSocket::new(&context).unwrap();
     let endpoint = a.bind("tcp://127.0.0.1:*").unwrap();
@@ -431,11 +441,11 @@ async fn zmq_19_30_cancelled_receives_lose_nothing() {
             }
         }
     };
-    soon(async { tokio::join!(sender, receiver) }).await;
+    with_timeout(async { tokio::join!(sender, receiver) }).await;
 }
 
 #[tokio::test]
-async fn zmq_1_2_a_cancelled_send_has_queued_nothing() {
+async fn cancelled_send_queues_nothing() {
     let context = Context::new();
     let push = PushSocket::with_options(&context, hwm(1, 1)).unwrap();
     push.connect("inproc://later").unwrap();
@@ -450,12 +460,12 @@ async fn zmq_1_2_a_cancelled_send_has_queued_nothing() {
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://later").unwrap();
     push.send("second").await.unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "first");
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "second");
+    assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "first");
+    assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "second");
 }
 
 #[tokio::test]
-async fn zmq_10_6_immediate_waits_for_a_finished_connection() {
+async fn immediate_queues_only_for_connected_peers() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.immediate = true;
@@ -464,12 +474,12 @@ async fn zmq_10_6_immediate_waits_for_a_finished_connection() {
     assert_eq!(push.try_send("x").unwrap_err().reason, Error::Again);
     let pull = PullSocket::new(&context).unwrap();
     pull.bind("inproc://someday").unwrap();
-    soon(push.send("x")).await.unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "x");
+    with_timeout(push.send("x")).await.unwrap();
+    assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "x");
 }
 
 #[tokio::test]
-async fn timeouts_are_again() {
+async fn timeouts_return_again() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.send_timeout = Some(Duration::from_millis(10));
@@ -479,22 +489,22 @@ async fn timeouts_are_again() {
     assert_eq!(dealer.recv().await, Err(Error::Again));
 }
 
-/// zmq.rs#188: a request keeps its answer, however often the wait for it is given up.
+/// Regression test for zmq.rs#188.
 #[tokio::test]
-async fn zmq_19_30_a_wait_that_is_given_up_costs_no_reply() {
+async fn req_recv_is_cancel_safe() {
     let context = Context::new();
     let mut rep = RepSocket::new(&context).unwrap();
     let endpoint = rep.bind("tcp://127.0.0.1:*").unwrap();
     let mut req = ReqSocket::new(&context).unwrap();
     req.connect(&endpoint).unwrap();
-    let answering = async {
+    let replying = async {
         loop {
-            let question = rep.recv().await.unwrap();
+            let request = rep.recv().await.unwrap();
             tokio::task::yield_now().await;
-            rep.send(question).await.unwrap();
+            rep.send(request).await.unwrap();
         }
     };
-    let asking = async {
+    let requesting = async {
         for number in 0..200 {
             req.send(number.to_string()).await.unwrap();
             let reply = loop {
@@ -506,34 +516,34 @@ async fn zmq_19_30_a_wait_that_is_given_up_costs_no_reply() {
             assert_eq!(reply.first(), number.to_string().as_bytes());
         }
     };
-    soon(async {
+    with_timeout(async {
         tokio::select! {
-            () = asking => {}
-            () = answering => {}
+            () = requesting => {}
+            () = replying => {}
         }
     })
     .await;
 }
 
-/// 29/PUBSUB lets a subscriber drop what it has no room for; whoever wants that says so, and the connection is read on.
+/// 29/PUBSUB allows a subscriber to drop messages when its queue is full.
 #[tokio::test]
-async fn zmq_9_a_subscriber_may_drop_the_newest() {
+async fn drop_newest_keeps_reading_when_full() {
     let context = Context::new();
     let mut options = hwm(1, 3);
     options.sub_overflow = SubOverflow::DropNewest;
     let sub = SubSocket::with_options(&context, options).unwrap();
     sub.subscribe("").unwrap();
     let endpoint = sub.bind("tcp://127.0.0.1:*").unwrap();
-    let mut raw = Raw::connect(endpoint.as_str(), "PUB").await;
-    raw.frame().await;
+    let mut raw = RawPeer::connect(endpoint.as_str(), "PUB").await;
+    raw.read_frame().await;
     for number in b'0'..=b'9' {
         raw.send(&[0, 1, number]).await;
     }
     eventually(|| sub.counters().dropped_hwm == 7).await;
     for number in ["0", "1", "2"] {
-        assert_eq!(soon(sub.recv()).await.unwrap().first(), number);
+        assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), number);
     }
     assert_eq!(sub.try_recv(), Err(Error::Again));
     raw.send(b"\x00\x01x").await;
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "x");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "x");
 }

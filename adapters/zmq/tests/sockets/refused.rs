@@ -5,7 +5,7 @@ use weida_zmq::{
     ReqSocket, Security, SocketOptions, SubSocket, XPubEvent, XPubSocket, XSubSocket,
 };
 
-use crate::support::{eventually, soon};
+use crate::support::{eventually, with_timeout};
 
 fn publisher(context: &Context, endpoint: &str) -> (XPubSocket, String) {
     let xpub = XPubSocket::with_admission(context, SocketOptions::default()).unwrap();
@@ -15,7 +15,7 @@ fn publisher(context: &Context, endpoint: &str) -> (XPubSocket, String) {
 
 async fn refuse_next(xpub: &mut XPubSocket) {
     while !matches!(
-        soon(xpub.recv()).await.unwrap(),
+        with_timeout(xpub.recv()).await.unwrap(),
         XPubEvent::Subscribe { .. }
     ) {}
     xpub.refuse("not allowed").unwrap();
@@ -38,7 +38,7 @@ async fn waiting_recv_returns_the_refusal() {
         let sub = SubSocket::new(&context).unwrap();
         sub.subscribe("A").unwrap();
         sub.connect(&endpoint).unwrap();
-        let (received, ()) = tokio::join!(soon(sub.recv()), refuse_next(&mut xpub));
+        let (received, ()) = tokio::join!(with_timeout(sub.recv()), refuse_next(&mut xpub));
         assert_eq!(received.unwrap_err(), expected);
         assert_eq!(sub.try_recv().unwrap_err(), expected);
         sub.connect(&endpoint).unwrap();
@@ -48,7 +48,7 @@ async fn waiting_recv_returns_the_refusal() {
         let xsub = XSubSocket::new(&context).unwrap();
         xsub.subscribe("A").await.unwrap();
         xsub.connect(&endpoint).unwrap();
-        let (received, ()) = tokio::join!(soon(xsub.recv()), refuse_next(&mut xpub));
+        let (received, ()) = tokio::join!(with_timeout(xsub.recv()), refuse_next(&mut xpub));
         assert_eq!(received.unwrap_err(), expected);
     }
 }
@@ -60,21 +60,21 @@ async fn earlier_messages_are_received_before_the_refusal() {
     let sub = SubSocket::new(&context).unwrap();
     sub.subscribe("A").unwrap();
     sub.connect(&endpoint).unwrap();
-    if let XPubEvent::Subscribe { prefix, token, .. } = soon(xpub.recv()).await.unwrap() {
+    if let XPubEvent::Subscribe { prefix, token, .. } = with_timeout(xpub.recv()).await.unwrap() {
         xpub.admit(token, prefix);
     }
     for message in ["A1", "A2", "A3"] {
         xpub.send(message).await.unwrap();
     }
     eventually(|| sub.counters().received == 3).await;
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "A1");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A1");
     sub.subscribe("B").unwrap();
     refuse_next(&mut xpub).await;
     eventually(|| matches!(sub.endpoints()[0].state, EndpointState::Failed { .. })).await;
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "A2");
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "A3");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A2");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A3");
     assert_eq!(
-        soon(sub.recv()).await.unwrap_err(),
+        with_timeout(sub.recv()).await.unwrap_err(),
         refused(&endpoint, "not allowed")
     );
 }
@@ -97,13 +97,15 @@ async fn refusal_is_returned_only_when_no_other_endpoint_remains() {
 
     let other = PubSocket::new(&context).unwrap();
     other.bind("inproc://other").unwrap();
-    soon(other.wait_for_subscribers(b"A", 1)).await.unwrap();
+    with_timeout(other.wait_for_subscribers(b"A", 1))
+        .await
+        .unwrap();
     other.send("A1").await.unwrap();
-    assert_eq!(soon(sub.recv()).await.unwrap().first(), "A1");
+    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A1");
 
     sub.disconnect("inproc://other").unwrap();
     assert_eq!(
-        soon(sub.recv()).await.unwrap_err(),
+        with_timeout(sub.recv()).await.unwrap_err(),
         refused(&endpoint, "not allowed")
     );
     sub.bind("inproc://inbox").unwrap();
@@ -131,9 +133,12 @@ async fn failed_login_ends_recv_send_and_wait_for_peers() {
     req.try_send("request").unwrap();
 
     let expected = refused(&endpoint, "authentication failed with ZAP status 400");
-    assert_eq!(soon(req.recv()).await.unwrap_err(), expected);
-    assert_eq!(soon(req.send("again")).await.unwrap_err(), expected);
-    assert_eq!(soon(req.wait_for_peers(1)).await.unwrap_err(), expected);
+    assert_eq!(with_timeout(req.recv()).await.unwrap_err(), expected);
+    assert_eq!(with_timeout(req.send("again")).await.unwrap_err(), expected);
+    assert_eq!(
+        with_timeout(req.wait_for_peers(1)).await.unwrap_err(),
+        expected
+    );
 }
 
 #[tokio::test]
@@ -145,7 +150,7 @@ async fn incompatible_peer_ends_a_blocked_send() {
         options.immediate = true;
         let push = PushSocket::with_options(&context, options).unwrap();
         push.connect(&endpoint).unwrap();
-        let error = soon(push.send("job")).await.unwrap_err();
+        let error = with_timeout(push.send("job")).await.unwrap_err();
         assert!(
             error.to_string().contains("incompatible socket type"),
             "{error}"
@@ -156,11 +161,11 @@ async fn incompatible_peer_ends_a_blocked_send() {
 #[tokio::test]
 async fn endpoint_that_stops_by_configuration_is_not_a_refusal() {
     let context = Context::new();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut options = SocketOptions::default();
     options.reconnect_ivl = None;
     let pull = PullSocket::with_options(&context, options).unwrap();
-    pull.connect(format!("ipc://{}/missing", folder.path().display()))
+    pull.connect(format!("ipc://{}/missing", dir.path().display()))
         .unwrap();
     eventually(|| matches!(pull.endpoints()[0].state, EndpointState::Failed { .. })).await;
     assert_eq!(pull.try_recv().unwrap_err(), Error::Again);

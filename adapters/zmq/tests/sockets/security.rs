@@ -1,4 +1,4 @@
-//! PLAIN, CURVE and the authentication handler. [zmq 3, 4]
+//! The PLAIN and CURVE mechanisms, and ZAP handlers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use weida_zmq::{
     curve_keypair,
 };
 
-use crate::support::{event, eventually, soon};
+use crate::support::{eventually, wait_for_event, with_timeout};
 
 fn options(security: Security) -> SocketOptions {
     let mut options = SocketOptions::default();
@@ -30,19 +30,19 @@ fn users() -> SocketOptions {
 }
 
 #[tokio::test]
-async fn zmq_3_2_plain_admits_who_knows_the_password() {
+async fn plain_accepts_a_valid_password() {
     let context = Context::new();
     let pull = PullSocket::with_options(&context, users()).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::with_options(&context, plain("ann", "secret")).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("hello").await.unwrap();
-    let message = soon(pull.recv()).await.unwrap();
+    let message = with_timeout(pull.recv()).await.unwrap();
     assert_eq!(message.peer().unwrap().user_id.as_deref(), Some("ann"));
 }
 
 #[tokio::test]
-async fn zmq_3_2_plain_refuses_everybody_else_and_they_stop() {
+async fn plain_rejects_invalid_logins_permanently() {
     let context = Context::new();
     let pull = PullSocket::with_options(&context, users()).unwrap();
     let mut monitor = pull.monitor(u32::MAX);
@@ -51,7 +51,7 @@ async fn zmq_3_2_plain_refuses_everybody_else_and_they_stop() {
         let push = PushSocket::with_options(&context, plain(user, password)).unwrap();
         push.connect(&endpoint).unwrap();
         assert_eq!(
-            event(&mut monitor, EventKind::HandshakeFailedAuth)
+            wait_for_event(&mut monitor, EventKind::HandshakeFailedAuth)
                 .await
                 .value,
             400
@@ -61,7 +61,7 @@ async fn zmq_3_2_plain_refuses_everybody_else_and_they_stop() {
 }
 
 #[tokio::test]
-async fn zmq_19_23_a_server_without_anybody_to_ask_does_not_bind() {
+async fn bind_fails_without_a_zap_handler() {
     let (secret, _) = curve_keypair();
     let context = Context::new();
     let curve = options(Security::CurveServer {
@@ -99,7 +99,7 @@ fn curve_pair(
 }
 
 #[tokio::test]
-async fn zmq_3_3_curve_carries_messages_of_all_sizes() {
+async fn curve_carries_messages_of_all_sizes() {
     let context = Context::new();
     let (server, client) = curve_pair(|key| CurveAuth::Keys(BTreeSet::from([key])));
     let a = DealerSocket::with_options(&context, server).unwrap();
@@ -108,16 +108,16 @@ async fn zmq_3_3_curve_carries_messages_of_all_sizes() {
     b.connect(&endpoint).unwrap();
     for size in [0, 1, 255, 256, 70_000, 3_000_000] {
         b.send(vec![7; size]).await.unwrap();
-        let message = soon(a.recv()).await.unwrap();
+        let message = with_timeout(a.recv()).await.unwrap();
         assert_eq!(message.size_bytes(), size);
         assert!(message.peer().unwrap().curve_key.is_some());
         a.send(message).await.unwrap();
-        assert_eq!(soon(b.recv()).await.unwrap().size_bytes(), size);
+        assert_eq!(with_timeout(b.recv()).await.unwrap().size_bytes(), size);
     }
 }
 
 #[tokio::test]
-async fn zmq_3_3_curve_refuses_keys_that_are_not_listed() {
+async fn curve_rejects_unlisted_keys() {
     let context = Context::new();
     let (server, client) = curve_pair(|_| CurveAuth::Keys(BTreeSet::new()));
     let pull = PullSocket::with_options(&context, server).unwrap();
@@ -128,9 +128,9 @@ async fn zmq_3_3_curve_refuses_keys_that_are_not_listed() {
     assert!(pull.peers().is_empty());
 }
 
-/// libzmq#2227: a wrong server key is visible on both sides within a second.
+/// Regression test for libzmq#2227.
 #[tokio::test]
-async fn zmq_19_21_a_wrong_server_key_does_not_look_like_a_dead_network() {
+async fn wrong_server_key_is_reported_on_both_sides() {
     let context = Context::new();
     let (server, _) = curve_pair(|_| CurveAuth::Any);
     let (_, client) = curve_pair(|_| CurveAuth::Any);
@@ -138,18 +138,18 @@ async fn zmq_19_21_a_wrong_server_key_does_not_look_like_a_dead_network() {
     let mut monitor = pull.monitor(u32::MAX);
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::with_options(&context, client).unwrap();
-    let mut pushes = push.monitor(u32::MAX);
+    let mut client_monitor = push.monitor(u32::MAX);
     push.connect(&endpoint).unwrap();
-    let failed = event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
     assert_eq!(
         failed.value,
         weida_zmq::zmtp::ProtocolCode::CRYPTOGRAPHIC.value()
     );
-    event(&mut pushes, EventKind::HandshakeFailedNoDetail).await;
+    wait_for_event(&mut client_monitor, EventKind::HandshakeFailedNoDetail).await;
 }
 
 #[tokio::test]
-async fn zmq_4_the_handler_sees_what_the_peer_shows_and_names_the_user() {
+async fn zap_handler_receives_credentials_and_sets_the_user_id() {
     let context = Context::new();
     context.set_zap_handler(|request: ZapRequest| match &request.credentials {
         Credentials::Plain { user, password } if user == "ann" && password[..] == *b"pw" => {
@@ -168,7 +168,7 @@ async fn zmq_4_the_handler_sees_what_the_peer_shows_and_names_the_user() {
     let push = PushSocket::with_options(&context, plain("ann", "pw")).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
-    let message = soon(pull.recv()).await.unwrap();
+    let message = with_timeout(pull.recv()).await.unwrap();
     assert_eq!(
         message.peer().unwrap().user_id.as_deref(),
         Some("user of the handler")
@@ -176,21 +176,21 @@ async fn zmq_4_the_handler_sees_what_the_peer_shows_and_names_the_user() {
 }
 
 #[tokio::test]
-async fn zmq_4_null_asks_only_with_a_domain() {
+async fn null_calls_zap_only_with_a_domain() {
     let context = Context::new();
     context.set_zap_handler(|request: ZapRequest| {
         assert_eq!(request.credentials, Credentials::Null);
         ZapReply::Deny
     });
-    for (domain, admitted) in [("", true), ("closed", false)] {
+    for (domain, accepted) in [("", true), ("closed", false)] {
         let mut server = SocketOptions::default();
         server.zap_domain = domain.to_owned();
         let pull = PullSocket::with_options(&context, server).unwrap();
         let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
         let push = PushSocket::new(&context).unwrap();
         push.connect(&endpoint).unwrap();
-        if admitted {
-            soon(pull.wait_for_peers(1)).await.unwrap();
+        if accepted {
+            with_timeout(pull.wait_for_peers(1)).await.unwrap();
         } else {
             eventually(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
         }
@@ -198,7 +198,7 @@ async fn zmq_4_null_asks_only_with_a_domain() {
 }
 
 #[tokio::test]
-async fn zmq_4_try_later_closes_without_a_word_and_the_peer_comes_back() {
+async fn zap_status_300_lets_the_peer_retry() {
     let context = Context::new();
     let tries = std::sync::atomic::AtomicUsize::new(0);
     context.set_zap_handler(move |_: ZapRequest| {
@@ -215,12 +215,14 @@ async fn zmq_4_try_later_closes_without_a_word_and_the_peer_comes_back() {
     let push = PushSocket::new(&context).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("second try").await.unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "second try");
+    assert_eq!(
+        with_timeout(pull.recv()).await.unwrap().first(),
+        "second try"
+    );
 }
 
-/// A handler that is a socket, as the standard describes it.
 #[tokio::test]
-async fn zmq_4_a_handler_can_be_a_socket_of_the_context() {
+async fn zap_handler_can_be_a_socket() {
     let context = Context::new();
     let mut handler = weida_zmq::RepSocket::new(&context).unwrap();
     handler.bind(weida_zmq::ZAP_ENDPOINT).unwrap();
@@ -236,17 +238,17 @@ async fn zmq_4_a_handler_can_be_a_socket_of_the_context() {
     let push = PushSocket::with_options(&context, plain("ann", "pw")).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
-    // The first answer is for another request: nobody is let in by it.
-    let request = soon(handler.recv()).await.unwrap().into_frames();
+    // A reply with the wrong request ID does not authenticate the peer.
+    let request = with_timeout(handler.recv()).await.unwrap().into_frames();
     assert_eq!(request[0], "1.0");
     assert_eq!(&request[2..], ["", "127.0.0.1", "", "PLAIN", "ann", "pw"]);
     handler
         .send(Message::multipart(["1.0", "other", "200", "OK", "eve", ""]))
         .await
         .unwrap();
-    let failed = event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
     assert_eq!(failed.value, 0x2000_0002);
-    let request = soon(handler.recv()).await.unwrap().into_frames();
+    let request = with_timeout(handler.recv()).await.unwrap().into_frames();
     let id = request[1].clone();
     let reply = [
         "1.0".into(),
@@ -257,7 +259,7 @@ async fn zmq_4_a_handler_can_be_a_socket_of_the_context() {
         bytes::Bytes::from_static(b"\x04Team\0\0\0\x01A"),
     ];
     handler.send(Message::multipart(reply)).await.unwrap();
-    let message = soon(pull.recv()).await.unwrap();
+    let message = with_timeout(pull.recv()).await.unwrap();
     assert_eq!(
         message.peer().unwrap().user_id.as_deref(),
         Some("ann of work")
@@ -265,16 +267,15 @@ async fn zmq_4_a_handler_can_be_a_socket_of_the_context() {
     assert_eq!(message.peer().unwrap().metadata.get("team").unwrap(), "A");
 }
 
-/// For ipc the kernel says who is there.
 #[tokio::test]
-async fn zmq_4_the_handler_sees_the_process_behind_an_ipc_peer() {
+async fn zap_request_has_the_pid_of_an_ipc_peer() {
     use std::sync::{Arc, Mutex};
 
     let context = Context::new();
-    let seen = Arc::new(Mutex::new(String::new()));
-    let shown = Arc::clone(&seen);
+    let seen_address = Arc::new(Mutex::new(String::new()));
+    let handler_address = Arc::clone(&seen_address);
     context.set_zap_handler(move |request: ZapRequest| {
-        *shown.lock().unwrap() = request.address;
+        *handler_address.lock().unwrap() = request.address;
         ZapReply::accept("somebody")
     });
     let mut options = SocketOptions::default();
@@ -284,15 +285,14 @@ async fn zmq_4_the_handler_sees_the_process_behind_an_ipc_peer() {
     let push = PushSocket::new(&context).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
-    soon(pull.recv()).await.unwrap();
-    let address = seen.lock().unwrap().clone();
+    with_timeout(pull.recv()).await.unwrap();
+    let address = seen_address.lock().unwrap().clone();
     let pid = format!(":{}", std::process::id());
     assert!(address.ends_with(&pid), "{address}");
 }
 
-/// Whoever proves to be the one that has a name takes it over from its own dead connection; nobody else does. [zmq 8.5]
 #[tokio::test]
-async fn zmq_8_5_a_name_goes_over_to_the_same_user_only() {
+async fn routing_id_is_handed_over_only_to_the_same_user() {
     let context = Context::new();
     let users = ["ann", "eve"].map(|user| (user.as_bytes().to_vec(), b"secret".to_vec().into()));
     let mut server = options(Security::PlainServer(PlainAuth::Users(BTreeMap::from(
@@ -311,18 +311,21 @@ async fn zmq_8_5_a_name_goes_over_to_the_same_user_only() {
         dealer
     };
     let first = dealer("ann");
-    soon(router.wait_for_peers(1)).await.unwrap();
-    let _rogue = dealer("eve");
-    let refused = event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    with_timeout(router.wait_for_peers(1)).await.unwrap();
+    let _impostor = dealer("eve");
+    let refused = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
     assert!(refused.detail.contains("name"), "{}", refused.detail);
-    let again = dealer("ann");
-    again.send("back").await.unwrap();
+    let reconnected = dealer("ann");
+    reconnected.send("back").await.unwrap();
     assert_eq!(
-        soon(router.recv()).await.unwrap().frames(),
+        with_timeout(router.recv()).await.unwrap().frames(),
         ["name", "back"]
     );
     eventually(|| first.peers().is_empty()).await;
     let reply = Message::multipart(["name", "for ann"]);
     router.send(reply).await.unwrap();
-    assert_eq!(soon(again.recv()).await.unwrap().first(), "for ann");
+    assert_eq!(
+        with_timeout(reconnected.recv()).await.unwrap().first(),
+        "for ann"
+    );
 }

@@ -1,4 +1,4 @@
-//! Waiting with a deadline, events, and a raw peer that speaks octets.
+//! Test helpers: timeouts, monitor events, and a raw TCP peer.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use weida_zmq::{EventKind, MonitorEvent, MonitorStream};
 
-pub(crate) const SOON: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Panics when it takes too long.
-pub(crate) async fn soon<T>(wait: impl Future<Output = T>) -> T {
-    timeout(SOON, wait).await.expect("timed out")
+/// Awaits `wait`, and panics after `TIMEOUT`.
+pub(crate) async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
+    timeout(TIMEOUT, wait).await.expect("timed out")
 }
 
-/// Waits until it holds.
-pub(crate) async fn eventually(mut holds: impl FnMut() -> bool) {
-    soon(async {
-        while !holds() {
+/// Polls `condition` until it is true, and panics after `TIMEOUT`.
+pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
+    with_timeout(async {
+        while !condition() {
             sleep(Duration::from_millis(2)).await;
         }
     })
@@ -25,8 +25,8 @@ pub(crate) async fn eventually(mut holds: impl FnMut() -> bool) {
 }
 
 /// Waits for an event of this kind.
-pub(crate) async fn event(monitor: &mut MonitorStream, kind: EventKind) -> MonitorEvent {
-    soon(async {
+pub(crate) async fn wait_for_event(monitor: &mut MonitorStream, kind: EventKind) -> MonitorEvent {
+    with_timeout(async {
         loop {
             let event = monitor.next().await.expect("the socket is open");
             if event.kind == kind {
@@ -37,8 +37,8 @@ pub(crate) async fn event(monitor: &mut MonitorStream, kind: EventKind) -> Monit
     .await
 }
 
-pub(crate) fn text(octets: &[u8]) -> String {
-    octets
+pub(crate) fn escape(bytes: &[u8]) -> String {
+    bytes
         .iter()
         .copied()
         .flat_map(std::ascii::escape_default)
@@ -46,74 +46,81 @@ pub(crate) fn text(octets: &[u8]) -> String {
         .collect()
 }
 
-/// Somebody who writes whatever he likes.
-pub(crate) struct Raw {
+/// A TCP peer that sends arbitrary bytes.
+pub(crate) struct RawPeer {
     pub(crate) stream: TcpStream,
 }
 
 pub(crate) const GREETING: [u8; 64] = {
-    let mut octets = [0; 64];
-    octets[0] = 0xFF;
-    octets[9] = 0x7F;
-    octets[10] = 3;
-    octets[11] = 1;
-    octets[12] = b'N';
-    octets[13] = b'U';
-    octets[14] = b'L';
-    octets[15] = b'L';
-    octets
+    let mut bytes = [0; 64];
+    bytes[0] = 0xFF;
+    bytes[9] = 0x7F;
+    bytes[10] = 3;
+    bytes[11] = 1;
+    bytes[12] = b'N';
+    bytes[13] = b'U';
+    bytes[14] = b'L';
+    bytes[15] = b'L';
+    bytes
 };
 
-/// READY of a socket type with further metadata.
-pub(crate) fn ready(kind: &str, more: &[u8]) -> Vec<u8> {
+/// Builds a READY command with a socket type and additional encoded properties.
+pub(crate) fn ready_command(kind: &str, properties: &[u8]) -> Vec<u8> {
     let mut body = b"\x05READY\x0bSocket-Type\0\0\0".to_vec();
     body.push(kind.len().try_into().unwrap());
     body.extend(kind.as_bytes());
-    body.extend(more);
+    body.extend(properties);
     let mut frame = vec![0x04, body.len().try_into().unwrap()];
     frame.extend(body);
     frame
 }
 
-impl Raw {
-    /// Connects to `tcp://…` and says nothing.
-    pub(crate) async fn silent(endpoint: &str) -> Self {
+impl RawPeer {
+    /// Connects to a `tcp://` endpoint without sending anything.
+    pub(crate) async fn connect_tcp(endpoint: &str) -> Self {
         let address = endpoint.strip_prefix("tcp://").unwrap();
         Self {
             stream: TcpStream::connect(address).await.unwrap(),
         }
     }
 
-    /// Goes through a NULL handshake as this type.
+    /// Connects and completes a NULL handshake as socket type `kind`.
     pub(crate) async fn connect(endpoint: &str, kind: &str) -> Self {
         Self::connect_with(endpoint, kind, b"", 1).await
     }
 
-    pub(crate) async fn connect_with(endpoint: &str, kind: &str, more: &[u8], minor: u8) -> Self {
-        let mut raw = Self::silent(endpoint).await;
+    pub(crate) async fn connect_with(
+        endpoint: &str,
+        kind: &str,
+        properties: &[u8],
+        minor: u8,
+    ) -> Self {
+        let mut raw = Self::connect_tcp(endpoint).await;
         let mut greeting = GREETING;
         greeting[11] = minor;
         raw.send(&greeting).await;
-        raw.send(&ready(kind, more)).await;
-        raw.pass_handshake().await;
+        raw.send(&ready_command(kind, properties)).await;
+        raw.read_handshake().await;
         raw
     }
 
-    pub(crate) async fn send(&mut self, octets: &[u8]) {
-        self.stream.write_all(octets).await.unwrap();
+    pub(crate) async fn send(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).await.unwrap();
     }
 
-    /// Reads greeting and READY.
-    pub(crate) async fn pass_handshake(&mut self) {
+    /// Reads the other side's greeting and READY.
+    pub(crate) async fn read_handshake(&mut self) {
         let mut greeting = [0; 64];
-        soon(self.stream.read_exact(&mut greeting)).await.unwrap();
-        let (flags, body) = self.frame().await;
+        with_timeout(self.stream.read_exact(&mut greeting))
+            .await
+            .unwrap();
+        let (flags, body) = self.read_frame().await;
         assert_eq!((flags, &body[..6]), (0x04, &b"\x05READY"[..]));
     }
 
-    /// The next frame: flags without LONG, and body.
-    pub(crate) async fn frame(&mut self) -> (u8, Vec<u8>) {
-        soon(async {
+    /// Reads the next frame, and returns its flags (without LONG) and body.
+    pub(crate) async fn read_frame(&mut self) -> (u8, Vec<u8>) {
+        with_timeout(async {
             let flags = self.stream.read_u8().await.unwrap();
             let size = if flags & 2 == 0 {
                 u64::from(self.stream.read_u8().await.unwrap())
@@ -127,22 +134,24 @@ impl Raw {
         .await
     }
 
-    /// Reads to the end; a reset is an end too.
-    pub(crate) async fn rest(&mut self) -> Vec<u8> {
-        let mut all = Vec::new();
-        soon(async {
+    /// Reads until the connection is closed or reset.
+    pub(crate) async fn read_to_end(&mut self) -> Vec<u8> {
+        let mut received = Vec::new();
+        with_timeout(async {
             let mut chunk = [0; 4096];
             while let Ok(count @ 1..) = self.stream.read(&mut chunk).await {
-                all.extend(&chunk[..count]);
+                received.extend(&chunk[..count]);
             }
         })
         .await;
-        all
+        received
     }
 
-    /// Whether the other side answers at all.
-    pub(crate) async fn rest_or_served(&mut self) -> bool {
-        let mut octets = [0; 64];
-        soon(self.stream.read_exact(&mut octets)).await.is_ok()
+    /// Returns whether the socket sends a greeting instead of closing the connection.
+    pub(crate) async fn receives_greeting(&mut self) -> bool {
+        let mut bytes = [0; 64];
+        with_timeout(self.stream.read_exact(&mut bytes))
+            .await
+            .is_ok()
     }
 }

@@ -1,49 +1,50 @@
-//! Connections themselves: how long one takes, what one holds.
+//! Measures connection setup time and idle connections.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::imp;
-use super::pair::Pair;
+use super::pair::RuntimePair;
 use crate::limit::median_micros;
-use crate::plan::Over;
+use crate::plan::Transport;
 
-/// Median microseconds from a runtime without a socket to a connection on which HELLO is agreed.
+/// Returns the median time in microseconds for a new runtime to connect, including the HELLO
+/// exchange.
 pub(crate) async fn connect(window: Duration) -> f64 {
-    let pair = Pair::new(Over::Quic).await;
+    let pair = RuntimePair::new(Transport::Quic).await;
     let url = pair.url("/bench");
-    let mut taken = Vec::new();
-    let begun = Instant::now();
-    while begun.elapsed() < window {
+    let mut samples = Vec::new();
+    let started = Instant::now();
+    while started.elapsed() < window {
         let runtime = imp::Runtime::new(imp::RuntimeConfig::default()).unwrap();
         let pusher = runtime.pusher(imp::Trust::by_address());
         let start = Instant::now();
         pusher.connect(&url).await.unwrap();
-        taken.push(start.elapsed());
+        samples.push(start.elapsed());
         drop(pusher);
         runtime.shutdown().await;
     }
     pair.close().await;
-    median_micros(taken)
+    median_micros(samples)
 }
 
-/// Both ends of connections that nobody uses.
-pub(crate) struct Idle {
-    pair: Pair,
+/// Both ends of a set of idle connections.
+pub(crate) struct IdleConnections {
+    pair: RuntimePair,
     pushers: Vec<imp::Pusher>,
 }
 
-/// Adds `more` idle connections: one client, one path for each.
-pub(crate) async fn idle(held: Option<Idle>, more: usize) -> Idle {
-    let mut idle = match held {
+/// Adds `count` idle connections from one client, each to its own path.
+pub(crate) async fn idle(existing: Option<IdleConnections>, count: usize) -> IdleConnections {
+    let mut idle = match existing {
         Some(idle) => idle,
-        None => Idle {
-            pair: Pair::new(Over::Quic).await,
+        None => IdleConnections {
+            pair: RuntimePair::new(Transport::Quic).await,
             pushers: Vec::new(),
         },
     };
-    for _ in 0..more {
+    for _ in 0..count {
         let pusher = idle.pair.client.pusher(imp::Trust::by_address());
         let url = idle.pair.url(&format!("/bench/{}", idle.pushers.len()));
         pusher.connect(&url).await.unwrap();

@@ -1,29 +1,29 @@
-//! Pushes, and one long stream.
+//! The push and stream throughput cases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Run, Target};
+use weida_testkit::load::{RunLength, RunResult, Target};
 
-use super::pair::Pair;
+use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
-use crate::limit::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, on_the_way};
-use crate::plan::Over;
+use crate::limit::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, max_in_flight};
+use crate::plan::Transport;
 
-struct Pushing {
+struct PushTarget {
     pusher: imp::Pusher,
     sent: u64,
-    on_the_way: u64,
+    max_in_flight: u64,
     received: Arc<AtomicU64>,
 }
 
-impl Target for Pushing {
+impl Target for PushTarget {
     type Error = imp::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), imp::Error> {
-        while self.sent - self.received.load(Ordering::Relaxed) >= self.on_the_way {
+        while self.sent - self.received.load(Ordering::Relaxed) >= self.max_in_flight {
             tokio::task::yield_now().await;
         }
         self.sent += 1;
@@ -31,9 +31,9 @@ impl Target for Pushing {
     }
 }
 
-/// Pushes, paced by what the puller has read.
-pub(crate) async fn push(length: Length, over: Over, body_bytes: usize) -> Run {
-    let pair = Pair::new(over).await;
+/// Measures pushes, paced by the puller.
+pub(crate) async fn push(length: RunLength, transport: Transport, body_bytes: usize) -> RunResult {
+    let pair = RuntimePair::new(transport).await;
     let puller = pair.listener.puller("/bench").unwrap();
     let received = Arc::new(AtomicU64::new(0));
     let counted = received.clone();
@@ -46,10 +46,10 @@ pub(crate) async fn push(length: Length, over: Over, body_bytes: usize) -> Run {
     });
     let pusher = pair.client.pusher(imp::Trust::by_address());
     pusher.connect(&pair.url("/bench")).await.unwrap();
-    let mut pushing = Some(Pushing {
+    let mut pushing = Some(PushTarget {
         pusher,
         sent: 0,
-        on_the_way: on_the_way(over),
+        max_in_flight: max_in_flight(transport),
         received,
     });
     let run = load(length, body_bytes, 1)
@@ -60,11 +60,11 @@ pub(crate) async fn push(length: Length, over: Over, body_bytes: usize) -> Run {
     run
 }
 
-struct Streaming {
+struct StreamTarget {
     transfer: imp::OutgoingTransfer,
 }
 
-impl Target for Streaming {
+impl Target for StreamTarget {
     type Error = imp::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), imp::Error> {
@@ -72,9 +72,9 @@ impl Target for Streaming {
     }
 }
 
-/// Writes into one transfer whose reader keeps up.
-pub(crate) async fn stream(length: Length, whole: bool) -> Run {
-    let pair = Pair::new(Over::Quic).await;
+/// Measures writes into a single transfer.
+pub(crate) async fn stream(length: RunLength, full_length: bool) -> RunResult {
+    let pair = RuntimePair::new(Transport::Quic).await;
     let puller = pair.listener.puller("/bench").unwrap();
     let pusher = pair.client.pusher(imp::Trust::by_address());
     pusher.connect(&pair.url("/bench")).await.unwrap();
@@ -86,10 +86,10 @@ pub(crate) async fn stream(length: Length, whole: bool) -> Run {
         while let Ok(1..) = transfer.read(&mut buffer).await {}
     });
     let transfer = pusher.open(imp::TransferMeta::default()).await.unwrap();
-    let mut streaming = Some(Streaming { transfer });
+    let mut streaming = Some(StreamTarget { transfer });
     let mut load = load(length, STREAM_CHUNK_BYTES, 1);
-    if whole {
-        load.length = Length::Operations(STREAM_WRITES);
+    if full_length {
+        load.length = RunLength::Operations(STREAM_WRITES);
     }
     let run = load.run(|_| streaming.take().unwrap()).await;
     receiving.shutdown().await;

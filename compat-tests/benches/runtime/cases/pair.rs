@@ -1,9 +1,9 @@
-//! Both ends of one connection.
+//! A connected client and server runtime.
 
 use super::imp;
-use crate::plan::Over;
+use crate::plan::Transport;
 
-pub(super) struct Pair {
+pub(super) struct RuntimePair {
     server: imp::Runtime,
     pub(super) client: imp::Runtime,
     pub(super) listener: imp::Listener,
@@ -17,18 +17,18 @@ enum Bound {
     },
     Unix {
         binding: imp::UnixBinding,
-        /// Where the socket is; gone with this.
-        _folder: tempfile::TempDir,
+        /// The socket's directory, removed on drop.
+        _dir: tempfile::TempDir,
     },
 }
 
-impl Pair {
-    pub(super) async fn new(over: Over) -> Self {
+impl RuntimePair {
+    pub(super) async fn new(transport: Transport) -> Self {
         let server = imp::Runtime::new(imp::RuntimeConfig::default()).unwrap();
         let client = imp::Runtime::new(imp::RuntimeConfig::default()).unwrap();
         let listener = server.listener();
-        let bound = match over {
-            Over::Quic => {
+        let bound = match transport {
+            Transport::Quic => {
                 let identity = imp::Identity::generate().unwrap();
                 let fingerprint = identity.fingerprint().unwrap().to_string();
                 let binding = listener
@@ -40,13 +40,10 @@ impl Pair {
                     fingerprint,
                 }
             }
-            Over::Unix => {
-                let folder = tempfile::tempdir().unwrap();
-                let binding = listener.bind_unix(folder.path().join("w.sock")).unwrap();
-                Bound::Unix {
-                    binding,
-                    _folder: folder,
-                }
+            Transport::Unix => {
+                let dir = tempfile::tempdir().unwrap();
+                let binding = listener.bind_unix(dir.path().join("w.sock")).unwrap();
+                Bound::Unix { binding, _dir: dir }
             }
         };
         Self {

@@ -1,4 +1,4 @@
-//! One publisher, many subscribers.
+//! The fan-out case: one publisher and many subscribers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Run, Target};
+use weida_testkit::load::{RunLength, RunResult, Target};
 
-use super::pair::Pair;
+use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
-use crate::limit::{PUBLISHES_ON_THE_WAY, load};
-use crate::plan::Over;
+use crate::limit::{MAX_PUBLISHES_IN_FLIGHT, load};
+use crate::plan::Transport;
 
-struct Publishing {
+struct PublishTarget {
     publisher: imp::Publisher,
     width: u64,
     published: u64,
     received: Arc<AtomicU64>,
 }
 
-impl Target for Publishing {
+impl Target for PublishTarget {
     type Error = String;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
         while self.published * self.width - self.received.load(Ordering::Relaxed)
-            >= PUBLISHES_ON_THE_WAY * self.width
+            >= MAX_PUBLISHES_IN_FLIGHT * self.width
         {
             tokio::task::yield_now().await;
         }
@@ -42,15 +42,16 @@ impl Target for Publishing {
     }
 }
 
-/// Publishes to `width` subscribers that all keep up.
-pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> Run {
-    let pair = Pair::new(Over::Quic).await;
+/// Measures publishing to `width` subscribers, paced so that none is dropped.
+pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) -> RunResult {
+    let pair = RuntimePair::new(Transport::Quic).await;
     let publisher = pair.listener.publisher("/bench").unwrap();
     let received = Arc::new(AtomicU64::new(0));
     let mut receiving = JoinSet::new();
     let mut runtimes = Vec::new();
     for _ in 0..width {
-        // A runtime each: subscribers of one runtime and address would share a connection.
+        // Use one runtime per subscriber, because subscribers in one runtime would share a
+        // connection.
         let runtime = imp::Runtime::new(imp::RuntimeConfig::default()).unwrap();
         let subscriber = runtime.subscriber(imp::Trust::by_address());
         subscriber.subscribe("").await.unwrap();
@@ -72,7 +73,7 @@ pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> 
         .await,
         "timed out waiting for the subscriptions"
     );
-    let mut publishing = Some(Publishing {
+    let mut publishing = Some(PublishTarget {
         publisher,
         width: width as u64,
         published: 0,
@@ -82,12 +83,12 @@ pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> 
         .run(|_| publishing.take().unwrap())
         .await;
     receiving.shutdown().await;
-    // Together: each of them waits for its connection to drain.
-    let mut ending = JoinSet::new();
+    // Shut down concurrently, because each runtime waits for its connection to drain.
+    let mut shutdowns = JoinSet::new();
     for runtime in runtimes {
-        ending.spawn(async move { runtime.shutdown().await });
+        shutdowns.spawn(async move { runtime.shutdown().await });
     }
-    ending.join_all().await;
+    shutdowns.join_all().await;
     pair.close().await;
     run
 }

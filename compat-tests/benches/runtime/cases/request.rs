@@ -1,19 +1,19 @@
-//! Request and reply.
+//! The request/reply case.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Run, Target};
+use weida_testkit::load::{RunLength, RunResult, Target};
 
-use super::pair::Pair;
+use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
 use crate::limit::load;
-use crate::plan::Over;
+use crate::plan::Transport;
 
-struct Asking(Arc<imp::Requester>);
+struct RequestTarget(Arc<imp::Requester>);
 
-impl Target for Asking {
+impl Target for RequestTarget {
     type Error = imp::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), imp::Error> {
@@ -26,21 +26,21 @@ impl Target for Asking {
     }
 }
 
-/// Requests answered by an echo, with `in_flight` of them open.
+/// Measures requests to an echo server, with `in_flight` concurrent requests.
 pub(crate) async fn request_reply(
-    length: Length,
-    over: Over,
+    length: RunLength,
+    transport: Transport,
     body_bytes: usize,
     in_flight: usize,
-) -> Run {
-    let pair = Pair::new(over).await;
+) -> RunResult {
+    let pair = RuntimePair::new(transport).await;
     let replier = pair.listener.replier("/bench").unwrap();
     let mut serving = JoinSet::new();
     serving.spawn(async move {
-        let mut answering = JoinSet::new();
+        let mut replying = JoinSet::new();
         while let Ok(mut request) = replier.accept().await {
-            while answering.try_join_next().is_some() {}
-            answering.spawn(async move {
+            while replying.try_join_next().is_some() {}
+            replying.spawn(async move {
                 let body = request.body().read_capped(MAX_BODY_BYTES).await.unwrap();
                 let mut reply = request.reply(imp::TransferMeta::default()).await.unwrap();
                 reply.write_all(&body).await.unwrap();
@@ -51,7 +51,7 @@ pub(crate) async fn request_reply(
     let requester = Arc::new(pair.client.requester(imp::Trust::by_address()));
     requester.connect(&pair.url("/bench")).await.unwrap();
     let run = load(length, body_bytes, in_flight)
-        .run(|_| Asking(requester.clone()))
+        .run(|_| RequestTarget(requester.clone()))
         .await;
     drop(requester);
     serving.shutdown().await;

@@ -1,28 +1,28 @@
-//! One sender, many connections: a stream with a copy on each of them.
+//! Fan-out on raw QUIC: one stream per message and connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Run, Target};
+use weida_testkit::load::{RunLength, RunResult, Target};
 
-use super::quic::{Listening, STREAMS, endpoint};
-use super::{PUBLISHES_ON_THE_WAY, load};
+use super::quic::{QuicListener, STREAMS, endpoint};
+use super::{MAX_PUBLISHES_IN_FLIGHT, load};
 
-struct Publishing {
+struct PublishTarget {
     connections: Vec<quinn::Connection>,
     published: u64,
     received: Arc<AtomicU64>,
 }
 
-impl Target for Publishing {
+impl Target for PublishTarget {
     type Error = String;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
         let width = self.connections.len() as u64;
         while self.published * width - self.received.load(Ordering::Relaxed)
-            >= PUBLISHES_ON_THE_WAY * width
+            >= MAX_PUBLISHES_IN_FLIGHT * width
         {
             tokio::task::yield_now().await;
         }
@@ -38,18 +38,18 @@ impl Target for Publishing {
     }
 }
 
-/// Copies to `width` connections whose readers all keep up.
-pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> Run {
-    let listening = Listening::new(STREAMS);
+/// Measures sending to `width` connections, paced by the readers.
+pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) -> RunResult {
+    let listener = QuicListener::new(STREAMS);
     let received = Arc::new(AtomicU64::new(0));
     let mut receiving = JoinSet::new();
-    let mut dialling = Vec::new();
+    let mut dialing = Vec::new();
     let mut connections = Vec::new();
     for _ in 0..width {
-        // A socket each, as subscribers in processes of their own have.
+        // Use one socket per subscriber, as separate processes would.
         let from = endpoint(None);
-        let (client, server) = listening.dial(&from).await;
-        dialling.push(from);
+        let (client, server) = listener.dial(&from).await;
+        dialing.push(from);
         connections.push(server);
         let counted = received.clone();
         receiving.spawn(async move {
@@ -59,7 +59,7 @@ pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> 
             }
         });
     }
-    let mut publishing = Some(Publishing {
+    let mut publishing = Some(PublishTarget {
         connections: connections.clone(),
         published: 0,
         received,
@@ -71,8 +71,8 @@ pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> 
     for connection in connections {
         connection.close(0u32.into(), b"");
     }
-    listening.endpoint.wait_idle().await;
-    for endpoint in dialling {
+    listener.endpoint.wait_idle().await;
+    for endpoint in dialing {
         endpoint.wait_idle().await;
     }
     run

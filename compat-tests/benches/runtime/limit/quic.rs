@@ -1,4 +1,4 @@
-//! The QUIC stack alone.
+//! The cases on raw QUIC.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,30 +9,32 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weida_testkit::load::{Length, Run, Target};
+use weida_testkit::load::{RunLength, RunResult, Target};
 
-use super::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, median_micros, on_the_way};
-use crate::plan::Over;
+use super::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, max_in_flight, median_micros};
+use crate::plan::Transport;
 
 /// Largest UDP payload, as in `weida`.
 const MAX_DATAGRAM_BYTES: u16 = 6500;
 /// Stream credit, so that opening never waits for it.
 pub(super) const STREAMS: u32 = 4096;
-/// Where none is used: each one granted is memory.
+/// Stream credit for idle connections, because each granted stream uses memory.
 const FEW_STREAMS: u32 = 1;
 
-/// A listening endpoint, and what a client dials it with.
-pub(super) struct Listening {
+/// A server endpoint and the matching client configuration.
+pub(super) struct QuicListener {
     pub(super) endpoint: quinn::Endpoint,
     client: quinn::ClientConfig,
 }
 
-impl Listening {
+impl QuicListener {
     pub(super) fn new(streams: u32) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        let certificate = CertificateDer::from(made.cert.der().to_vec());
-        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let certificate = CertificateDer::from(generated.cert.der().to_vec());
+        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(
+            generated.signing_key.serialize_der(),
+        ));
         let server_tls = rustls::ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -51,7 +53,8 @@ impl Listening {
         transport
             .max_concurrent_uni_streams(streams.into())
             .max_concurrent_bidi_streams(streams.into());
-        // The datagram size that two of ours find on loopback, so that the limit is of the same packets.
+        // Use the datagram size that weida discovers on loopback, so that the packets are
+        // comparable.
         let mut mtu = quinn::MtuDiscoveryConfig::default();
         mtu.upper_bound(MAX_DATAGRAM_BYTES);
         transport.mtu_discovery_config(Some(mtu));
@@ -84,21 +87,21 @@ impl Listening {
 }
 
 /// Both ends of one connection.
-struct Pair {
+struct ConnectionPair {
     client: quinn::Connection,
     server: quinn::Connection,
     endpoints: [quinn::Endpoint; 2],
 }
 
-impl Pair {
+impl ConnectionPair {
     async fn new() -> Self {
-        let listening = Listening::new(STREAMS);
-        let dialling = endpoint(None);
-        let (client, server) = listening.dial(&dialling).await;
+        let listener = QuicListener::new(STREAMS);
+        let dialing = endpoint(None);
+        let (client, server) = listener.dial(&dialing).await;
         Self {
             client,
             server,
-            endpoints: [listening.endpoint, dialling],
+            endpoints: [listener.endpoint, dialing],
         }
     }
 
@@ -117,9 +120,9 @@ pub(super) fn endpoint(server: Option<quinn::ServerConfig>) -> quinn::Endpoint {
     quinn::Endpoint::new(config, server, socket, Arc::new(quinn::TokioRuntime)).unwrap()
 }
 
-struct Asking(quinn::Connection);
+struct RequestTarget(quinn::Connection);
 
-impl Target for Asking {
+impl Target for RequestTarget {
     type Error = String;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
@@ -135,16 +138,20 @@ impl Target for Asking {
     }
 }
 
-/// One bidirectional stream per request, echoed.
-pub(super) async fn request_reply(length: Length, body_bytes: usize, in_flight: usize) -> Run {
-    let pair = Pair::new().await;
+/// Measures echo requests with one bidirectional stream each.
+pub(super) async fn request_reply(
+    length: RunLength,
+    body_bytes: usize,
+    in_flight: usize,
+) -> RunResult {
+    let pair = ConnectionPair::new().await;
     let server = pair.server.clone();
     let mut serving = JoinSet::new();
     serving.spawn(async move {
-        let mut answering = JoinSet::new();
+        let mut replying = JoinSet::new();
         while let Ok((mut send, mut recv)) = server.accept_bi().await {
-            while answering.try_join_next().is_some() {}
-            answering.spawn(async move {
+            while replying.try_join_next().is_some() {}
+            replying.spawn(async move {
                 let body = recv.read_to_end(1 << 20).await.unwrap();
                 send.write_all(&body).await.unwrap();
                 send.finish().unwrap();
@@ -152,24 +159,24 @@ pub(super) async fn request_reply(length: Length, body_bytes: usize, in_flight: 
         }
     });
     let run = load(length, body_bytes, in_flight)
-        .run(|_| Asking(pair.client.clone()))
+        .run(|_| RequestTarget(pair.client.clone()))
         .await;
     serving.shutdown().await;
     pair.close().await;
     run
 }
 
-struct Pushing {
+struct PushTarget {
     connection: quinn::Connection,
     sent: u64,
     received: Arc<AtomicU64>,
 }
 
-impl Target for Pushing {
+impl Target for PushTarget {
     type Error = String;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
-        while self.sent - self.received.load(Ordering::Relaxed) >= on_the_way(Over::Quic) {
+        while self.sent - self.received.load(Ordering::Relaxed) >= max_in_flight(Transport::Quic) {
             tokio::task::yield_now().await;
         }
         self.sent += 1;
@@ -185,9 +192,9 @@ impl Target for Pushing {
     }
 }
 
-/// One unidirectional stream per message, read to its end.
-pub(super) async fn push(length: Length, body_bytes: usize) -> Run {
-    let pair = Pair::new().await;
+/// Measures pushes with one unidirectional stream each.
+pub(super) async fn push(length: RunLength, body_bytes: usize) -> RunResult {
+    let pair = ConnectionPair::new().await;
     let received = Arc::new(AtomicU64::new(0));
     let (server, counted) = (pair.server.clone(), received.clone());
     let mut receiving = JoinSet::new();
@@ -197,7 +204,7 @@ pub(super) async fn push(length: Length, body_bytes: usize) -> Run {
             counted.fetch_add(1, Ordering::Relaxed);
         }
     });
-    let mut pushing = Some(Pushing {
+    let mut pushing = Some(PushTarget {
         connection: pair.client.clone(),
         sent: 0,
         received,
@@ -210,9 +217,9 @@ pub(super) async fn push(length: Length, body_bytes: usize) -> Run {
     run
 }
 
-struct Streaming(quinn::SendStream);
+struct StreamTarget(quinn::SendStream);
 
-impl Target for Streaming {
+impl Target for StreamTarget {
     type Error = String;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
@@ -223,9 +230,9 @@ impl Target for Streaming {
     }
 }
 
-/// Writes into one stream whose reader keeps up.
-pub(crate) async fn stream(length: Length, whole: bool) -> Run {
-    let pair = Pair::new().await;
+/// Measures writes into a single stream.
+pub(crate) async fn stream(length: RunLength, full_length: bool) -> RunResult {
+    let pair = ConnectionPair::new().await;
     let server = pair.server.clone();
     let mut receiving = JoinSet::new();
     receiving.spawn(async move {
@@ -233,10 +240,10 @@ pub(crate) async fn stream(length: Length, whole: bool) -> Run {
         let mut buffer = vec![0; STREAM_CHUNK_BYTES];
         while let Ok(Some(_)) = recv.read(&mut buffer).await {}
     });
-    let mut streaming = Some(Streaming(pair.client.open_uni().await.unwrap()));
+    let mut streaming = Some(StreamTarget(pair.client.open_uni().await.unwrap()));
     let mut load = load(length, STREAM_CHUNK_BYTES, 1);
-    if whole {
-        load.length = Length::Operations(STREAM_WRITES);
+    if full_length {
+        load.length = RunLength::Operations(STREAM_WRITES);
     }
     let run = load.run(|_| streaming.take().unwrap()).await;
     receiving.shutdown().await;
@@ -244,38 +251,38 @@ pub(crate) async fn stream(length: Length, whole: bool) -> Run {
     run
 }
 
-/// Median microseconds of a handshake from a socket of its own.
+/// Returns the median handshake time from a new socket in microseconds.
 pub(crate) async fn connect(window: Duration) -> f64 {
-    let listening = Listening::new(FEW_STREAMS);
-    let mut taken = Vec::new();
-    let begun = Instant::now();
-    while begun.elapsed() < window {
+    let listener = QuicListener::new(FEW_STREAMS);
+    let mut samples = Vec::new();
+    let started = Instant::now();
+    while started.elapsed() < window {
         let start = Instant::now();
-        let dialling = endpoint(None);
-        let (client, _server) = listening.dial(&dialling).await;
-        taken.push(start.elapsed());
+        let dialing = endpoint(None);
+        let (client, _server) = listener.dial(&dialing).await;
+        samples.push(start.elapsed());
         client.close(0u32.into(), b"");
-        dialling.wait_idle().await;
+        dialing.wait_idle().await;
     }
-    median_micros(taken)
+    median_micros(samples)
 }
 
-/// Both ends of connections that nobody uses.
-pub(crate) struct Idle {
-    listening: Listening,
-    dialling: quinn::Endpoint,
+/// Both ends of a set of idle connections.
+pub(crate) struct IdleConnections {
+    listener: QuicListener,
+    dialing: quinn::Endpoint,
     connections: Vec<(quinn::Connection, quinn::Connection)>,
 }
 
-/// Adds `more` idle connections of one client.
-pub(crate) async fn idle(held: Option<Idle>, more: usize) -> Idle {
-    let mut idle = held.unwrap_or_else(|| Idle {
-        listening: Listening::new(FEW_STREAMS),
-        dialling: endpoint(None),
+/// Adds `count` idle connections from one client.
+pub(crate) async fn idle(existing: Option<IdleConnections>, count: usize) -> IdleConnections {
+    let mut idle = existing.unwrap_or_else(|| IdleConnections {
+        listener: QuicListener::new(FEW_STREAMS),
+        dialing: endpoint(None),
         connections: Vec::new(),
     });
-    for _ in 0..more {
-        let both = idle.listening.dial(&idle.dialling).await;
+    for _ in 0..count {
+        let both = idle.listener.dial(&idle.dialing).await;
         idle.connections.push(both);
     }
     idle

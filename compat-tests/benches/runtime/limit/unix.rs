@@ -1,4 +1,4 @@
-//! Sockets of the kernel alone: one connection for each message, as `weida` has it.
+//! The cases on raw Unix sockets, with one connection per message like `weida`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,21 +9,21 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use weida_testkit::load::{Length, Run, Target};
+use weida_testkit::load::{RunLength, RunResult, Target};
 
-use super::{load, on_the_way};
-use crate::plan::Over;
+use super::{load, max_in_flight};
+use crate::plan::Transport;
 
 fn listen() -> (TempDir, PathBuf, UnixListener) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("raw.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("raw.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    (folder, path, listener)
+    (dir, path, listener)
 }
 
-struct Asking(PathBuf);
+struct RequestTarget(PathBuf);
 
-impl Target for Asking {
+impl Target for RequestTarget {
     type Error = std::io::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), std::io::Error> {
@@ -35,15 +35,19 @@ impl Target for Asking {
     }
 }
 
-/// A connection for each request, echoed.
-pub(super) async fn request_reply(length: Length, body_bytes: usize, in_flight: usize) -> Run {
-    let (_folder, path, listener) = listen();
+/// Measures echo requests with one connection each.
+pub(super) async fn request_reply(
+    length: RunLength,
+    body_bytes: usize,
+    in_flight: usize,
+) -> RunResult {
+    let (_dir, path, listener) = listen();
     let mut serving = JoinSet::new();
     serving.spawn(async move {
-        let mut answering = JoinSet::new();
+        let mut replying = JoinSet::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            while answering.try_join_next().is_some() {}
-            answering.spawn(async move {
+            while replying.try_join_next().is_some() {}
+            replying.spawn(async move {
                 let mut body = Vec::new();
                 stream.read_to_end(&mut body).await.unwrap();
                 stream.write_all(&body).await.unwrap();
@@ -51,23 +55,23 @@ pub(super) async fn request_reply(length: Length, body_bytes: usize, in_flight: 
         }
     });
     let run = load(length, body_bytes, in_flight)
-        .run(|_| Asking(path.clone()))
+        .run(|_| RequestTarget(path.clone()))
         .await;
     serving.shutdown().await;
     run
 }
 
-struct Pushing {
+struct PushTarget {
     path: PathBuf,
     sent: u64,
     received: Arc<AtomicU64>,
 }
 
-impl Target for Pushing {
+impl Target for PushTarget {
     type Error = std::io::Error;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), std::io::Error> {
-        while self.sent - self.received.load(Ordering::Relaxed) >= on_the_way(Over::Unix) {
+        while self.sent - self.received.load(Ordering::Relaxed) >= max_in_flight(Transport::Unix) {
             tokio::task::yield_now().await;
         }
         self.sent += 1;
@@ -76,9 +80,9 @@ impl Target for Pushing {
     }
 }
 
-/// A connection for each message, read to its end.
-pub(super) async fn push(length: Length, body_bytes: usize) -> Run {
-    let (_folder, path, listener) = listen();
+/// Measures pushes with one connection each.
+pub(super) async fn push(length: RunLength, body_bytes: usize) -> RunResult {
+    let (_dir, path, listener) = listen();
     let received = Arc::new(AtomicU64::new(0));
     let counted = received.clone();
     let mut receiving = JoinSet::new();
@@ -90,7 +94,7 @@ pub(super) async fn push(length: Length, body_bytes: usize) -> Run {
             counted.fetch_add(1, Ordering::Relaxed);
         }
     });
-    let mut pushing = Some(Pushing {
+    let mut pushing = Some(PushTarget {
         path,
         sent: 0,
         received,

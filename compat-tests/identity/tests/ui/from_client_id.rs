@@ -1,4 +1,4 @@
-//! An MQTT ClientID is a label.
+//! An MQTT client ID is not authenticated.
 
 use weida_core::PeerIdentity;
 use weida_mqtt::codec::ClientId;

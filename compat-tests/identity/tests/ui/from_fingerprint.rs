@@ -1,4 +1,4 @@
-//! A fingerprint that was written down is an expectation, not a proof.
+//! A configured fingerprint names the expected peer, but does not authenticate it.
 
 use weida_core::PeerIdentity;
 use weida_core::Fingerprint;

@@ -1,4 +1,4 @@
-//! Who an adapter's own login accepted is real to that adapter alone.
+//! A principal is valid only within the adapter that authenticated it.
 
 use weida_core::PeerIdentity;
 use weida_bridge::Principal;

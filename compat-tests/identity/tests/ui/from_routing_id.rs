@@ -1,4 +1,4 @@
-//! A ZeroMQ routing id is a label.
+//! A ZeroMQ routing ID is not authenticated.
 
 use weida_core::PeerIdentity;
 use weida_zmq::bridge::RoutingId;

@@ -1,4 +1,4 @@
-//! The note of who brought a message is to display and to log.
+//! A session reference is only for display and logs.
 
 use weida_core::PeerIdentity;
 use weida_bridge::SessionRef;

@@ -1,4 +1,4 @@
-//! Text shaped like a fingerprint is text.
+//! A string that looks like a fingerprint is not an identity.
 
 use weida_core::PeerIdentity;
 

@@ -1,4 +1,4 @@
-//! An MQTT user name is a claim until an adapter's login accepted it, and a principal then.
+//! An MQTT user name is not authenticated. A successful login makes it a principal.
 
 use weida_core::PeerIdentity;
 use weida_mqtt::codec::UserName;

@@ -1,12 +1,12 @@
-//! Two contenders in alternating pairs, and the median of their ratios.
+//! Compares two implementations by the median ratio of alternating runs.
 
 use std::fmt;
 use std::future::Future;
 
-use super::{Machine, Run};
+use super::{Machine, RunResult};
 
-/// Runs both contenders `pairs` times, alternating who goes first, so that a machine that gets slower or faster meanwhile
-/// hurts both alike.
+/// Runs both implementations `pairs` times. The order alternates, so that drift in machine speed
+/// affects both equally.
 pub async fn alternate<A, B>(
     name: &str,
     pairs: usize,
@@ -14,11 +14,11 @@ pub async fn alternate<A, B>(
     mut theirs: impl FnMut() -> B,
 ) -> Comparison
 where
-    A: Future<Output = Run>,
-    B: Future<Output = Run>,
+    A: Future<Output = RunResult>,
+    B: Future<Output = RunResult>,
 {
     let mut runs = Vec::with_capacity(pairs);
-    let machine = Machine::look();
+    let machine = Machine::detect();
     for pair in 0..pairs.max(1) {
         if pair % 2 == 0 {
             let first = ours().await;
@@ -35,20 +35,20 @@ where
     }
 }
 
-/// What alternating pairs gave.
+/// The results of alternating runs of two implementations.
 #[derive(Debug, Clone)]
 pub struct Comparison {
-    /// What was compared.
+    /// The name of the benchmark case.
     pub name: String,
-    /// Ours and theirs, pair by pair.
-    pub runs: Vec<(Run, Run)>,
-    /// Where, and under which load.
+    /// The results of each pair, as `(ours, theirs)`.
+    pub runs: Vec<(RunResult, RunResult)>,
+    /// The machine and its load.
     pub machine: Machine,
 }
 
 impl Comparison {
-    /// Median over the pairs of our rate over theirs: above 1 is faster. `NaN` when a contender did nothing, or anything failed: a
-    /// comparison with errors is none.
+    /// Returns the median of our rate divided by theirs, so above 1 is faster. Returns `NaN` if an
+    /// operation failed or a run completed none.
     #[must_use]
     pub fn ratio(&self) -> f64 {
         let idle = self
@@ -61,7 +61,7 @@ impl Comparison {
         median(self.ratios())
     }
 
-    /// Smallest and largest ratio of a pair.
+    /// Returns the smallest and largest ratio of a pair.
     #[must_use]
     pub fn spread(&self) -> (f64, f64) {
         let ratios = self.ratios();
@@ -71,7 +71,7 @@ impl Comparison {
         )
     }
 
-    /// Operations of both sides that failed.
+    /// Returns the number of failed operations on both sides.
     #[must_use]
     pub fn errors(&self) -> u64 {
         self.runs
@@ -80,7 +80,7 @@ impl Comparison {
             .sum()
     }
 
-    /// For a report file.
+    /// Converts the results to JSON for a report file.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         let (lowest, highest) = self.spread();
@@ -107,7 +107,7 @@ impl Comparison {
             .collect()
     }
 
-    fn median_rate(&self, side: fn(&(Run, Run)) -> &Run) -> f64 {
+    fn median_rate(&self, side: fn(&(RunResult, RunResult)) -> &RunResult) -> f64 {
         median(
             self.runs
                 .iter()
@@ -136,7 +136,7 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// The middle one, or the mean of the two in the middle; `NaN` when one of them is.
+/// Returns the median, or `NaN` if `values` is empty.
 pub(super) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;

@@ -1,4 +1,4 @@
-//! Where a number was measured.
+//! Describes the machine that a benchmark ran on.
 
 use std::fmt;
 use std::fs;
@@ -7,15 +7,15 @@ use std::process::Command;
 /// The machine, its load before the run, and the commit.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Machine {
-    /// Processors this process may use.
+    /// Number of CPUs available to this process.
     pub cpus: usize,
-    /// Name of the processor.
+    /// The CPU model.
     pub cpu: String,
     /// Memory, in bytes; 0 when unknown.
     pub memory_bytes: u64,
     /// Kernel release.
     pub kernel: String,
-    /// Load average of the last minute, five and fifteen.
+    /// The 1, 5 and 15 minute load averages.
     pub load: [f64; 3],
     /// Short commit, with `+` when the tree has changes; empty outside a repository.
     pub commit: String,
@@ -24,9 +24,9 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Looks around.
+    /// Describes the current machine.
     #[must_use]
-    pub fn look() -> Self {
+    pub fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let value_of = |text: &str, key: &str| {
             let line = text.lines().find(|line| line.starts_with(key));
@@ -53,7 +53,7 @@ impl Machine {
         }
     }
 
-    /// Processors, memory, kernel and build, without what changes from run to run.
+    /// Returns the CPUs, memory, kernel and build profile, which stay the same between runs.
     #[must_use]
     pub fn host(&self) -> String {
         format!(
@@ -66,7 +66,7 @@ impl Machine {
         )
     }
 
-    /// For a report file.
+    /// Converts the description to JSON for a report file.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({

@@ -1,3 +1,5 @@
+//! Tests of the load generator.
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -5,28 +7,28 @@ use std::sync::{Arc, Mutex};
 use super::compare::median;
 use super::*;
 
-/// Takes a fixed time per operation, and keeps what it was asked.
+/// A target with a fixed latency that records its calls.
 #[derive(Clone)]
-struct Fixed {
-    takes: Duration,
-    asked: Arc<Mutex<Vec<(u64, usize)>>>,
+struct FixedLatency {
+    latency: Duration,
+    calls: Arc<Mutex<Vec<(u64, usize)>>>,
 }
 
-impl Fixed {
-    fn new(takes: Duration) -> Self {
+impl FixedLatency {
+    fn new(latency: Duration) -> Self {
         Self {
-            takes,
-            asked: Arc::default(),
+            latency,
+            calls: Arc::default(),
         }
     }
 }
 
-impl Target for Fixed {
+impl Target for FixedLatency {
     type Error = Infallible;
 
     async fn op(&mut self, payload: &Bytes, sequence: u64) -> Result<(), Infallible> {
-        self.asked.lock().unwrap().push((sequence, payload.len()));
-        tokio::time::sleep(self.takes).await;
+        self.calls.lock().unwrap().push((sequence, payload.len()));
+        tokio::time::sleep(self.latency).await;
         Ok(())
     }
 }
@@ -36,12 +38,12 @@ fn millis(millis: u64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_loop_finds_the_rate_of_the_target() {
-    let target = Fixed::new(millis(10));
+async fn closed_loop_measures_the_target_rate() {
+    let target = FixedLatency::new(millis(10));
     let load = Load {
         workers: 4,
         warm_up: 3,
-        length: Length::Operations(400),
+        length: RunLength::Operations(400),
         payload_bytes: 9,
         ..Load::closed()
     };
@@ -49,32 +51,32 @@ async fn a_closed_loop_finds_the_rate_of_the_target() {
     assert_eq!((run.operations, run.errors), (400, 0));
     assert!((399.0..401.0).contains(&run.per_second()), "{run}");
     assert!((9..=11).contains(&run.quantile(0.99).as_millis()));
-    let asked = target.asked.lock().unwrap();
-    let distinct: BTreeSet<u64> = asked.iter().map(|(sequence, _)| *sequence).collect();
+    let calls = target.calls.lock().unwrap();
+    let distinct: BTreeSet<u64> = calls.iter().map(|(sequence, _)| *sequence).collect();
     assert_eq!(
-        (asked.len(), distinct.len()),
+        (calls.len(), distinct.len()),
         (412, 412),
         "warm-up operations have distinct numbers and are not counted"
     );
-    assert!(asked.iter().all(|(_, bytes)| *bytes == 9));
+    assert!(calls.iter().all(|(_, bytes)| *bytes == 9));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_open_loop_keeps_its_rate() {
+async fn open_loop_keeps_its_rate() {
     let load = Load {
         schedule: Schedule::Open { per_second: 100.0 },
         workers: 8,
-        length: Length::Time(Duration::from_secs(2)),
+        length: RunLength::Time(Duration::from_secs(2)),
         ..Load::closed()
     };
-    let run = load.run(|_| Fixed::new(millis(20))).await;
+    let run = load.run(|_| FixedLatency::new(millis(20))).await;
     assert_eq!(run.operations, 200);
     assert!(run.quantile(0.999) < millis(25), "{run}");
 }
 
-/// One long operation delays those behind it; an open loop charges the wait to them.
+/// An open loop counts the delay that one slow operation causes for later ones.
 #[tokio::test(start_paused = true)]
-async fn an_open_loop_does_not_hide_a_stall() {
+async fn open_loop_does_not_hide_a_stall() {
     struct StallsOnce(bool);
     impl Target for StallsOnce {
         type Error = Infallible;
@@ -88,7 +90,7 @@ async fn an_open_loop_does_not_hide_a_stall() {
     let open = Load {
         schedule: Schedule::Open { per_second: 100.0 },
         warm_up: 0,
-        length: Length::Operations(200),
+        length: RunLength::Operations(200),
         ..Load::closed()
     };
     let run = open.run(|_| StallsOnce(false)).await;
@@ -123,8 +125,8 @@ async fn errors_and_hangs_end_a_run_and_are_counted() {
     let load = Load {
         workers: 3,
         warm_up: 0,
-        length: Length::Operations(30),
-        at_most: millis(900),
+        length: RunLength::Operations(30),
+        timeout: millis(900),
         ..Load::closed()
     };
     let run = load.run(|_| Fails).await;
@@ -139,17 +141,17 @@ async fn errors_and_hangs_end_a_run_and_are_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_comparison_alternates_and_takes_the_median() {
+async fn comparison_alternates_and_takes_the_median() {
     let order = Arc::new(Mutex::new(String::new()));
-    let contender = |name: char, takes: Duration| {
+    let contender = |name: char, latency: Duration| {
         let order = Arc::clone(&order);
         move || {
             order.lock().unwrap().push(name);
             let load = Load {
-                length: Length::Operations(50),
+                length: RunLength::Operations(50),
                 ..Load::closed()
             };
-            async move { load.run(move |_| Fixed::new(takes)).await }
+            async move { load.run(move |_| FixedLatency::new(latency)).await }
         }
     };
     let comparison = alternate(
@@ -170,7 +172,7 @@ async fn a_comparison_alternates_and_takes_the_median() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_comparison_with_errors_has_no_ratio() {
+async fn comparison_with_errors_has_no_ratio() {
     struct Broken;
     impl Target for Broken {
         type Error = &'static str;
@@ -179,14 +181,14 @@ async fn a_comparison_with_errors_has_no_ratio() {
         }
     }
     let load = Load {
-        length: Length::Operations(5),
+        length: RunLength::Operations(5),
         ..Load::closed()
     };
     let comparison = alternate(
         "x",
         1,
         || load.run(|_| Broken),
-        || load.run(|_| Fixed::new(millis(1))),
+        || load.run(|_| FixedLatency::new(millis(1))),
     )
     .await;
     assert!(comparison.ratio().is_nan());
@@ -194,15 +196,15 @@ async fn a_comparison_with_errors_has_no_ratio() {
 }
 
 #[test]
-fn medians() {
+fn median_handles_odd_even_and_empty_input() {
     assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
     assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
     assert!(median(Vec::new()).is_nan());
 }
 
 #[test]
-fn the_machine_is_described() {
-    let machine = Machine::look();
+fn machine_is_detected() {
+    let machine = Machine::detect();
     assert!(machine.cpus >= 1 && machine.memory_bytes > 0, "{machine}");
     assert_eq!(machine.release, !cfg!(debug_assertions));
 }

@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::decoder::{Decoded, END, FromLine, Op, take};
-use super::line::{self, Announced, Json, Line};
+use super::decoder::{CRLF, Decoded, FromLine, Op, decode_op};
+use super::line::{self, BodyLengths, Json, Line};
 use super::{Limits, Violation};
 
 /// An operation of a client.
@@ -49,18 +49,18 @@ pub struct Publish {
 }
 
 impl FromLine for ClientOp {
-    fn longest_line(_: &[u8], limits: &Limits) -> usize {
+    fn max_line_bytes(_: &[u8], limits: &Limits) -> usize {
         limits.max_line_bytes
     }
 
-    fn from_line(line: &Line<'_>) -> Result<(Self, Option<Announced>), Violation> {
+    fn from_line(line: &Line<'_>) -> Result<(Self, Option<BodyLengths>), Violation> {
         if line.is("PUB") {
             let (subject, reply, total) = match line.words()? {
                 [Some(subject), Some(total), None] => (subject, None, total),
                 [Some(subject), Some(reply), Some(total)] => (subject, Some(reply), total),
                 _ => return Err(Violation::Arguments),
             };
-            return publish(subject, reply, Announced::payload(total)?);
+            return publish(subject, reply, BodyLengths::payload(total)?);
         }
         if line.is("HPUB") {
             let (subject, reply, headers, total) = match line.words()? {
@@ -72,12 +72,12 @@ impl FromLine for ClientOp {
                 }
                 _ => return Err(Violation::Arguments),
             };
-            return publish(subject, reply, Announced::with_headers(headers, total)?);
+            return publish(subject, reply, BodyLengths::with_headers(headers, total)?);
         }
         let op = if line.is("PING") {
-            line.alone(Self::Ping)?
+            line.without_arguments(Self::Ping)?
         } else if line.is("PONG") {
-            line.alone(Self::Pong)?
+            line.without_arguments(Self::Pong)?
         } else if line.is("SUB") {
             let (subject, queue, sid) = match line.words()? {
                 [Some(subject), Some(sid), None] => (subject, None, sid),
@@ -85,16 +85,16 @@ impl FromLine for ClientOp {
                 _ => return Err(Violation::Arguments),
             };
             Self::Subscribe {
-                subject: line::word(subject)?,
-                queue: queue.map(line::word).transpose()?,
-                sid: line::word(sid)?,
+                subject: line::token(subject)?,
+                queue: queue.map(line::token).transpose()?,
+                sid: line::token(sid)?,
             }
         } else if line.is("UNSUB") {
             let [Some(sid), after] = line.words()? else {
                 return Err(Violation::Arguments);
             };
             Self::Unsubscribe {
-                sid: line::word(sid)?,
+                sid: line::token(sid)?,
                 after: after.map(line::number).transpose()?,
             }
         } else if line.is("CONNECT") {
@@ -105,7 +105,7 @@ impl FromLine for ClientOp {
         Ok((op, None))
     }
 
-    fn fill(&mut self, headers: Option<Bytes>, payload: Bytes) {
+    fn set_body(&mut self, headers: Option<Bytes>, payload: Bytes) {
         if let Self::Publish(publish) = self {
             (publish.headers, publish.payload) = (headers, payload);
         }
@@ -115,31 +115,31 @@ impl FromLine for ClientOp {
 fn publish(
     subject: &str,
     reply: Option<&str>,
-    announced: Announced,
-) -> Result<(ClientOp, Option<Announced>), Violation> {
+    lengths: BodyLengths,
+) -> Result<(ClientOp, Option<BodyLengths>), Violation> {
     let publish = Publish {
-        subject: line::word(subject)?,
-        reply: reply.map(line::word).transpose()?,
+        subject: line::token(subject)?,
+        reply: reply.map(line::token).transpose()?,
         headers: None,
         payload: Bytes::new(),
     };
-    Ok((ClientOp::Publish(publish), Some(announced)))
+    Ok((ClientOp::Publish(publish), Some(lengths)))
 }
 
 impl Op for ClientOp {
     fn decode(src: &mut BytesMut, limits: &Limits) -> Result<Decoded<Self>, Violation> {
-        take(src, limits)
+        decode_op(src, limits)
     }
 
     fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Connect(json) => words(out, "CONNECT", &[json.as_bytes()]),
+            Self::Connect(json) => write_line(out, "CONNECT", &[json.as_bytes()]),
             Self::Publish(publish) => {
                 let subject = publish.subject.as_str();
                 let reply = publish.reply.as_deref();
                 let headers = publish.headers.as_ref();
                 let verb = if headers.is_some() { "HPUB" } else { "PUB" };
-                message(
+                write_message(
                     out,
                     verb,
                     &[Some(subject), reply],
@@ -153,31 +153,31 @@ impl Op for ClientOp {
                 sid,
             } => {
                 let queue = queue.as_deref().unwrap_or_default();
-                let all = [subject.as_str(), queue, sid.as_str()];
-                words(out, "SUB", &all.map(str::as_bytes));
+                let arguments = [subject.as_str(), queue, sid.as_str()];
+                write_line(out, "SUB", &arguments.map(str::as_bytes));
             }
             Self::Unsubscribe { sid, after } => {
                 let after = after.map_or_else(String::new, |after| after.to_string());
-                words(out, "UNSUB", &[sid.as_bytes(), after.as_bytes()]);
+                write_line(out, "UNSUB", &[sid.as_bytes(), after.as_bytes()]);
             }
-            Self::Ping => words(out, "PING", &[]),
-            Self::Pong => words(out, "PONG", &[]),
+            Self::Ping => write_line(out, "PING", &[]),
+            Self::Pong => write_line(out, "PONG", &[]),
         }
     }
 }
 
-/// A line: the operation and its words; an empty word is one that is not there.
-pub(super) fn words(out: &mut BytesMut, verb: &str, words: &[&[u8]]) {
+/// Writes a control line. Empty arguments are omitted.
+pub(super) fn write_line(out: &mut BytesMut, verb: &str, words: &[&[u8]]) {
     out.extend_from_slice(verb.as_bytes());
     for word in words.iter().filter(|word| !word.is_empty()) {
         out.extend_from_slice(b" ");
         out.extend_from_slice(word);
     }
-    out.extend_from_slice(END);
+    out.extend_from_slice(CRLF);
 }
 
-/// A line that announces a body, and the body.
-pub(super) fn message(
+/// Writes the control line of a message, followed by its headers and payload.
+pub(super) fn write_message(
     out: &mut BytesMut,
     verb: &str,
     names: &[Option<&str>],
@@ -194,10 +194,10 @@ pub(super) fn message(
         out.extend_from_slice(b" ");
         out.extend_from_slice(word.as_bytes());
     }
-    out.extend_from_slice(END);
+    out.extend_from_slice(CRLF);
     if let Some(headers) = headers {
         out.extend_from_slice(headers);
     }
     out.extend_from_slice(payload);
-    out.extend_from_slice(END);
+    out.extend_from_slice(CRLF);
 }

@@ -1,47 +1,48 @@
-//! The incremental decoder: bytes in, whole operations out.
+//! An incremental decoder for NATS protocol operations.
 
 use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::line::{Announced, Line};
+use super::line::{BodyLengths, Line};
 use super::{Limits, Violation};
 
-/// What [`Decoder::decode`] found.
+/// The result of [`Decoder::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decoded<O> {
-    /// A whole operation, taken off the buffer.
+    /// A complete operation, removed from the buffer.
     Op(O),
     /// At least this many bytes are missing.
     NeedMore(usize),
 }
 
-/// Operations of one side of a connection: [`ClientOp`](super::ClientOp) or [`ServerOp`](super::ServerOp).
+/// Operations of one side of a connection: [`ClientOp`](super::ClientOp) or
+/// [`ServerOp`](super::ServerOp).
 pub trait Op: Sized {
-    /// Appends the operation as it is written.
+    /// Appends the encoded operation to `out`.
     fn encode(&self, out: &mut BytesMut);
 
-    /// Takes one operation off the front of `src`.
+    /// Removes one operation from the front of `src`.
     ///
     /// # Errors
     ///
-    /// The [`Violation`] that ends the connection.
+    /// Returns the [`Violation`] that ends the connection.
     fn decode(src: &mut BytesMut, limits: &Limits) -> Result<Decoded<Self>, Violation>;
 }
 
-/// How an operation is read from its line.
+/// Parses an operation from its control line.
 pub(super) trait FromLine: Sized {
-    /// The longest line of this side that begins so.
-    fn longest_line(start: &[u8], limits: &Limits) -> usize;
+    /// Returns the maximum length of a control line that begins with `start`.
+    fn max_line_bytes(start: &[u8], limits: &Limits) -> usize;
 
-    /// Reads a line. With the second value an operation still wants what follows the line.
-    fn from_line(line: &Line<'_>) -> Result<(Self, Option<Announced>), Violation>;
+    /// Parses a control line. Also returns the body's lengths if a body follows.
+    fn from_line(line: &Line<'_>) -> Result<(Self, Option<BodyLengths>), Violation>;
 
-    /// Gives an operation what followed its line.
-    fn fill(&mut self, headers: Option<Bytes>, payload: Bytes);
+    /// Attaches the body that followed the control line.
+    fn set_body(&mut self, headers: Option<Bytes>, payload: Bytes);
 }
 
-/// Takes operations of one side off the front of a read buffer.
+/// Decodes the operations of one side of a connection from a read buffer.
 ///
 /// ```
 /// use bytes::BytesMut;
@@ -62,7 +63,7 @@ pub struct Decoder<O> {
 }
 
 impl<O: Op> Decoder<O> {
-    /// For a fresh connection.
+    /// Creates a decoder for a new connection.
     #[must_use]
     pub const fn new(limits: Limits) -> Self {
         Self {
@@ -72,7 +73,7 @@ impl<O: Op> Decoder<O> {
         }
     }
 
-    /// Takes the next operation off the front of `src`.
+    /// Removes the next operation from the front of `src`.
     ///
     /// # Errors
     ///
@@ -88,14 +89,14 @@ impl<O: Op> Decoder<O> {
     }
 }
 
-/// One line and what it announces.
-pub(super) fn take<O: FromLine>(
+/// Decodes one control line and its body, if it has one.
+pub(super) fn decode_op<O: FromLine>(
     src: &mut BytesMut,
     limits: &Limits,
 ) -> Result<Decoded<O>, Violation> {
-    let max_bytes = O::longest_line(src, limits);
+    let max_bytes = O::max_line_bytes(src, limits);
     let Some(end) = memchr::memchr(b'\n', src) else {
-        // One byte more than the bound may be the carriage return.
+        // Allow one extra byte for the carriage return.
         return match src.len() > max_bytes.saturating_add(1) {
             true => Err(Violation::LineTooLong { max_bytes }),
             false => Ok(Decoded::NeedMore(1)),
@@ -106,13 +107,13 @@ pub(super) fn take<O: FromLine>(
     if line.len() > max_bytes {
         return Err(Violation::LineTooLong { max_bytes });
     }
-    let (mut op, announced) = O::from_line(&Line::new(line))?;
+    let (mut op, lengths) = O::from_line(&Line::new(line))?;
     let line_bytes = end.saturating_add(1);
-    let Some(announced) = announced else {
+    let Some(lengths) = lengths else {
         src.advance(line_bytes);
         return Ok(Decoded::Op(op));
     };
-    let total_bytes = announced.total_bytes;
+    let total_bytes = lengths.total_bytes;
     if total_bytes > limits.max_payload_bytes {
         return Err(Violation::PayloadTooLarge {
             got_bytes: total_bytes,
@@ -120,20 +121,20 @@ pub(super) fn take<O: FromLine>(
         });
     }
     let body_end = line_bytes.saturating_add(total_bytes);
-    let whole = body_end.saturating_add(END.len());
-    if src.len() < whole {
-        return Ok(Decoded::NeedMore(whole.saturating_sub(src.len())));
+    let op_bytes = body_end.saturating_add(CRLF.len());
+    if src.len() < op_bytes {
+        return Ok(Decoded::NeedMore(op_bytes.saturating_sub(src.len())));
     }
-    if src.get(body_end..whole) != Some(END) {
+    if src.get(body_end..op_bytes) != Some(CRLF) {
         return Err(Violation::PayloadEnd);
     }
     src.advance(line_bytes);
     let mut payload = src.split_to(total_bytes).freeze();
-    src.advance(END.len());
-    let headers = announced.header_bytes.map(|bytes| payload.split_to(bytes));
-    op.fill(headers, payload);
+    src.advance(CRLF.len());
+    let headers = lengths.header_bytes.map(|bytes| payload.split_to(bytes));
+    op.set_body(headers, payload);
     Ok(Decoded::Op(op))
 }
 
-/// What ends a line, and a payload.
-pub(super) const END: &[u8] = b"\r\n";
+/// The terminator of control lines and payloads.
+pub(super) const CRLF: &[u8] = b"\r\n";

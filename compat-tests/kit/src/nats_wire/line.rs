@@ -1,4 +1,4 @@
-//! One control line, cut into its words.
+//! Tokenizes NATS control lines.
 
 use std::fmt;
 
@@ -6,20 +6,21 @@ use bytes::Bytes;
 
 use super::Violation;
 
-/// The JSON of CONNECT or INFO: one line, not read here.
+/// The unparsed, single-line JSON argument of CONNECT or INFO.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Json(Bytes);
 
 impl Json {
-    /// Takes an object written without line ends.
+    /// Wraps the text of a JSON object.
     ///
     /// # Errors
     ///
-    /// [`Violation::Arguments`] for anything that does not begin with a brace or would end the line.
+    /// Returns [`Violation::Arguments`] if the text is not enclosed in braces or contains a line
+    /// break.
     pub fn new(text: impl Into<Bytes>) -> Result<Self, Violation> {
         let text = text.into();
-        let whole = text.first() == Some(&b'{') && text.last() == Some(&b'}');
-        match whole && !text.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
+        let is_object = text.first() == Some(&b'{') && text.last() == Some(&b'}');
+        match is_object && !text.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
             true => Ok(Self(text)),
             false => Err(Violation::Arguments),
         }
@@ -34,12 +35,12 @@ impl Json {
 
 impl fmt::Debug for Json {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // CONNECT holds passwords.
+        // CONNECT can contain passwords.
         write!(f, "Json({} bytes)", self.0.len())
     }
 }
 
-/// A line without its end: the operation and what follows it.
+/// A control line without its terminator, split into the operation name and its arguments.
 pub(super) struct Line<'a> {
     verb: &'a [u8],
     rest: &'a [u8],
@@ -52,13 +53,13 @@ impl<'a> Line<'a> {
         Self { verb, rest }
     }
 
-    /// Operations are read in any case, as servers do.
+    /// Compares the operation name case-insensitively, as nats-server does.
     pub(super) fn is(&self, verb: &str) -> bool {
         self.verb.eq_ignore_ascii_case(verb.as_bytes())
     }
 
-    /// The line holds the operation and nothing else.
-    pub(super) fn alone<T>(&self, op: T) -> Result<T, Violation> {
+    /// Returns `op` if the line has no arguments.
+    pub(super) fn without_arguments<T>(&self, op: T) -> Result<T, Violation> {
         match self.rest.iter().all(|byte| is_blank(*byte)) {
             true => Ok(op),
             false => Err(Violation::Arguments),
@@ -69,19 +70,19 @@ impl<'a> Line<'a> {
         Json::new(Bytes::copy_from_slice(self.text()))
     }
 
-    /// What follows the operation, without the blanks around it.
+    /// Returns the arguments as trimmed text.
     pub(super) fn text(&self) -> &'a [u8] {
         self.rest.trim_ascii()
     }
 
-    /// At most `N` words; `None` for those that are not there.
+    /// Splits the arguments into at most `N` tokens, padded with `None`.
     pub(super) fn words<const N: usize>(&self) -> Result<[Option<&'a str>; N], Violation> {
         let mut words = [None; N];
         let found = self.rest.split(|byte| is_blank(*byte));
-        let mut places = words.iter_mut();
+        let mut slots = words.iter_mut();
         for word in found.filter(|word| !word.is_empty()) {
-            let place = places.next().ok_or(Violation::Arguments)?;
-            *place = Some(std::str::from_utf8(word).map_err(|_| Violation::BadWord)?);
+            let slot = slots.next().ok_or(Violation::Arguments)?;
+            *slot = Some(std::str::from_utf8(word).map_err(|_| Violation::InvalidToken)?);
         }
         Ok(words)
     }
@@ -92,28 +93,28 @@ const fn is_blank(byte: u8) -> bool {
 }
 
 /// Checks a subject, queue group or subscription ID.
-pub(super) fn word(word: &str) -> Result<String, Violation> {
+pub(super) fn token(word: &str) -> Result<String, Violation> {
     match word.bytes().any(|byte| byte.is_ascii_control()) {
-        true => Err(Violation::BadWord),
+        true => Err(Violation::InvalidToken),
         false => Ok(word.to_owned()),
     }
 }
 
-/// A count: digits and nothing else, and few enough of them.
+/// Parses a decimal number of at most nine digits.
 pub(super) fn number(word: &str) -> Result<usize, Violation> {
     let digits = word.len() <= 9 && word.bytes().all(|byte| byte.is_ascii_digit());
     let number = word.parse().ok().filter(|_| digits);
     number.ok_or(Violation::Arguments)
 }
 
-/// How much follows a line: the header block, and all of it.
+/// The header length and total length of the body that follows a control line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Announced {
+pub(super) struct BodyLengths {
     pub(super) header_bytes: Option<usize>,
     pub(super) total_bytes: usize,
 }
 
-impl Announced {
+impl BodyLengths {
     pub(super) fn payload(total: &str) -> Result<Self, Violation> {
         Ok(Self {
             header_bytes: None,

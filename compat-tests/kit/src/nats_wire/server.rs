@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::client::{message, words};
-use super::decoder::{Decoded, FromLine, Op, take};
-use super::line::{self, Announced, Json, Line};
+use super::client::{write_line, write_message};
+use super::decoder::{Decoded, FromLine, Op, decode_op};
+use super::line::{self, BodyLengths, Json, Line};
 use super::{Limits, Violation};
 
 /// An operation of a server.
@@ -40,7 +40,7 @@ pub struct Message {
 }
 
 impl FromLine for ServerOp {
-    fn longest_line(start: &[u8], limits: &Limits) -> usize {
+    fn max_line_bytes(start: &[u8], limits: &Limits) -> usize {
         let info = start
             .get(..4)
             .is_some_and(|verb| verb.eq_ignore_ascii_case(b"INFO"));
@@ -50,14 +50,14 @@ impl FromLine for ServerOp {
         }
     }
 
-    fn from_line(line: &Line<'_>) -> Result<(Self, Option<Announced>), Violation> {
+    fn from_line(line: &Line<'_>) -> Result<(Self, Option<BodyLengths>), Violation> {
         if line.is("MSG") {
             let (subject, sid, reply, total) = match line.words()? {
                 [Some(subject), Some(sid), Some(total), None] => (subject, sid, None, total),
                 [Some(subject), Some(sid), reply, Some(total)] => (subject, sid, reply, total),
                 _ => return Err(Violation::Arguments),
             };
-            return received(subject, sid, reply, Announced::payload(total)?);
+            return received(subject, sid, reply, BodyLengths::payload(total)?);
         }
         if line.is("HMSG") {
             let (subject, sid, reply, headers, total) = match line.words()? {
@@ -73,15 +73,15 @@ impl FromLine for ServerOp {
                 subject,
                 sid,
                 reply,
-                Announced::with_headers(headers, total)?,
+                BodyLengths::with_headers(headers, total)?,
             );
         }
         let op = if line.is("PING") {
-            line.alone(Self::Ping)?
+            line.without_arguments(Self::Ping)?
         } else if line.is("PONG") {
-            line.alone(Self::Pong)?
+            line.without_arguments(Self::Pong)?
         } else if line.is("+OK") {
-            line.alone(Self::Ok)?
+            line.without_arguments(Self::Ok)?
         } else if line.is("-ERR") {
             Self::Error(printable(&String::from_utf8_lossy(line.text())).into())
         } else if line.is("INFO") {
@@ -92,7 +92,7 @@ impl FromLine for ServerOp {
         Ok((op, None))
     }
 
-    fn fill(&mut self, headers: Option<Bytes>, payload: Bytes) {
+    fn set_body(&mut self, headers: Option<Bytes>, payload: Bytes) {
         if let Self::Message(message) = self {
             (message.headers, message.payload) = (headers, payload);
         }
@@ -103,26 +103,26 @@ fn received(
     subject: &str,
     sid: &str,
     reply: Option<&str>,
-    announced: Announced,
-) -> Result<(ServerOp, Option<Announced>), Violation> {
+    lengths: BodyLengths,
+) -> Result<(ServerOp, Option<BodyLengths>), Violation> {
     let message = Message {
-        subject: line::word(subject)?,
-        sid: line::word(sid)?,
-        reply: reply.map(line::word).transpose()?,
+        subject: line::token(subject)?,
+        sid: line::token(sid)?,
+        reply: reply.map(line::token).transpose()?,
         headers: None,
         payload: Bytes::new(),
     };
-    Ok((ServerOp::Message(message), Some(announced)))
+    Ok((ServerOp::Message(message), Some(lengths)))
 }
 
 impl Op for ServerOp {
     fn decode(src: &mut BytesMut, limits: &Limits) -> Result<Decoded<Self>, Violation> {
-        take(src, limits)
+        decode_op(src, limits)
     }
 
     fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Info(json) => words(out, "INFO", &[json.as_bytes()]),
+            Self::Info(json) => write_line(out, "INFO", &[json.as_bytes()]),
             Self::Message(received) => {
                 let names = [
                     Some(received.subject.as_str()),
@@ -131,13 +131,13 @@ impl Op for ServerOp {
                 ];
                 let headers = received.headers.as_ref();
                 let verb = if headers.is_some() { "HMSG" } else { "MSG" };
-                message(out, verb, &names, headers, &received.payload);
+                write_message(out, verb, &names, headers, &received.payload);
             }
-            Self::Ping => words(out, "PING", &[]),
-            Self::Pong => words(out, "PONG", &[]),
-            Self::Ok => words(out, "+OK", &[]),
+            Self::Ping => write_line(out, "PING", &[]),
+            Self::Pong => write_line(out, "PONG", &[]),
+            Self::Ok => write_line(out, "+OK", &[]),
             Self::Error(text) => {
-                words(out, "-ERR", &[format!("'{}'", printable(text)).as_bytes()]);
+                write_line(out, "-ERR", &[format!("'{}'", printable(text)).as_bytes()]);
             }
         }
     }

@@ -1,37 +1,39 @@
-//! Where the binaries of this workspace are.
+//! Locates the binaries of this workspace.
 
 use std::path::PathBuf;
 
-/// The path of a binary of this workspace, built into the same target directory and profile as the running test.
+/// Returns the path of a workspace binary in the target directory and profile of the running test.
 ///
 /// # Errors
-/// [`MissingBin`], whose text names the command that builds it.
+///
+/// Returns [`MissingBin`], whose message includes the command that builds it.
 pub fn bin(name: &str) -> Result<PathBuf, MissingBin> {
-    let missing = |looked: Vec<PathBuf>| MissingBin {
+    let missing = |searched: Vec<PathBuf>| MissingBin {
         name: name.to_owned(),
-        looked,
+        searched,
     };
     let Ok(test) = std::env::current_exe() else {
         return Err(missing(Vec::new()));
     };
-    // target/PROFILE/deps/TEST-HASH, or target/PROFILE/examples/NAME; the binaries stand in target/PROFILE.
-    let looked: Vec<PathBuf> = test
+    // The test is `target/PROFILE/deps/NAME` or `target/PROFILE/examples/NAME`, and binaries are in
+    // `target/PROFILE`.
+    let searched: Vec<PathBuf> = test
         .ancestors()
         .skip(1)
         .take(2)
         .map(|dir| dir.join(format!("{name}{}", std::env::consts::EXE_SUFFIX)))
         .collect();
-    match looked.iter().find(|path| path.is_file()) {
+    match searched.iter().find(|path| path.is_file()) {
         Some(path) => Ok(path.clone()),
-        None => Err(missing(looked)),
+        None => Err(missing(searched)),
     }
 }
 
-/// A binary that was not built.
+/// Error returned when a binary has not been built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingBin {
     name: String,
-    looked: Vec<PathBuf>,
+    searched: Vec<PathBuf>,
 }
 
 impl std::error::Error for MissingBin {}
@@ -39,7 +41,7 @@ impl std::error::Error for MissingBin {}
 impl std::fmt::Display for MissingBin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let release = self
-            .looked
+            .searched
             .iter()
             .any(|path| path.iter().any(|part| part == "release"));
         let profile = if release { " --release" } else { "" };
@@ -48,11 +50,11 @@ impl std::fmt::Display for MissingBin {
             "the binary {0} was not built; run `cargo build{profile} --bin {0}` first",
             self.name
         )?;
-        for (at, path) in self.looked.iter().enumerate() {
-            let before = if at == 0 { " (looked for " } else { ", " };
-            write!(f, "{before}{}", path.display())?;
+        for (index, path) in self.searched.iter().enumerate() {
+            let separator = if index == 0 { " (looked for " } else { ", " };
+            write!(f, "{separator}{}", path.display())?;
         }
-        f.write_str(if self.looked.is_empty() { "" } else { ")" })
+        f.write_str(if self.searched.is_empty() { "" } else { ")" })
     }
 }
 
@@ -61,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_binary_names_the_command_that_builds_it() {
+    fn missing_binary_error_names_the_build_command() {
         let missing = bin("no-such-thing").unwrap_err().to_string();
         assert!(
             missing.contains("--bin no-such-thing` first (looked for "),
@@ -70,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binary_beside_the_test_is_found() {
+    fn binary_next_to_the_test_is_found() {
         let test = std::env::current_exe().unwrap();
         let name = test.file_name().unwrap().to_str().unwrap();
         assert_eq!(bin(name).unwrap(), test);

@@ -1,25 +1,27 @@
+//! Tests of child process management.
+
 use super::*;
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn shell(script: &str) -> ProcessBuilder {
     Process::builder("/bin/sh").args(["-c", script])
 }
 
 #[tokio::test]
-async fn a_process_is_ready_when_its_line_came() {
+async fn process_is_ready_after_the_expected_line() {
     let process = shell("echo starting; echo up on 7 >&2; exec sleep 60")
         .ready(Ready::Line("up on".into()))
         .spawn()
         .await
         .unwrap();
     assert_eq!(process.stderr(), ["up on 7"]);
-    assert_eq!(process.line("starting", SOON).await.unwrap(), "starting");
+    assert_eq!(process.line("starting", TIMEOUT).await.unwrap(), "starting");
     assert_eq!(process.stdout(), ["starting"]);
 }
 
 #[tokio::test]
-async fn dropping_a_process_leaves_no_pid() {
+async fn drop_reaps_the_process_and_removes_its_directory() {
     let process = shell("echo ready; exec sleep 60")
         .ready(Ready::Line("ready".into()))
         .spawn()
@@ -33,7 +35,7 @@ async fn dropping_a_process_leaves_no_pid() {
 }
 
 #[tokio::test]
-async fn a_process_that_ignores_sigterm_is_killed() {
+async fn process_that_ignores_sigterm_is_killed() {
     let process = shell("trap '' TERM; echo ready; while :; do sleep 0.05; done")
         .ready(Ready::Line("ready".into()))
         .grace(Duration::from_millis(200))
@@ -41,32 +43,32 @@ async fn a_process_that_ignores_sigterm_is_killed() {
         .await
         .unwrap();
     let (pid, transcript) = (process.pid(), process.transcript().clone());
-    let begun = Instant::now();
+    let started = Instant::now();
     drop(process);
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
     assert!(
-        begun.elapsed() >= Duration::from_millis(150),
+        started.elapsed() >= Duration::from_millis(150),
         "the grace period was cut short"
     );
     assert!(transcript.find(|entry| entry.frame == "SIGTERM").is_some());
 }
 
 #[tokio::test]
-async fn stop_gives_a_polite_process_its_own_exit_code() {
+async fn stop_returns_the_exit_code() {
     let mut process =
         shell("trap 'echo bye; exit 7' TERM; echo ready; while :; do sleep 0.05; done")
             .ready(Ready::Line("ready".into()))
             .spawn()
             .await
             .unwrap();
-    let status = process.stop(SOON).await.unwrap();
+    let status = process.stop(TIMEOUT).await.unwrap();
     assert_eq!(status.code(), Some(7));
     assert_eq!(process.stdout(), ["ready", "bye"]);
     assert!(process.signal(Signal::Term).is_err());
 }
 
 #[tokio::test]
-async fn an_early_end_is_an_error_with_what_was_printed() {
+async fn early_exit_error_includes_the_output() {
     let failed = shell("echo cannot bind >&2; exit 3")
         .ready(Ready::Line("up".into()))
         .spawn()
@@ -79,7 +81,7 @@ async fn an_early_end_is_an_error_with_what_was_printed() {
 }
 
 #[tokio::test]
-async fn a_process_that_never_becomes_ready_is_an_error_and_gone() {
+async fn readiness_timeout_stops_the_process() {
     let failed = shell("echo $$; exec sleep 60")
         .ready(Ready::Check(Box::new(|_| false)))
         .ready_within(Duration::from_millis(300))
@@ -96,7 +98,7 @@ async fn a_process_that_never_becomes_ready_is_an_error_and_gone() {
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_is_named() {
+async fn missing_program_is_named_in_the_error() {
     let failed = Process::builder("/no/such/program")
         .spawn()
         .await
@@ -131,7 +133,7 @@ async fn stdin_environment_and_directory_reach_the_process() {
         .unwrap();
     process.write_stdin(b"through\n").unwrap();
     process.close_stdin();
-    assert!(process.wait(SOON).await.unwrap().unwrap().success());
+    assert!(process.wait(TIMEOUT).await.unwrap().unwrap().success());
     let dir = std::fs::canonicalize(process.dir()).unwrap();
     assert_eq!(
         process.stdout(),
@@ -141,7 +143,7 @@ async fn stdin_environment_and_directory_reach_the_process() {
 }
 
 #[tokio::test]
-async fn freezing_and_thawing_by_signal() {
+async fn stop_and_cont_signals_reach_the_process() {
     let mut process = shell("echo ready; exec sleep 60")
         .ready(Ready::Line("ready".into()))
         .spawn()
@@ -159,9 +161,9 @@ async fn freezing_and_thawing_by_signal() {
     };
     let pid = process.pid();
     process.signal(Signal::Stop).unwrap();
-    assert!(eventually(|| state(pid) == 'T', SOON).await);
+    assert!(eventually(|| state(pid) == 'T', TIMEOUT).await);
     process.signal(Signal::Cont).unwrap();
-    assert!(eventually(|| state(pid) != 'T', SOON).await);
+    assert!(eventually(|| state(pid) != 'T', TIMEOUT).await);
     assert!(process.resident_bytes().unwrap() > 0);
     assert!(process.peak_resident_bytes().unwrap() >= process.resident_bytes().unwrap());
 }
@@ -172,6 +174,6 @@ async fn output_without_line_ends_is_bounded_and_recorded() {
         .spawn()
         .await
         .unwrap();
-    assert!(process.wait(SOON).await.unwrap().unwrap().success());
+    assert!(process.wait(TIMEOUT).await.unwrap().unwrap().success());
     assert!((4..10).contains(&process.stdout().len()));
 }

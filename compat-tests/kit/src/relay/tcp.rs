@@ -1,4 +1,4 @@
-//! A TCP relay: delay, jitter, rate, freeze, half-open, cut.
+//! A TCP relay that injects delay, jitter, rate limits, stalls, half-open connections and resets.
 
 use std::future::pending;
 use std::io;
@@ -15,38 +15,39 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::{Dice, Direction};
+use super::{Direction, FaultRng};
 
 /// A relay in front of one TCP server. Dropping it resets every connection through it.
 #[derive(Debug)]
 pub struct TcpRelay {
     addr: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<RelayState>,
     _tasks: JoinSet<()>,
 }
 
-/// What a [`TcpRelay`] does to the bytes. Bytes are never lost or reordered: TCP would not let them.
+/// The faults that a [`TcpRelay`] injects.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct TcpFaults {
-    /// How long every piece is held.
+    /// The delay of every chunk.
     pub delay: Duration,
-    /// Up to this much more, by chance; order is kept.
+    /// Maximum additional random delay. Order is preserved.
     pub jitter: Duration,
-    /// Bytes per second of each direction of each connection; `None` is as fast as it goes.
+    /// Rate limit per connection and direction. `None` is unlimited.
     pub bytes_per_second: Option<u64>,
-    /// Directions that are not read: the sender's window fills, as behind a reader that hangs.
+    /// Directions that the relay does not read, so that the sender's window fills.
     pub frozen: [bool; 2],
-    /// Directions whose bytes are read and thrown away, ends too: as behind a firewall that forgot the connection.
-    pub swallowed: [bool; 2],
-    /// New connections are reset at once.
+    /// Directions in which data and FIN are discarded, like a firewall that lost the connection's
+    /// state.
+    pub blackholed: [bool; 2],
+    /// Whether new connections are reset immediately.
     pub refusing: bool,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct RelayState {
     upstream: Mutex<SocketAddr>,
     faults: watch::Sender<TcpFaults>,
-    /// Cancelled to reset every connection of now; a new one takes its place.
+    /// Cancelled and replaced to reset all current connections.
     cut: Mutex<CancellationToken>,
     half_open: Mutex<CancellationToken>,
     accepted: AtomicU64,
@@ -55,14 +56,15 @@ struct Shared {
 }
 
 impl TcpRelay {
-    /// Listens on a loopback port and relays to `upstream`; the seed decides about jitter.
+    /// Listens on a loopback port and relays to `upstream`. `seed` determines the jitter.
     ///
     /// # Errors
-    /// When the port cannot be opened.
+    ///
+    /// Fails if the port cannot be bound.
     pub async fn start(upstream: SocketAddr, seed: u64) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let addr = listener.local_addr()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RelayState {
             upstream: Mutex::new(upstream),
             faults: watch::Sender::new(TcpFaults::default()),
             cut: Mutex::default(),
@@ -80,13 +82,13 @@ impl TcpRelay {
         })
     }
 
-    /// Where clients connect.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Changes the faults; it holds at once, for connections that exist too.
+    /// Changes the faults. The change applies immediately, also to existing connections.
     pub fn faults(&self, change: impl FnOnce(&mut TcpFaults)) {
         self.shared.faults.send_modify(change);
     }
@@ -96,7 +98,7 @@ impl TcpRelay {
         self.faults(|faults| faults.frozen = [true; 2]);
     }
 
-    /// Reads both directions again.
+    /// Resumes reading both directions.
     pub fn thaw(&self) {
         self.faults(|faults| faults.frozen = [false; 2]);
     }
@@ -106,24 +108,25 @@ impl TcpRelay {
         self.faults(|faults| faults.frozen[direction.index()] = true);
     }
 
-    /// Throws away what comes, in both directions and silently, until [`restore`](Self::restore).
-    pub fn swallow(&self) {
-        self.faults(|faults| faults.swallowed = [true; 2]);
+    /// Silently discards traffic in both directions until [`restore`](Self::restore) is called.
+    pub fn blackhole(&self) {
+        self.faults(|faults| faults.blackholed = [true; 2]);
     }
 
-    /// No faults any more; connections that were cut stay cut.
+    /// Clears all faults.
     pub fn restore(&self) {
         self.faults(|faults| *faults = TcpFaults::default());
     }
 
-    /// Resets every connection of now, on both sides (RST).
+    /// Resets all current connections on both sides (RST).
     pub fn cut(&self) {
-        renew(&self.shared.cut);
+        cancel_and_replace(&self.shared.cut);
     }
 
-    /// Resets the server's side of every connection of now; the client's side stays open and silent.
+    /// Resets the server side of all current connections. The client side stays open and receives
+    /// nothing.
     pub fn half_open(&self) {
-        renew(&self.shared.half_open);
+        cancel_and_replace(&self.shared.half_open);
     }
 
     /// Sends new connections to another server, as after a restart on another port.
@@ -135,20 +138,20 @@ impl TcpRelay {
             .unwrap_or_else(PoisonError::into_inner) = upstream;
     }
 
-    /// Connections accepted since the start.
+    /// Returns the number of accepted connections.
     #[must_use]
     pub fn accepted(&self) -> u64 {
         self.shared.accepted.load(Relaxed)
     }
 
-    /// Bytes written on in one direction since the start.
+    /// Returns the number of bytes forwarded in one direction.
     #[must_use]
     pub fn forwarded(&self, direction: Direction) -> u64 {
         self.shared.bytes[direction.index()].load(Relaxed)
     }
 }
 
-fn renew(token: &Mutex<CancellationToken>) {
+fn cancel_and_replace(token: &Mutex<CancellationToken>) {
     std::mem::take(&mut *token.lock().unwrap_or_else(PoisonError::into_inner)).cancel();
 }
 
@@ -156,7 +159,7 @@ fn current(token: &Mutex<CancellationToken>) -> CancellationToken {
     token.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+async fn accept(listener: TcpListener, shared: Arc<RelayState>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -168,7 +171,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
                     drop(ResetOnDrop::new(client));
                     continue;
                 }
-                // Taken here, not in the task: a cut right after the connect must reach this one.
+                // Clone the tokens before spawning, so that a `cut` right after the connect affects
+                // this connection.
                 let (cut, half_open) = (current(&shared.cut), current(&shared.half_open));
                 connections.spawn(relay(client, Arc::clone(&shared), number, cut, half_open));
             }
@@ -178,7 +182,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 
 async fn relay(
     client: TcpStream,
-    shared: Arc<Shared>,
+    shared: Arc<RelayState>,
     number: u64,
     cut: CancellationToken,
     half_open: CancellationToken,
@@ -192,128 +196,133 @@ async fn relay(
         return;
     };
     let mut server = ResetOnDrop::new(server);
-    let ended = {
+    let exit = {
         let (from_client, to_client) = client.stream.split();
         let (from_server, to_server) = server.stream.split();
         let both = async {
             tokio::join!(
-                pump(from_client, to_server, &shared, number, Direction::Up),
-                pump(from_server, to_client, &shared, number, Direction::Down),
+                forward(from_client, to_server, &shared, number, Direction::Up),
+                forward(from_server, to_client, &shared, number, Direction::Down),
             )
         };
         tokio::select! {
             biased;
-            () = cut.cancelled() => End::Cut,
-            () = half_open.cancelled() => End::HalfOpen,
-            (up, down) = both => if up.and(down).is_ok() { End::Done } else { End::Cut },
+            () = cut.cancelled() => RelayExit::Cut,
+            () = half_open.cancelled() => RelayExit::HalfOpen,
+            (up, down) = both => if up.and(down).is_ok() { RelayExit::Done } else { RelayExit::Cut },
         }
     };
-    match ended {
-        End::Done => {
-            client.polite = true;
-            server.polite = true;
+    match exit {
+        RelayExit::Done => {
+            client.graceful = true;
+            server.graceful = true;
         }
-        End::Cut => {}
-        End::HalfOpen => {
+        RelayExit::Cut => {}
+        RelayExit::HalfOpen => {
             drop(server);
             cut.cancelled().await;
         }
     }
 }
 
-/// A socket whose end is a reset (RST) unless both directions ended by themselves; also when its task is cut.
+/// A socket that sends RST when dropped, unless `graceful` is set.
 struct ResetOnDrop {
     stream: TcpStream,
-    polite: bool,
+    graceful: bool,
 }
 
 impl ResetOnDrop {
     fn new(stream: TcpStream) -> Self {
-        let _: io::Result<()> = stream.set_nodelay(true); // a relay that cannot is only slower
+        let _: io::Result<()> = stream.set_nodelay(true); // only affects latency
         Self {
             stream,
-            polite: false,
+            graceful: false,
         }
     }
 }
 
 impl Drop for ResetOnDrop {
     fn drop(&mut self) {
-        if !self.polite {
-            let _: io::Result<()> = self.stream.set_zero_linger(); // closed with zero linger is RST, without it FIN
+        if !self.graceful {
+            // zero linger sends RST instead of FIN
+            let _: io::Result<()> = self.stream.set_zero_linger();
         }
     }
 }
 
-enum End {
+enum RelayExit {
     Done,
     Cut,
     HalfOpen,
 }
 
-/// Moves one direction: a reader that stamps each piece, a bounded line, a writer that waits for the stamp.
-async fn pump(
+/// Forwards one direction. A reader assigns each chunk a due time, and a writer sends it at that
+/// time.
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    shared: &Shared,
+    shared: &RelayState,
     number: u64,
     direction: Direction,
 ) -> io::Result<()> {
-    let (line, mut pieces) = mpsc::channel::<(Instant, Bytes)>(LINE);
+    let (queue, mut chunks) = mpsc::channel::<(Instant, Bytes)>(MAX_QUEUED_CHUNKS);
     let reader = async {
-        let line = line;
-        let mut dice = Dice::new(shared.seed, number, direction);
+        let queue = queue;
+        let mut rng = FaultRng::new(shared.seed, number, direction);
         let mut faults = shared.faults.subscribe();
-        let mut last = Instant::now();
+        let mut last_due = Instant::now();
         let mut buffer = BytesMut::new();
         loop {
-            thawed(&mut faults, direction).await;
-            buffer.reserve(PIECE_BYTES);
+            wait_unfrozen(&mut faults, direction).await;
+            buffer.reserve(CHUNK_BYTES);
             let read = tokio::select! {
                 biased;
                 _ = faults.changed() => continue,
                 read = from.read_buf(&mut buffer) => read?,
             };
-            let (delay, swallowed) = {
-                let now = faults.borrow();
+            let (delay, blackholed) = {
+                let current = faults.borrow();
                 (
-                    dice.delay(now.delay, now.jitter),
-                    now.swallowed[direction.index()],
+                    rng.delay(current.delay, current.jitter),
+                    current.blackholed[direction.index()],
                 )
             };
             if read == 0 {
-                if swallowed {
+                if blackholed {
                     pending::<()>().await;
                 }
                 return Ok::<(), io::Error>(());
             }
-            let piece = buffer.split().freeze();
-            if swallowed {
+            let chunk = buffer.split().freeze();
+            if blackholed {
                 continue;
             }
-            // Jitter never lets a piece overtake the one before.
-            last = last.max(Instant::now() + delay);
-            if line.send((last, piece)).await.is_err() {
+            // Jitter must not reorder chunks.
+            last_due = last_due.max(Instant::now() + delay);
+            if queue.send((last_due, chunk)).await.is_err() {
                 return Ok(());
             }
         }
     };
     let writer = async {
         let mut faults = shared.faults.subscribe();
-        let mut pace = Instant::now();
-        while let Some((at, mut piece)) = pieces.recv().await {
-            sleep_until(at).await;
-            while !piece.is_empty() {
-                thawed(&mut faults, direction).await;
+        let mut next_write = Instant::now();
+        while let Some((due, mut chunk)) = chunks.recv().await {
+            sleep_until(due).await;
+            while !chunk.is_empty() {
+                wait_unfrozen(&mut faults, direction).await;
                 let rate = faults.borrow().bytes_per_second;
-                // A fiftieth of a second at a time, so that a change of the rate is felt soon.
-                let most = rate.map_or(PIECE_BYTES as u64, |rate| (rate / 50).max(1));
-                let part =
-                    piece.split_to(piece.len().min(usize::try_from(most).unwrap_or(usize::MAX)));
+                // Write 20 ms worth of data at a time, so that a rate change takes effect quickly.
+                let max_bytes = rate.map_or(CHUNK_BYTES as u64, |rate| (rate / 50).max(1));
+                let part = chunk.split_to(
+                    chunk
+                        .len()
+                        .min(usize::try_from(max_bytes).unwrap_or(usize::MAX)),
+                );
                 if let Some(rate) = rate {
-                    pace = pace.max(Instant::now())
+                    next_write = next_write.max(Instant::now())
                         + Duration::from_secs_f64(part.len() as f64 / rate.max(1) as f64);
-                    sleep_until(pace).await;
+                    sleep_until(next_write).await;
                 }
                 to.write_all(&part).await?;
                 shared.bytes[direction.index()].fetch_add(part.len() as u64, Relaxed);
@@ -325,17 +334,17 @@ async fn pump(
     read.and(written)
 }
 
-async fn thawed(faults: &mut watch::Receiver<TcpFaults>, direction: Direction) {
-    // Fails only when the relay is gone, and then the task is, too.
+async fn wait_unfrozen(faults: &mut watch::Receiver<TcpFaults>, direction: Direction) {
+    // Fails only if the relay was dropped, which also aborts this task.
     let _: Result<_, _> = faults
         .wait_for(|faults| !faults.frozen[direction.index()])
         .await;
 }
 
 const MAX_CONNECTIONS: usize = 4096;
-/// Pieces between reader and writer of one direction; with a piece this is what a delay can hold: 4 MiB.
-const LINE: usize = 256;
-const PIECE_BYTES: usize = 16 * 1024;
+/// Maximum number of delayed chunks per direction, or 4 MiB in total.
+const MAX_QUEUED_CHUNKS: usize = 256;
+const CHUNK_BYTES: usize = 16 * 1024;
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,5 @@
-//! A UDP relay: loss, duplicates, reordering, delay, rate, freeze, silence, and a changed outgoing port.
+//! A UDP relay that injects loss, duplication, reordering, delay, rate limits, stalls and NAT
+//! rebinding.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -14,34 +15,35 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Dice, Direction};
+use super::{Direction, FaultRng};
 
-/// A relay in front of one UDP server. Each client address gets an outgoing socket of its own, as behind a NAT.
+/// A relay in front of one UDP server. Each client address gets an outgoing socket of its own, as
+/// behind a NAT.
 #[derive(Debug)]
 pub struct UdpRelay {
     addr: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<RelayState>,
     _tasks: JoinSet<()>,
 }
 
-/// What a [`UdpRelay`] does to datagrams, in both directions unless named.
+/// The faults that a [`UdpRelay`] injects. Most apply to both directions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct UdpFaults {
-    /// Share that is lost, 0 to 1.
+    /// Probability that a datagram is lost.
     pub loss: f64,
-    /// Share that arrives twice, 0 to 1.
+    /// Probability that a datagram is duplicated.
     pub duplicate: f64,
-    /// Share that is held longer, so that later ones overtake it, 0 to 1.
+    /// Probability that a datagram is delayed by `reorder_by`, so that later ones overtake it.
     pub reorder: f64,
-    /// How much longer those are held.
+    /// The additional delay of a reordered datagram.
     pub reorder_by: Duration,
-    /// How long every datagram is held.
+    /// The delay of every datagram.
     pub delay: Duration,
-    /// Up to this much more, by chance; it reorders, as the real thing does.
+    /// Maximum additional random delay. It can reorder datagrams.
     pub jitter: Duration,
-    /// Bytes per second of each direction of each client; datagrams wait for their turn.
+    /// Rate limit per client and direction. Excess datagrams are queued.
     pub bytes_per_second: Option<u64>,
-    /// Directions that are not read: the kernel's buffer fills, then drops.
+    /// Directions that the relay does not read. The kernel buffer fills and then drops datagrams.
     pub frozen: [bool; 2],
     /// Directions in which every datagram is lost.
     pub silent: [bool; 2],
@@ -63,18 +65,18 @@ impl Default for UdpFaults {
     }
 }
 
-/// What happened to the datagrams of one direction.
+/// Datagram counters for one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UdpCounts {
-    /// That came in.
+    /// Datagrams received.
     pub received: u64,
-    /// That went out, copies included.
+    /// Datagrams sent, including duplicates.
     pub forwarded: u64,
-    /// That chance, silence or a full line lost.
+    /// Datagrams dropped by a fault or a full queue.
     pub lost: u64,
-    /// That chance doubled.
+    /// Datagrams duplicated.
     pub duplicated: u64,
-    /// That chance held longer.
+    /// Datagrams delayed by `reorder_by`.
     pub reordered: u64,
 }
 
@@ -88,27 +90,28 @@ struct Counters {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct RelayState {
     upstream: Mutex<SocketAddr>,
     faults: watch::Sender<UdpFaults>,
-    /// Raised to give every client a new outgoing port.
+    /// Incremented to give every client a new outgoing port.
     generation: watch::Sender<u64>,
     counters: [Counters; 2],
     seed: u64,
 }
 
 impl UdpRelay {
-    /// Clients at once; a datagram of one more is lost and counted.
+    /// Maximum number of clients. Datagrams from further clients are counted as lost.
     pub const MAX_CLIENTS: usize = 256;
 
-    /// Listens on a loopback port and relays to `upstream`; the seed decides every fate.
+    /// Listens on a loopback port and relays to `upstream`. `seed` determines all random faults.
     ///
     /// # Errors
-    /// When the port cannot be opened.
+    ///
+    /// Fails if the port cannot be bound.
     pub async fn start(upstream: SocketAddr, seed: u64) -> io::Result<Self> {
         let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?);
         let addr = socket.local_addr()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RelayState {
             upstream: Mutex::new(upstream),
             faults: watch::Sender::new(UdpFaults::default()),
             generation: watch::Sender::new(0),
@@ -124,13 +127,13 @@ impl UdpRelay {
         })
     }
 
-    /// Where clients send to.
+    /// Returns the address that clients send to.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Changes the faults; it holds from the next datagram on.
+    /// Changes the faults, starting with the next datagram.
     pub fn faults(&self, change: impl FnOnce(&mut UdpFaults)) {
         self.shared.faults.send_modify(change);
     }
@@ -140,27 +143,27 @@ impl UdpRelay {
         self.faults(|faults| faults.frozen = [true; 2]);
     }
 
-    /// Reads both directions again.
+    /// Resumes reading both directions.
     pub fn thaw(&self) {
         self.faults(|faults| faults.frozen = [false; 2]);
     }
 
-    /// Loses everything, both ways, until [`restore`](Self::restore).
+    /// Drops all datagrams in both directions until [`restore`](Self::restore) is called.
     pub fn cut(&self) {
         self.faults(|faults| faults.silent = [true; 2]);
     }
 
-    /// Loses everything of one direction.
+    /// Drops all datagrams in one direction.
     pub fn cut_only(&self, direction: Direction) {
         self.faults(|faults| faults.silent[direction.index()] = true);
     }
 
-    /// No faults any more.
+    /// Clears all faults.
     pub fn restore(&self) {
         self.faults(|faults| *faults = UdpFaults::default());
     }
 
-    /// Gives every client a new outgoing port, as a NAT does that forgot its table.
+    /// Gives every client a new outgoing port, like a NAT that lost its mappings.
     pub fn rebind(&self) {
         self.shared
             .generation
@@ -176,7 +179,7 @@ impl UdpRelay {
             .unwrap_or_else(PoisonError::into_inner) = upstream;
     }
 
-    /// What happened to one direction so far.
+    /// Returns the counters of one direction.
     #[must_use]
     pub fn counts(&self, direction: Direction) -> UdpCounts {
         let counters = &self.shared.counters[direction.index()];
@@ -190,27 +193,27 @@ impl UdpRelay {
     }
 }
 
-impl Shared {
+impl RelayState {
     fn upstream(&self) -> SocketAddr {
         *self.upstream.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn thawed(&self, faults: &mut watch::Receiver<UdpFaults>, direction: Direction) {
+    async fn wait_unfrozen(&self, faults: &mut watch::Receiver<UdpFaults>, direction: Direction) {
         let _: Result<_, _> = faults
             .wait_for(|faults| !faults.frozen[direction.index()])
-            .await; // gone with the relay
+            .await; // fails only if the relay was dropped
     }
 }
 
-/// Reads what clients send and hands it to the client's own task.
-async fn serve(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
+/// Receives datagrams from clients and passes each to its client's task.
+async fn serve(socket: Arc<UdpSocket>, shared: Arc<RelayState>) {
     let mut clients: HashMap<SocketAddr, mpsc::Sender<Bytes>> = HashMap::new();
     let mut tasks = JoinSet::new();
     let mut faults = shared.faults.subscribe();
     let mut buffer = vec![0; MAX_DATAGRAM];
     let lost = |counters: &Counters| counters.lost.fetch_add(1, Relaxed);
     loop {
-        shared.thawed(&mut faults, Direction::Up).await;
+        shared.wait_unfrozen(&mut faults, Direction::Up).await;
         let received = tokio::select! {
             biased;
             _ = faults.changed() => continue,
@@ -226,43 +229,43 @@ async fn serve(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
                 lost(counters);
                 continue;
             }
-            let (line, inbox) = mpsc::channel(LINE);
+            let (sender, inbox) = mpsc::channel(MAX_QUEUED);
             let number = clients.len() as u64;
-            tasks.spawn(client(
+            tasks.spawn(relay_client(
                 Arc::clone(&socket),
                 from,
                 inbox,
                 Arc::clone(&shared),
                 number,
             ));
-            clients.insert(from, line);
+            clients.insert(from, sender);
         }
         let datagram = Bytes::copy_from_slice(&buffer[..length]);
         if clients
             .get(&from)
-            .is_none_or(|line| line.try_send(datagram).is_err())
+            .is_none_or(|sender| sender.try_send(datagram).is_err())
         {
             lost(counters);
         }
     }
 }
 
-/// Both directions of one client.
-async fn client(
-    front: Arc<UdpSocket>,
+/// Relays both directions of one client.
+async fn relay_client(
+    client_socket: Arc<UdpSocket>,
     from: SocketAddr,
     mut inbox: mpsc::Receiver<Bytes>,
-    shared: Arc<Shared>,
+    shared: Arc<RelayState>,
     number: u64,
 ) {
-    let Ok(mut back) = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await else {
+    let Ok(mut upstream_socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await else {
         return;
     };
     let mut generation = shared.generation.subscribe();
     generation.mark_unchanged();
     let mut faults = shared.faults.subscribe();
-    let mut up = Lane::new(&shared, number, Direction::Up);
-    let mut down = Lane::new(&shared, number, Direction::Down);
+    let mut up = DelayQueue::new(&shared, number, Direction::Up);
+    let mut down = DelayQueue::new(&shared, number, Direction::Down);
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
         let frozen = faults.borrow_and_update().frozen;
@@ -271,87 +274,87 @@ async fn client(
             biased;
             Ok(()) = generation.changed() => {
                 if let Ok(fresh) = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await {
-                    back = fresh;
+                    upstream_socket = fresh;
                 }
             }
             Ok(()) = faults.changed() => {}
             () = sleep_until(up_due.unwrap_or_else(Instant::now)), if up_due.is_some() => {
-                up.send_due(&back, shared.upstream()).await;
+                up.send_due(&upstream_socket, shared.upstream()).await;
             }
             () = sleep_until(down_due.unwrap_or_else(Instant::now)), if down_due.is_some() => {
-                down.send_due(&front, from).await;
+                down.send_due(&client_socket, from).await;
             }
             datagram = inbox.recv() => match datagram {
                 Some(datagram) => {
-                    let now = *shared.faults.borrow();
-                    up.take(datagram, &now);
-                    up.send_due(&back, shared.upstream()).await;
+                    let current = *shared.faults.borrow();
+                    up.push(datagram, &current);
+                    up.send_due(&upstream_socket, shared.upstream()).await;
                 }
                 None => return,
             },
-            received = back.recv_from(&mut buffer), if !frozen[Direction::Down.index()] => {
-                // An error here is the server's ICMP refusal: as silent as the network would be.
+            received = upstream_socket.recv_from(&mut buffer), if !frozen[Direction::Down.index()] => {
+                // An error here is an ICMP port unreachable from the server, which is ignored.
                 if let Ok((length, _)) = received {
                     down.counters.received.fetch_add(1, Relaxed);
-                    let now = *shared.faults.borrow();
-                    down.take(Bytes::copy_from_slice(&buffer[..length]), &now);
-                    down.send_due(&front, from).await;
+                    let current = *shared.faults.borrow();
+                    down.push(Bytes::copy_from_slice(&buffer[..length]), &current);
+                    down.send_due(&client_socket, from).await;
                 }
             }
         }
     }
 }
 
-/// Datagrams of one direction on their way, ordered by when they are due.
-struct Lane<'s> {
-    held: BinaryHeap<Reverse<(Instant, u64, Bytes)>>,
-    dice: Dice,
+/// The delayed datagrams of one direction, ordered by due time.
+struct DelayQueue<'s> {
+    queued: BinaryHeap<Reverse<(Instant, u64, Bytes)>>,
+    rng: FaultRng,
     sequence: u64,
-    pace: Instant,
+    next_send: Instant,
     counters: &'s Counters,
     direction: Direction,
 }
 
-impl<'s> Lane<'s> {
-    fn new(shared: &'s Shared, number: u64, direction: Direction) -> Self {
+impl<'s> DelayQueue<'s> {
+    fn new(shared: &'s RelayState, number: u64, direction: Direction) -> Self {
         Self {
-            held: BinaryHeap::new(),
-            dice: Dice::new(shared.seed, number, direction),
+            queued: BinaryHeap::new(),
+            rng: FaultRng::new(shared.seed, number, direction),
             sequence: 0,
-            pace: Instant::now(),
+            next_send: Instant::now(),
             counters: &shared.counters[direction.index()],
             direction,
         }
     }
 
-    fn take(&mut self, datagram: Bytes, faults: &UdpFaults) {
-        let fate = self.dice.roll(faults);
-        if fate.copies == 0 || faults.silent[self.direction.index()] {
+    fn push(&mut self, datagram: Bytes, faults: &UdpFaults) {
+        let decision = self.rng.next_datagram(faults);
+        if decision.copies == 0 || faults.silent[self.direction.index()] {
             self.counters.lost.fetch_add(1, Relaxed);
             return;
         }
         self.counters
             .reordered
-            .fetch_add(u64::from(fate.reordered), Relaxed);
+            .fetch_add(u64::from(decision.reordered), Relaxed);
         self.counters
             .duplicated
-            .fetch_add(u64::from(fate.copies > 1), Relaxed);
-        for _ in 0..fate.copies {
-            if self.held.len() >= LINE {
+            .fetch_add(u64::from(decision.copies > 1), Relaxed);
+        for _ in 0..decision.copies {
+            if self.queued.len() >= MAX_QUEUED {
                 self.counters.lost.fetch_add(1, Relaxed);
                 continue;
             }
             let now = Instant::now();
-            let turn = match faults.bytes_per_second {
+            let send_at = match faults.bytes_per_second {
                 Some(rate) => {
-                    let takes = datagram.len() as f64 / rate.max(1) as f64;
-                    self.pace = self.pace.max(now) + Duration::from_secs_f64(takes);
-                    self.pace
+                    let seconds = datagram.len() as f64 / rate.max(1) as f64;
+                    self.next_send = self.next_send.max(now) + Duration::from_secs_f64(seconds);
+                    self.next_send
                 }
                 None => now,
             };
-            self.held.push(Reverse((
-                turn + fate.delay,
+            self.queued.push(Reverse((
+                send_at + decision.delay,
                 self.sequence,
                 datagram.clone(),
             )));
@@ -360,12 +363,12 @@ impl<'s> Lane<'s> {
     }
 
     fn due(&self) -> Option<Instant> {
-        self.held.peek().map(|Reverse((due, _, _))| *due)
+        self.queued.peek().map(|Reverse((due, _, _))| *due)
     }
 
     async fn send_due(&mut self, socket: &UdpSocket, to: SocketAddr) {
         while self.due().is_some_and(|due| due <= Instant::now()) {
-            let Some(Reverse((_, _, datagram))) = self.held.pop() else {
+            let Some(Reverse((_, _, datagram))) = self.queued.pop() else {
                 return;
             };
             match socket.send_to(&datagram, to).await {
@@ -377,8 +380,8 @@ impl<'s> Lane<'s> {
 }
 
 const MAX_DATAGRAM: usize = 65_536;
-/// Datagrams on their way per direction and client.
-const LINE: usize = 16_384;
+/// Maximum number of queued datagrams per client and direction.
+const MAX_QUEUED: usize = 16_384;
 
 #[cfg(test)]
 mod tests;

@@ -1,23 +1,27 @@
-//! rumqttc, whose two versions are two modules with the same names in them.
+//! Drives rumqttc. Its MQTT 3.1.1 and 5.0 clients have the same API in different modules.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::peer::{Connect, LIMIT, Message, Peer};
+use super::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT};
 
-/// Host and transport for a door; a URL or a path where the library wants one.
-fn address(how: &Connect) -> (String, rumqttc::Transport) {
+/// Returns the host and transport for a listener. The host is a URL or a path where rumqttc
+/// requires one.
+fn address(options: &Connect) -> (String, rumqttc::Transport) {
     use rumqttc::Transport;
-    let door = &how.door;
-    if let Some(socket) = &door.socket {
+    let listener = &options.listener;
+    if let Some(socket) = &listener.socket {
         return (socket.to_str().unwrap().to_owned(), Transport::Unix);
     }
-    let ca = door.ca.as_ref().map(|path| std::fs::read(path).unwrap());
-    let url = |scheme| format!("{scheme}://localhost:{}/mqtt", door.port);
+    let ca = listener
+        .ca
+        .as_ref()
+        .map(|path| std::fs::read(path).unwrap());
+    let url = |scheme| format!("{scheme}://localhost:{}/mqtt", listener.port);
     let host = "localhost".to_owned();
-    match (ca, door.websocket) {
+    match (ca, listener.websocket) {
         (None, false) => (host, Transport::Tcp),
         (Some(ca), false) => (host, Transport::tls(ca, None, None)),
         (None, true) => (url("ws"), Transport::Ws),
@@ -35,7 +39,7 @@ macro_rules! peer {
         mod $client {
             use super::{$codec as codec, $library as library, *};
 
-            /// One client; its connection moves while a step waits for something.
+            /// One client. Its event loop runs only while a step waits for an event.
             pub(super) struct Client {
                 pub(super) requests: library::AsyncClient,
                 connection: library::EventLoop,
@@ -49,7 +53,7 @@ macro_rules! peer {
             impl Client {
                 pub(super) async fn open(id: &str, how: &Connect) -> Self {
                     let (host, transport) = address(how);
-                    let mut options = library::MqttOptions::new(id, host, how.door.port);
+                    let mut options = library::MqttOptions::new(id, host, how.listener.port);
                     options.set_transport(transport);
                     options.set_keep_alive(Duration::from_secs(30));
                     let configure: fn(&mut library::MqttOptions, &Connect) = $configure;
@@ -61,7 +65,7 @@ macro_rules! peer {
                         messages: VecDeque::new(),
                     };
                     client
-                        .until(|event| match event {
+                        .wait_for(|event| match event {
                             library::Event::Incoming(library::Incoming::ConnAck(_)) => Some(()),
                             _ => None,
                         })
@@ -69,8 +73,8 @@ macro_rules! peer {
                     client
                 }
 
-                /// Runs the connection until `found` finds what it wants; messages are kept.
-                pub(super) async fn until<T>(
+                /// Runs the event loop until `found` returns a value. Messages are buffered.
+                pub(super) async fn wait_for<T>(
                     &mut self,
                     found: impl Fn(&library::Event) -> Option<T>,
                 ) -> T {
@@ -83,7 +87,9 @@ macro_rules! peer {
                             }
                         }
                     };
-                    timeout(LIMIT, running).await.expect("an event in time")
+                    timeout(STEP_TIMEOUT, running)
+                        .await
+                        .expect("an event in time")
                 }
 
                 fn keep(&mut self, event: &library::Event) {
@@ -105,7 +111,7 @@ macro_rules! peer {
             }
         }
 
-        impl Peer for $peer {
+        impl ClientDriver for $peer {
             const WEBSOCKET: bool = true;
 
             async fn connect(&mut self, id: &str, how: &Connect) {
@@ -119,7 +125,7 @@ macro_rules! peer {
                 let client = self.client(id);
                 let asked = client.requests.subscribe(filter, $client::qos(qos)).await;
                 asked.unwrap();
-                let code = client.until(|event| match event {
+                let code = client.wait_for(|event| match event {
                     Event::Incoming(Incoming::SubAck(ack)) => Some(ack.return_codes[0]),
                     _ => None,
                 });
@@ -136,7 +142,7 @@ macro_rules! peer {
                 let (topic, payload) = (message.topic.clone(), message.payload.clone());
                 let asked = client.requests.publish(topic, qos, retain, payload).await;
                 asked.unwrap();
-                let done = client.until(|event| {
+                let done = client.wait_for(|event| {
                     let done = match event {
                         Event::Outgoing(rumqttc::Outgoing::Publish(_)) => message.qos == 0,
                         Event::Incoming(Incoming::PubAck(_)) => message.qos == 1,
@@ -152,7 +158,7 @@ macro_rules! peer {
                 let client = self.client(id);
                 if client.messages.is_empty() {
                     use $library::{Event, Incoming};
-                    let came = client.until(|event| match event {
+                    let came = client.wait_for(|event| match event {
                         Event::Incoming(Incoming::Publish(_)) => Some(()),
                         _ => None,
                     });
@@ -165,7 +171,7 @@ macro_rules! peer {
                 use $library::Event;
                 let mut client = self.clients.remove(id).unwrap();
                 client.requests.disconnect().await.unwrap();
-                let said = client.until(|event| match event {
+                let said = client.wait_for(|event| match event {
                     Event::Outgoing(rumqttc::Outgoing::Disconnect) => Some(()),
                     _ => None,
                 });
@@ -178,7 +184,7 @@ macro_rules! peer {
 use rumqttc as v4_library;
 use rumqttc::v5 as v5_library;
 
-/// The same names from both codecs.
+/// Re-exports that give both codecs the same names.
 mod v4_codec {
     pub(super) use rumqttc::{QoS, SubscribeReasonCode, qos};
 }

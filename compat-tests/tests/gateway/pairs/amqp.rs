@@ -10,7 +10,7 @@ use fe2o3_amqp::{Connection, Receiver, Sender, Session};
 use tokio::net::TcpStream;
 use weida_testkit::free_address;
 
-use super::{End, Incoming, Outgoing};
+use super::{Incoming, Outgoing, RouteEndFixture};
 
 fn listener(name: &str, permission: &str) -> (String, SocketAddr) {
     let address = free_address();
@@ -30,9 +30,9 @@ async fn connect(address: SocketAddr) -> ConnectionHandle<()> {
     builder.open_with_stream(stream).await.unwrap()
 }
 
-pub(crate) async fn source(mut outgoing: Outgoing) -> End {
+pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let (tables, address) = listener("source", "publish");
-    End::new(
+    RouteEndFixture::new(
         tables,
         "{ listen = 'source', address = 'jobs' }",
         async move {
@@ -50,9 +50,9 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> End {
     )
 }
 
-pub(crate) async fn destination(incoming: Incoming) -> End {
+pub(crate) async fn destination(incoming: Incoming) -> RouteEndFixture {
     let (tables, address) = listener("destination", "subscribe");
-    End::new(
+    RouteEndFixture::new(
         tables,
         "{ listen = 'destination', address = 'jobs' }",
         async move {

@@ -3,7 +3,7 @@
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::{AsyncClient, Event, EventLoop, Incoming as Packet, MqttOptions};
 
-use super::{End, Incoming, Outgoing};
+use super::{Incoming, Outgoing, RouteEndFixture};
 use crate::example::rumqttd;
 
 async fn start_broker(name: &str) -> (String, AsyncClient, EventLoop) {
@@ -14,9 +14,9 @@ async fn start_broker(name: &str) -> (String, AsyncClient, EventLoop) {
     (tables, client, events)
 }
 
-pub(crate) async fn source(mut outgoing: Outgoing) -> End {
+pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let (tables, client, mut events) = start_broker("source").await;
-    End::new(
+    RouteEndFixture::new(
         tables,
         "{ broker = 'source', filter = 'plant/#' }",
         async move {
@@ -32,9 +32,9 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> End {
     )
 }
 
-pub(crate) async fn destination(incoming: Incoming) -> End {
+pub(crate) async fn destination(incoming: Incoming) -> RouteEndFixture {
     let (tables, client, mut events) = start_broker("destination").await;
-    End::new(
+    RouteEndFixture::new(
         tables,
         "{ broker = 'destination', topic = 'out' }",
         async move {

@@ -5,9 +5,9 @@ use std::io::Write as _;
 use weida_published::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::free_address;
 
-use super::{End, Incoming, Outgoing};
+use super::{Incoming, Outgoing, RouteEndFixture};
 
-pub(crate) async fn source(mut outgoing: Outgoing) -> End {
+pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let gateway = Identity::generate().unwrap();
     let mut key_file = tempfile::NamedTempFile::new().unwrap();
     key_file
@@ -21,7 +21,7 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> End {
          [[grant]]\nwho = ['peer:*']\nlisten = 'source'\npublish = ['/in']",
         key_file.path().display()
     );
-    End::new(tables, "{ weida = '/in', pattern = 'pull' }", async move {
+    RouteEndFixture::new(tables, "{ weida = '/in', pattern = 'pull' }", async move {
         let _key_file = key_file;
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
@@ -34,7 +34,7 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> End {
     })
 }
 
-pub(crate) async fn destination(incoming: Incoming) -> End {
+pub(crate) async fn destination(incoming: Incoming) -> RouteEndFixture {
     let identity = Identity::generate().unwrap();
     let fingerprint = identity.fingerprint().unwrap();
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -46,7 +46,7 @@ pub(crate) async fn destination(incoming: Incoming) -> End {
         .unwrap();
     let url = format!("weida://{fingerprint}@{}/out", binding.local_addr());
     let route_end = format!("{{ weida = '{url}', pattern = 'push' }}");
-    End::new(String::new(), &route_end, async move {
+    RouteEndFixture::new(String::new(), &route_end, async move {
         let _server = (runtime, listener, binding);
         loop {
             let transfer = puller.recv().await.unwrap();

@@ -3,7 +3,7 @@
 use weida_testkit::free_address;
 use zeromq::{PullSocket, PushSocket, Socket as _, SocketRecv as _, SocketSend as _};
 
-use super::{End, Incoming, Outgoing};
+use super::{Incoming, Outgoing, RouteEndFixture};
 
 fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
     let endpoint = format!("tcp://{}", free_address());
@@ -15,24 +15,24 @@ fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
     (tables, endpoint)
 }
 
-pub(crate) async fn source(mut outgoing: Outgoing) -> End {
+pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let (tables, endpoint) = listener("source", "pull", "publish");
-    let end = End::new(tables, "{ socket = 'source' }", async move {
+    let end = RouteEndFixture::new(tables, "{ socket = 'source' }", async move {
         let mut socket = PushSocket::new();
         socket.connect(&endpoint).await.unwrap();
         while let Some(payload) = outgoing.recv().await {
             socket.send(payload.into()).await.unwrap();
         }
     });
-    End {
+    RouteEndFixture {
         acknowledges: false,
         ..end
     }
 }
 
-pub(crate) async fn destination(incoming: Incoming) -> End {
+pub(crate) async fn destination(incoming: Incoming) -> RouteEndFixture {
     let (tables, endpoint) = listener("destination", "push", "subscribe");
-    let end = End::new(tables, "{ socket = 'destination' }", async move {
+    let end = RouteEndFixture::new(tables, "{ socket = 'destination' }", async move {
         let mut socket = PullSocket::new();
         socket.connect(&endpoint).await.unwrap();
         loop {
@@ -43,7 +43,7 @@ pub(crate) async fn destination(incoming: Incoming) -> End {
                 .unwrap();
         }
     });
-    End {
+    RouteEndFixture {
         acknowledges: false,
         ..end
     }

@@ -1,34 +1,33 @@
-//! Ends: drains, shutdowns, disconnects. `[wire 30]`
+//! Drains, shutdowns and disconnects.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_lets_finished_pushes_arrive() {
+async fn drain_delivers_finished_pushes() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     for number in 0..100u8 {
         pusher.send(&[number]).await.unwrap();
     }
     drop(pusher);
-    // Taken while it drains: the published release hands out only what its tasks have seen when the close comes, for which
-    // a drain of ours lingers.
-    let arrivals = async {
+    // Receive during the drain: the published release delivers only the streams that it has
+    // accepted before the close.
+    let receiving = async {
         for _ in 0..100 {
-            let transfer = soon("arrival", puller.recv()).await.unwrap();
+            let transfer = with_timeout("arrival", puller.recv()).await.unwrap();
             transfer.collect(8).await.unwrap();
         }
     };
-    let drain = soon("the drain", client.drain(Duration::from_secs(10)));
-    let (drained, ()) = tokio::join!(drain, arrivals);
+    let drain = with_timeout("the drain", client.drain(Duration::from_secs(10)));
+    let (drained, ()) = tokio::join!(drain, receiving);
     assert_eq!(drained.outstanding, 0);
 }
 
-/// The handle of a binding is not the binding: it serves until it is closed, or its runtime ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_binding_outlives_its_handle_and_ends_with_its_runtime() {
     let server = Server::start().await;
@@ -40,20 +39,20 @@ async fn a_binding_outlives_its_handle_and_ends_with_its_runtime() {
         binding,
         ..
     } = server;
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&url)).await.unwrap();
+    with_timeout("connect", pusher.connect(&url)).await.unwrap();
     drop(binding);
-    soon("send", pusher.send(b"old")).await.unwrap();
-    drop(soon("arrival", puller.recv()).await.unwrap());
-    let other = dialler();
+    with_timeout("send", pusher.send(b"old")).await.unwrap();
+    drop(with_timeout("arrival", puller.recv()).await.unwrap());
+    let other = client_runtime();
     let late = other.pusher(client::Trust::by_address());
-    soon("connect", late.connect(&url)).await.unwrap();
-    soon("send", late.send(b"new")).await.unwrap();
-    drop(soon("arrival", puller.recv()).await.unwrap());
+    with_timeout("connect", late.connect(&url)).await.unwrap();
+    with_timeout("send", late.send(b"new")).await.unwrap();
+    drop(with_timeout("arrival", puller.recv()).await.unwrap());
 
     drop((puller, listener));
-    soon("the end", runtime.shutdown()).await;
+    with_timeout("the end", runtime.shutdown()).await;
     eventually("both to notice", || {
         pusher.peer_count() + late.peer_count() == 0
     })
@@ -61,22 +60,22 @@ async fn a_binding_outlives_its_handle_and_ends_with_its_runtime() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_leaves_while_asked_leaves_the_outcome_unknown() {
+async fn server_close_during_a_request_is_indeterminate() {
     let server = Server::start().await;
     let replier = server.listener.replier("/ask").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let requester = client.requester(client::Trust::by_address());
-    soon("connect", requester.connect(&server.url("/ask")))
+    with_timeout("connect", requester.connect(&server.url("/ask")))
         .await
         .unwrap();
-    let leaving = async {
+    let closing = async {
         let mut request = replier.accept().await.unwrap();
         request.body().read_capped(64).await.unwrap();
         server.binding.close().await;
         drop(request);
     };
-    let ((), outcome) = soon("the outcome", async {
-        tokio::join!(leaving, requester.request(b"x"))
+    let ((), outcome) = with_timeout("the outcome", async {
+        tokio::join!(closing, requester.request(b"x"))
     })
     .await;
     assert!(
@@ -86,8 +85,8 @@ async fn a_server_that_leaves_while_asked_leaves_the_outcome_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disconnected_peer_hears_of_it_and_may_return() {
-    let server = Server::with(
+async fn disconnected_client_reconnects() {
+    let server = Server::start_with(
         server::RuntimeConfig::default(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::ClientTrust::AnyKey),
@@ -95,7 +94,7 @@ async fn a_disconnected_peer_hears_of_it_and_may_return() {
     )
     .await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let identity = client::Identity::generate().unwrap();
     let key = identity
         .fingerprint()
@@ -106,13 +105,13 @@ async fn a_disconnected_peer_hears_of_it_and_may_return() {
     let pusher =
         client.pusher(client::ClientTls::new(client::Trust::by_address()).with_identity(identity));
     let mut events = pusher.events();
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
-    soon("send", pusher.send(b"1")).await.unwrap();
-    drop(soon("arrival", puller.recv()).await.unwrap());
+    with_timeout("send", pusher.send(b"1")).await.unwrap();
+    drop(with_timeout("arrival", puller.recv()).await.unwrap());
     assert_eq!(server.binding.disconnect(key), 1);
-    soon("reconnect", async {
+    with_timeout("reconnect", async {
         let mut lost = false;
         loop {
             match events.recv().await.expect("the endpoint is alive") {
@@ -123,9 +122,9 @@ async fn a_disconnected_peer_hears_of_it_and_may_return() {
         }
     })
     .await;
-    soon("send", pusher.send(b"2")).await.unwrap();
+    with_timeout("send", pusher.send(b"2")).await.unwrap();
     assert_eq!(
-        soon("arrival", puller.recv())
+        with_timeout("arrival", puller.recv())
             .await
             .unwrap()
             .collect(8)

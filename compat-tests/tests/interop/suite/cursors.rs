@@ -1,4 +1,4 @@
-//! The back channel between two implementations. `[wire 14]`
+//! Cursor reports.
 
 use super::*;
 
@@ -6,41 +6,41 @@ const ACCEPTED: u64 = 2;
 const PROCESSED: u64 = 5;
 const STAGE: u64 = 70;
 
-fn ordered(level: u64) -> client::CursorLevel {
+fn client_level(level: u64) -> client::CursorLevel {
     client::CursorLevel::from_wire(level).unwrap()
 }
 
-fn reported(level: u64) -> server::CursorLevel {
+fn server_level(level: u64) -> server::CursorLevel {
     server::CursorLevel::from_wire(level).unwrap()
 }
 
-fn order(levels: &[u64]) -> client::TransferMeta {
-    client::TransferMeta::default().with_report(levels.iter().map(|level| ordered(*level)))
+fn with_report(levels: &[u64]) -> client::TransferMeta {
+    client::TransferMeta::default().with_report(levels.iter().map(|level| client_level(*level)))
 }
 
-/// What a report says until it ends.
-async fn last_word(cursors: &mut client::Cursors) -> Vec<(u64, u64)> {
-    soon("the end of the report", async {
+/// Waits for a report to end and returns its final levels and offsets.
+async fn final_offsets(cursors: &mut client::Cursors) -> Vec<(u64, u64)> {
+    with_timeout("the end of the report", async {
         while cursors.changed().await.is_some() {}
     })
     .await;
     let set = cursors.snapshot();
     set.iter()
-        .map(|(level, at)| (level.to_wire(), at))
+        .map(|(level, index)| (level.to_wire(), index))
         .collect()
 }
 
 async fn pair(server: &Server, client: &client::Runtime) -> (client::Pusher, server::Puller) {
     let puller = server.listener.puller("/jobs").unwrap();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     (pusher, puller)
 }
 
 async fn push(pusher: &client::Pusher, meta: client::TransferMeta, body: &[u8]) -> client::Cursors {
-    let mut transfer = soon("open", pusher.open(meta)).await.unwrap();
+    let mut transfer = with_timeout("open", pusher.open(meta)).await.unwrap();
     let cursors = transfer.cursors().unwrap();
     assert!(transfer.cursors().is_none());
     transfer.write_all(body).await.unwrap();
@@ -48,66 +48,72 @@ async fn push(pusher: &client::Pusher, meta: client::TransferMeta, body: &[u8]) 
     cursors
 }
 
-/// A pushed message is accepted by the application that took it, with one record at the end.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_is_accepted_by_the_application() {
+async fn receiver_reports_acceptance_of_a_push() {
     let server = Server::start().await;
-    let client = dialler();
+    let client = client_runtime();
     let (pusher, puller) = pair(&server, &client).await;
-    for (at, len) in [0, 7, 300_000].into_iter().enumerate() {
+    for (index, len) in [0, 7, 300_000].into_iter().enumerate() {
         let body = pattern(len);
-        let meta = order(&[STAGE, ACCEPTED]).with_report_mode(client::ReportMode::FinalOnly);
-        let taking = async {
-            let arrived = soon("the push", puller.recv()).await.unwrap();
-            let meta = arrived.meta();
-            assert_eq!(meta.report, [reported(ACCEPTED), reported(STAGE)]);
+        let meta = with_report(&[STAGE, ACCEPTED]).with_report_mode(client::ReportMode::FinalOnly);
+        let receiving = async {
+            let incoming = with_timeout("the push", puller.recv()).await.unwrap();
+            let meta = incoming.meta();
+            assert_eq!(meta.report, [server_level(ACCEPTED), server_level(STAGE)]);
             assert_eq!(meta.report_mode, server::ReportMode::FinalOnly);
-            assert_eq!(meta.report_id, Some(at as u64 + 1));
-            let mut reporter = arrived.reporter().unwrap();
-            assert_eq!(reporter.levels(), [reported(ACCEPTED), reported(STAGE)]);
+            assert_eq!(meta.report_id, Some(index as u64 + 1));
+            let mut reporter = incoming.reporter().unwrap();
+            assert_eq!(
+                reporter.levels(),
+                [server_level(ACCEPTED), server_level(STAGE)]
+            );
             assert_eq!(reporter.mode(), server::ReportMode::FinalOnly);
-            let body = soon("the body", arrived.collect(1 << 20)).await.unwrap();
+            let body = with_timeout("the body", incoming.collect(1 << 20))
+                .await
+                .unwrap();
             for part in [0, body.len() / 2, body.len()] {
-                soon("a report", reporter.report(reported(ACCEPTED), part as u64))
-                    .await
-                    .unwrap();
+                with_timeout(
+                    "a report",
+                    reporter.report(server_level(ACCEPTED), part as u64),
+                )
+                .await
+                .unwrap();
             }
-            soon("the end", reporter.finish()).await.unwrap();
+            with_timeout("the end", reporter.finish()).await.unwrap();
         };
-        let (mut cursors, ()) = tokio::join!(push(&pusher, meta, &body), taking);
-        let said = last_word(&mut cursors).await;
-        assert_eq!(said, [(ACCEPTED, len as u64)]);
-        assert_eq!(cursors.offset(ordered(ACCEPTED)), Some(len as u64));
-        assert_eq!(cursors.offset(ordered(STAGE)), None);
+        let (mut cursors, ()) = tokio::join!(push(&pusher, meta, &body), receiving);
+        let offsets = final_offsets(&mut cursors).await;
+        assert_eq!(offsets, [(ACCEPTED, len as u64)]);
+        assert_eq!(cursors.offset(client_level(ACCEPTED)), Some(len as u64));
+        assert_eq!(cursors.offset(client_level(STAGE)), None);
     }
 }
 
-/// Progress moves forward only, sixteen levels fit, and the last word of each arrives.
 #[tokio::test(flavor = "multi_thread")]
-async fn progress_of_sixteen_levels_ends_with_the_last_word_of_each() {
+async fn sixteen_levels_progress_monotonically() {
     let server = Server::start().await;
-    let client = dialler();
+    let client = client_runtime();
     let (pusher, puller) = pair(&server, &client).await;
     let levels: Vec<u64> = (0..=5).chain(100..110).collect();
-    let taking = async {
-        let arrived = soon("the push", puller.recv()).await.unwrap();
-        let mut reporter = arrived
+    let receiving = async {
+        let incoming = with_timeout("the push", puller.recv()).await.unwrap();
+        let mut reporter = incoming
             .reporter()
             .unwrap()
             .with_granularity(1, Duration::ZERO);
         for offset in [1, 5, 3, 40] {
-            for (at, level) in levels.iter().enumerate() {
-                let offset = offset + at as u64;
-                soon("a report", reporter.report(reported(*level), offset))
+            for (index, level) in levels.iter().enumerate() {
+                let offset = offset + index as u64;
+                with_timeout("a report", reporter.report(server_level(*level), offset))
                     .await
                     .unwrap();
             }
         }
-        soon("the end", reporter.finish()).await.unwrap();
+        with_timeout("the end", reporter.finish()).await.unwrap();
     };
-    let (mut cursors, ()) = tokio::join!(push(&pusher, order(&levels), b"x"), taking);
+    let (mut cursors, ()) = tokio::join!(push(&pusher, with_report(&levels), b"x"), receiving);
     let mut before = Vec::new();
-    while let Some(set) = soon("a change", cursors.changed()).await {
+    while let Some(set) = with_timeout("a change", cursors.changed()).await {
         let now: Vec<_> = set.iter().collect();
         for (level, offset) in &before {
             assert!(
@@ -117,88 +123,97 @@ async fn progress_of_sixteen_levels_ends_with_the_last_word_of_each() {
         }
         before = now;
     }
-    let expected: Vec<_> = levels.iter().zip(40..).map(|(l, at)| (*l, at)).collect();
-    assert_eq!(last_word(&mut cursors).await, expected);
+    let expected: Vec<_> = levels
+        .iter()
+        .zip(40..)
+        .map(|(l, index)| (*l, index))
+        .collect();
+    assert_eq!(final_offsets(&mut cursors).await, expected);
 }
 
-/// Who ignores an order, gives a report up, or has it given up, fails nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_report_that_does_not_come_fails_nothing() {
+async fn missing_or_abandoned_report_is_not_an_error() {
     let server = Server::start().await;
-    let client = dialler();
+    let client = client_runtime();
     let (pusher, puller) = pair(&server, &client).await;
-    // Given up by who ordered it, before and while it is reported.
-    drop(push(&pusher, order(&[ACCEPTED]), b"one").await);
-    let arrived = soon("the push", puller.recv()).await.unwrap();
-    let mut reporter = arrived
+    // The sender drops its handle.
+    drop(push(&pusher, with_report(&[ACCEPTED]), b"one").await);
+    let incoming = with_timeout("the push", puller.recv()).await.unwrap();
+    let mut reporter = incoming
         .reporter()
         .unwrap()
         .with_granularity(1, Duration::ZERO);
     for offset in 1..20 {
-        soon("a report", reporter.report(reported(ACCEPTED), offset))
+        with_timeout("a report", reporter.report(server_level(ACCEPTED), offset))
             .await
             .unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    soon("the end", reporter.finish()).await.unwrap();
-    drop(arrived);
-    // Ignored, until the connection is gone.
-    let mut cursors = push(&pusher, order(&[ACCEPTED]), b"two").await;
-    let arrived = soon("the push", puller.recv()).await.unwrap();
-    assert_eq!(soon("the body", arrived.collect(9)).await.unwrap(), b"two");
+    with_timeout("the end", reporter.finish()).await.unwrap();
+    drop(incoming);
+    // The receiver never reports.
+    let mut cursors = push(&pusher, with_report(&[ACCEPTED]), b"two").await;
+    let incoming = with_timeout("the push", puller.recv()).await.unwrap();
+    assert_eq!(
+        with_timeout("the body", incoming.collect(9)).await.unwrap(),
+        b"two"
+    );
     assert!(cursors.snapshot().is_empty());
-    soon("shutdown", server.runtime.shutdown()).await;
-    assert_eq!(last_word(&mut cursors).await, []);
+    with_timeout("shutdown", server.runtime.shutdown()).await;
+    assert_eq!(final_offsets(&mut cursors).await, []);
 }
 
-/// Each half of an exchange is reported by who receives it.
 #[tokio::test(flavor = "multi_thread")]
-async fn both_halves_of_an_exchange_are_reported() {
+async fn request_and_reply_are_reported() {
     let server = Server::start().await;
-    let client = dialler();
+    let client = client_runtime();
     let replier = server.listener.replier("/ask").unwrap();
     let requester = client.requester(client::Trust::by_address());
-    soon("connect", requester.connect(&server.url("/ask")))
+    with_timeout("connect", requester.connect(&server.url("/ask")))
         .await
         .unwrap();
-    let answering = async {
-        let mut request = soon("the request", replier.accept()).await.unwrap();
+    let replying = async {
+        let mut request = with_timeout("the request", replier.accept()).await.unwrap();
         let mut reporter = request.body().reporter().unwrap();
-        let body = soon("the body", request.body().read_capped(64))
+        let body = with_timeout("the body", request.body().read_capped(64))
             .await
             .unwrap();
-        let taken = body.len() as u64;
-        soon("a report", reporter.report(reported(ACCEPTED), taken))
+        let len = body.len() as u64;
+        with_timeout("a report", reporter.report(server_level(ACCEPTED), len))
             .await
             .unwrap();
-        soon("the end", reporter.finish()).await.unwrap();
-        let meta = server::TransferMeta::default().with_report([reported(PROCESSED)]);
-        let mut reply = soon("the reply", request.reply(meta)).await.unwrap();
+        with_timeout("the end", reporter.finish()).await.unwrap();
+        let meta = server::TransferMeta::default().with_report([server_level(PROCESSED)]);
+        let mut reply = with_timeout("the reply", request.reply(meta))
+            .await
+            .unwrap();
         let mut cursors = reply.cursors().unwrap();
         reply.write_all(b"answer").await.unwrap();
         drop(reply.finish().unwrap());
-        soon("the report", async {
+        with_timeout("the report", async {
             while cursors.changed().await.is_some() {}
         })
         .await;
-        cursors.offset(reported(PROCESSED))
+        cursors.offset(server_level(PROCESSED))
     };
-    let asking = async {
-        let (mut request, reply) = requester.open(order(&[ACCEPTED])).await.unwrap();
+    let requesting = async {
+        let (mut request, reply) = requester.open(with_report(&[ACCEPTED])).await.unwrap();
         let mut cursors = request.cursors().unwrap();
         request.write_all(b"question").await.unwrap();
         drop(request.finish().unwrap());
-        let answer = soon("the answer", reply.recv()).await.unwrap();
-        let mut reporter = answer.reporter().unwrap();
-        let answer = soon("the body", answer.collect(64)).await.unwrap();
-        let taken = answer.len() as u64;
-        soon("a report", reporter.report(ordered(PROCESSED), taken))
+        let response = with_timeout("the answer", reply.recv()).await.unwrap();
+        let mut reporter = response.reporter().unwrap();
+        let response = with_timeout("the body", response.collect(64))
             .await
             .unwrap();
-        soon("the end", reporter.finish()).await.unwrap();
-        last_word(&mut cursors).await
+        let len = response.len() as u64;
+        with_timeout("a report", reporter.report(client_level(PROCESSED), len))
+            .await
+            .unwrap();
+        with_timeout("the end", reporter.finish()).await.unwrap();
+        final_offsets(&mut cursors).await
     };
-    let (of_reply, of_request) = tokio::join!(answering, asking);
-    assert_eq!(of_request, [(ACCEPTED, 8)]);
-    assert_eq!(of_reply, Some(6));
+    let (reply_offset, request_offsets) = tokio::join!(replying, requesting);
+    assert_eq!(request_offsets, [(ACCEPTED, 8)]);
+    assert_eq!(reply_offset, Some(6));
 }

@@ -1,27 +1,29 @@
-//! Publishers and subscribers. `[wire 30]`
+//! Publish/subscribe.
 
 use super::*;
-use crate::patience::PATIENCE;
+use crate::timeouts::TEST_TIMEOUT;
 
 async fn next(subscriber: &client::Subscriber) -> (String, Vec<u8>) {
-    let transfer = soon("a copy", subscriber.recv()).await.unwrap();
+    let transfer = with_timeout("a copy", subscriber.recv()).await.unwrap();
     let topic = transfer.meta().topic.clone().unwrap();
     (
         topic,
-        soon("its body", transfer.collect(1 << 20)).await.unwrap(),
+        with_timeout("its body", transfer.collect(1 << 20))
+            .await
+            .unwrap(),
     )
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_7_filters_select_and_overlap_gives_one_copy() {
+async fn overlapping_filters_yield_one_copy() {
     let server = Server::start().await;
     let publisher = server.listener.publisher("/md").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let subscriber = client.subscriber(client::Trust::by_address());
     subscriber.subscribe("px.*").await.unwrap();
     subscriber.subscribe("px.#").await.unwrap();
     subscriber.subscribe("px.#").await.unwrap();
-    soon("connect", subscriber.connect(&server.url("/md")))
+    with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
     eventually("two filters", || publisher.filter_count() == 2).await;
@@ -42,16 +44,16 @@ async fn wire_30_7_filters_select_and_overlap_gives_one_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_7_a_subscription_waits_for_its_publisher() {
+async fn a_subscription_waits_for_its_publisher() {
     let server = Server::start().await;
-    let client = dialler();
+    let client = client_runtime();
     let subscriber = client.subscriber(client::Trust::by_address());
     subscriber.subscribe("").await.unwrap();
-    soon("connect", subscriber.connect(&server.url("/late")))
+    with_timeout("connect", subscriber.connect(&server.url("/late")))
         .await
         .unwrap();
-    // Something that needs a round trip on the same connection orders the SUBSCRIBE before the registration often enough;
-    // what must hold is that it is served whichever came first.
+    // The SUBSCRIBE usually arrives before the publisher is registered. It must work in either
+    // order.
     let publisher = server.listener.publisher("/late").unwrap();
     eventually("the recorded filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("any.topic", "x").unwrap(), 1);
@@ -59,13 +61,13 @@ async fn wire_30_7_a_subscription_waits_for_its_publisher() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_streamed_copy_arrives_whole() {
+async fn streaming_publish_arrives_complete() {
     let server = Server::start().await;
     let publisher = server.listener.publisher("/md").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let subscriber = client.subscriber(client::Trust::by_address());
     subscriber.subscribe("big").await.unwrap();
-    soon("connect", subscriber.connect(&server.url("/md")))
+    with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
     eventually("the filter", || publisher.filter_count() == 1).await;
@@ -74,7 +76,7 @@ async fn a_streamed_copy_arrives_whole() {
         let mut fan_out = publisher.open("big");
         for chunk in body.chunks(100_000) {
             fan_out
-                .write_within(chunk.to_vec(), PATIENCE)
+                .write_within(chunk.to_vec(), TEST_TIMEOUT)
                 .await
                 .unwrap();
         }
@@ -84,14 +86,15 @@ async fn a_streamed_copy_arrives_whole() {
         let transfer = subscriber.recv().await.unwrap();
         transfer.collect(4 << 20).await.unwrap()
     };
-    let ((), received) = soon("the stream", async { tokio::join!(sending, receiving) }).await;
+    let ((), received) =
+        with_timeout("the stream", async { tokio::join!(sending, receiving) }).await;
     assert!(received == body);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_16_a_redial_sends_the_filters_again() {
+async fn reconnect_resubscribes() {
     let identity = server::Identity::generate().unwrap();
-    let first = Server::with(
+    let first = Server::start_with(
         server::RuntimeConfig::default(),
         identity.clone(),
         |identity| identity.into(),
@@ -99,18 +102,18 @@ async fn wire_30_16_a_redial_sends_the_filters_again() {
     )
     .await;
     let publisher = first.listener.publisher("/md").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let subscriber = client.subscriber(client::Trust::by_address());
     subscriber.subscribe("px.*").await.unwrap();
-    soon("connect", subscriber.connect(&first.url("/md")))
+    with_timeout("connect", subscriber.connect(&first.url("/md")))
         .await
         .unwrap();
     eventually("the filter", || publisher.filter_count() == 1).await;
     let bind = first.binding.local_addr();
     drop(publisher);
-    soon("shutdown", first.runtime.shutdown()).await;
+    with_timeout("shutdown", first.runtime.shutdown()).await;
 
-    let second = Server::with(
+    let second = Server::start_with(
         server::RuntimeConfig::default(),
         identity,
         |identity| identity.into(),
@@ -127,10 +130,10 @@ async fn wire_30_16_a_redial_sends_the_filters_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stalled_subscriber_loses_copies_that_are_counted() {
+async fn drops_for_a_stalled_subscriber_are_counted() {
     let mut config = server::RuntimeConfig::default();
     config.limits.subscriber_buffer_bytes = 256 * 1024;
-    let server = Server::with(
+    let server = Server::start_with(
         config,
         server::Identity::generate().unwrap(),
         |identity| identity.into(),
@@ -138,13 +141,13 @@ async fn a_stalled_subscriber_loses_copies_that_are_counted() {
     )
     .await;
     let publisher = server.listener.publisher("/md").unwrap();
-    let client = dialler_with(|config| {
+    let client = client_runtime_with(|config| {
         config.endpoint_queue = 4;
         config.limits.max_concurrent_uni_streams = 8;
     });
     let subscriber = client.subscriber(client::Trust::by_address());
     subscriber.subscribe("").await.unwrap();
-    soon("connect", subscriber.connect(&server.url("/md")))
+    with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
     eventually("the filter", || publisher.filter_count() == 1).await;

@@ -1,10 +1,10 @@
-//! Who is admitted, and under which name. `[wire 30]`
+//! Authentication and peer identities.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_12_an_any_key_binding_names_the_proved_key() {
-    let server = Server::with(
+async fn any_key_binding_reports_the_clients_key() {
+    let server = Server::start_with(
         server::RuntimeConfig::default(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::ClientTrust::AnyKey),
@@ -12,26 +12,26 @@ async fn wire_30_12_an_any_key_binding_names_the_proved_key() {
     )
     .await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let identity = client::Identity::generate().unwrap();
-    let proved = identity.fingerprint().unwrap().to_string();
+    let expected = identity.fingerprint().unwrap().to_string();
     let pusher =
         client.pusher(client::ClientTls::new(client::Trust::by_address()).with_identity(identity));
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
-    soon("send", pusher.send(b"x")).await.unwrap();
-    let transfer = soon("arrival", puller.recv()).await.unwrap();
+    with_timeout("send", pusher.send(b"x")).await.unwrap();
+    let transfer = with_timeout("arrival", puller.recv()).await.unwrap();
     let Some(server::PeerIdentity::Key(fingerprint)) = &transfer.meta().peer else {
         panic!("no key")
     };
-    assert_eq!(fingerprint.to_string(), proved);
+    assert_eq!(fingerprint.to_string(), expected);
     assert!(transfer.meta().peer_chain.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_12_an_anonymous_client_is_refused_where_keys_are_required() {
-    let server = Server::with(
+async fn anonymous_client_is_rejected_if_a_key_is_required() {
+    let server = Server::start_with(
         server::RuntimeConfig::default(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::ClientTrust::AnyKey),
@@ -39,17 +39,17 @@ async fn wire_30_12_an_anonymous_client_is_refused_where_keys_are_required() {
     )
     .await;
     let _puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
     assert!(
-        soon("the refusal", pusher.connect(&server.url("/jobs")))
+        with_timeout("the refusal", pusher.connect(&server.url("/jobs")))
             .await
             .is_err()
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_12_a_trusted_pin_admits_its_key_alone() {
+async fn pinned_client_trust_accepts_only_that_key() {
     let known = client::Identity::generate().unwrap();
     let pin = known
         .fingerprint()
@@ -57,7 +57,7 @@ async fn wire_30_12_a_trusted_pin_admits_its_key_alone() {
         .to_string()
         .parse::<server::Fingerprint>()
         .unwrap();
-    let server = Server::with(
+    let server = Server::start_with(
         server::RuntimeConfig::default(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::Trust::pin(pin)),
@@ -65,25 +65,25 @@ async fn wire_30_12_a_trusted_pin_admits_its_key_alone() {
     )
     .await;
     let _puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let dial = async |identity: client::Identity| {
         let pusher = client
             .pusher(client::ClientTls::new(client::Trust::by_address()).with_identity(identity));
-        soon("connect", pusher.connect(&server.url("/jobs"))).await
+        with_timeout("connect", pusher.connect(&server.url("/jobs"))).await
     };
     dial(known).await.unwrap();
     assert!(dial(client::Identity::generate().unwrap()).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_13_a_wrong_pin_is_untrusted_with_the_presented_key() {
+async fn wrong_pin_reports_the_presented_key() {
     let server = Server::start().await;
     let _puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let other = client::Identity::generate().unwrap().fingerprint().unwrap();
     let pusher = client.pusher(client::Trust::by_address());
     let url = format!("weida://{other}@{}/jobs", server.binding.local_addr());
-    match soon("connect", pusher.connect(&url)).await {
+    match with_timeout("connect", pusher.connect(&url)).await {
         Err(client::Error::Untrusted(presented)) => {
             assert_eq!(presented.to_string(), server.fingerprint)
         }
@@ -92,10 +92,10 @@ async fn wire_30_13_a_wrong_pin_is_untrusted_with_the_presented_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_anchor_accepts_its_name_and_no_other() {
+async fn anchor_verifies_the_host_name() {
     let identity = server::Identity::generate_for(["localhost", "127.0.0.1"]).unwrap();
     let pem = identity.certificate_pem().unwrap();
-    let server = Server::with(
+    let server = Server::start_with(
         server::RuntimeConfig::default(),
         identity,
         |identity| identity.into(),
@@ -103,11 +103,11 @@ async fn an_anchor_accepts_its_name_and_no_other() {
     )
     .await;
     let _puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let port = server.binding.local_addr().port();
     let dial = async |host: &str| {
         let pusher = client.pusher(client::Trust::anchor(pem.clone()));
-        soon(
+        with_timeout(
             "connect",
             pusher.connect(&format!("weida://{host}:{port}/jobs")),
         )
@@ -119,15 +119,15 @@ async fn an_anchor_accepts_its_name_and_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reply_names_the_server() {
+async fn reply_carries_the_servers_identity() {
     let server = Server::start().await;
     let replier = server.listener.replier("/ask").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let requester = client.requester(client::Trust::by_address());
-    soon("connect", requester.connect(&server.url("/ask")))
+    with_timeout("connect", requester.connect(&server.url("/ask")))
         .await
         .unwrap();
-    let answer = async {
+    let serve = async {
         replier
             .accept()
             .await
@@ -138,8 +138,8 @@ async fn a_reply_names_the_server() {
             .finish()
             .unwrap()
     };
-    let (_delivery, reply) = soon("exchange", async {
-        tokio::join!(answer, requester.request(b"who"))
+    let (_delivery, reply) = with_timeout("exchange", async {
+        tokio::join!(serve, requester.request(b"who"))
     })
     .await;
     let reply = reply.unwrap();

@@ -1,10 +1,10 @@
-//! Cases of the interop checklist [wire 30]; `server` and `client` are two implementations with one API.
+//! Interoperability tests over QUIC. `server` and `client` are two implementations of the same API.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{client, server};
-use crate::patience::named::{eventually, soon};
+use crate::timeouts::named::{eventually, with_timeout};
 
 mod closing;
 mod cursors;
@@ -17,7 +17,7 @@ fn loopback() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-/// A serving side with one binding.
+/// A server runtime with one binding.
 struct Server {
     runtime: server::Runtime,
     listener: server::Listener,
@@ -27,7 +27,7 @@ struct Server {
 
 impl Server {
     async fn start() -> Self {
-        Self::with(
+        Self::start_with(
             server::RuntimeConfig::default(),
             server::Identity::generate().unwrap(),
             |identity| identity.into(),
@@ -36,7 +36,7 @@ impl Server {
         .await
     }
 
-    async fn with(
+    async fn start_with(
         config: server::RuntimeConfig,
         identity: server::Identity,
         tls: impl FnOnce(server::Identity) -> server::ServerTls,
@@ -63,18 +63,18 @@ impl Server {
     }
 }
 
-fn dialler() -> client::Runtime {
-    dialler_with(|_| {})
+fn client_runtime() -> client::Runtime {
+    client_runtime_with(|_| {})
 }
 
-fn dialler_with(adjust: impl FnOnce(&mut client::RuntimeConfig)) -> client::Runtime {
+fn client_runtime_with(adjust: impl FnOnce(&mut client::RuntimeConfig)) -> client::Runtime {
     let mut config = client::RuntimeConfig::default();
     config.reconnect.initial = Duration::from_millis(20);
     adjust(&mut config);
     client::Runtime::new(config).unwrap()
 }
 
-/// Bytes that differ everywhere, the same for the same length.
+/// Returns `len` deterministic pseudo-random bytes.
 fn pattern(len: usize) -> Vec<u8> {
     (0..len)
         .map(|i| (i as u32).wrapping_mul(2_654_435_761).rotate_left(9) as u8)

@@ -1,24 +1,24 @@
-//! One-way transfers, small and large. `[wire 30]`
+//! One-way transfers.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_6_pushes_arrive_with_their_labels() {
+async fn pushes_arrive_with_their_metadata() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     for len in [0, 1, 64, 1024, 70_000] {
         let meta = client::TransferMeta::default()
             .with_topic("cmd.7")
             .with_content_type("t/x");
-        soon("send", pusher.send_with(meta, &pattern(len)))
+        with_timeout("send", pusher.send_with(meta, &pattern(len)))
             .await
             .unwrap();
-        let transfer = soon("arrival", puller.recv()).await.unwrap();
+        let transfer = with_timeout("arrival", puller.recv()).await.unwrap();
         assert_eq!(transfer.meta().endpoint.as_deref(), Some("/jobs"));
         assert_eq!(transfer.meta().topic.as_deref(), Some("cmd.7"));
         assert_eq!(transfer.meta().content_type.as_deref(), Some("t/x"));
@@ -26,7 +26,12 @@ async fn wire_30_6_pushes_arrive_with_their_labels() {
             transfer.meta().peer.is_none(),
             "an anonymous client has no identity"
         );
-        assert!(soon("body", transfer.collect(len + 1)).await.unwrap() == pattern(len));
+        assert!(
+            with_timeout("body", transfer.collect(len + 1))
+                .await
+                .unwrap()
+                == pattern(len)
+        );
     }
 }
 
@@ -34,9 +39,9 @@ async fn wire_30_6_pushes_arrive_with_their_labels() {
 async fn a_thousand_small_pushes_arrive_once_each() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     let sending = async {
@@ -54,25 +59,26 @@ async fn a_thousand_small_pushes_arrive_once_each() {
             );
         }
     };
-    soon("a thousand", async { tokio::join!(sending, receiving) }).await;
+    with_timeout("a thousand", async { tokio::join!(sending, receiving) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_6_a_refused_large_push_learns_why() {
+async fn rejected_large_push_reports_the_cause() {
     let server = Server::start().await;
     let _replier = server.listener.replier("/ask").unwrap();
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let push = async |path: &str| {
         let pusher = client.pusher(client::Trust::by_address());
-        soon("connect", pusher.connect(&server.url(path)))
+        with_timeout("connect", pusher.connect(&server.url(path)))
             .await
             .unwrap();
         let mut transfer = pusher.open(client::TransferMeta::default()).await.unwrap();
-        // Larger than the peer's stream window: the refusal is certain to be seen.
-        let written = soon("the write", transfer.write_all(&pattern(2 * 1024 * 1024))).await;
+        // Exceeds the stream window, so that the rejection is always observed.
+        let written =
+            with_timeout("the write", transfer.write_all(&pattern(2 * 1024 * 1024))).await;
         match written {
-            Ok(()) => soon("the receipt", transfer.finish().unwrap().delivered()).await,
+            Ok(()) => with_timeout("the receipt", transfer.finish().unwrap().delivered()).await,
             Err(error) => Err(error),
         }
     };
@@ -85,47 +91,41 @@ async fn wire_30_6_a_refused_large_push_learns_why() {
         Err(client::Error::Unsupported)
     ));
     let dropping = async { drop(puller.recv().await.unwrap()) };
-    let ((), refused) = tokio::join!(dropping, push("/jobs"));
-    assert!(
-        matches!(refused, Err(client::Error::Rejected)),
-        "{refused:?}"
-    );
+    let ((), result) = tokio::join!(dropping, push("/jobs"));
+    assert!(matches!(result, Err(client::Error::Rejected)), "{result:?}");
     let capped = async { puller.recv().await.unwrap().collect(1000).await };
-    let (over, refused) = tokio::join!(capped, push("/jobs"));
-    assert!(over.is_err());
-    assert!(
-        matches!(refused, Err(client::Error::Rejected)),
-        "{refused:?}"
-    );
+    let (oversized, result) = tokio::join!(capped, push("/jobs"));
+    assert!(oversized.is_err());
+    assert!(matches!(result, Err(client::Error::Rejected)), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_canceled_push_is_an_error_and_never_an_end() {
+async fn canceled_push_fails_the_reader() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     let mut transfer = pusher.open(client::TransferMeta::default()).await.unwrap();
     transfer.write_all(&pattern(4096)).await.unwrap();
-    let arrived = soon("arrival", puller.recv()).await.unwrap();
+    let incoming = with_timeout("arrival", puller.recv()).await.unwrap();
     transfer.cancel();
     assert!(matches!(
-        soon("the end", arrived.collect(1 << 20)).await,
+        with_timeout("the end", incoming.collect(1 << 20)).await,
         Err(server::Error::Canceled)
     ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_stream_arrives_whole() {
+async fn large_stream_arrives_intact() {
     use tokio::io::AsyncReadExt;
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let pusher = client.pusher(client::Trust::by_address());
-    soon("connect", pusher.connect(&server.url("/jobs")))
+    with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
     let body = pattern(64 * 1024 * 1024);
@@ -147,6 +147,6 @@ async fn a_large_stream_arrives_whole() {
             .unwrap();
         received
     };
-    let ((), received) = soon("64 MiB", async { tokio::join!(sending, receiving) }).await;
+    let ((), received) = with_timeout("64 MiB", async { tokio::join!(sending, receiving) }).await;
     assert!(received == body);
 }

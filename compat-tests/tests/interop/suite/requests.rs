@@ -1,4 +1,4 @@
-//! Requests and replies. `[wire 30]`
+//! Requests and replies.
 
 use super::*;
 
@@ -22,13 +22,13 @@ async fn echo(replier: server::Replier) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_5_small_empty_and_labelled_bodies_come_back() {
+async fn bodies_and_metadata_are_echoed() {
     let server = Server::start().await;
     let serving = echo(server.listener.replier("/echo").unwrap());
-    let client = dialler();
+    let client = client_runtime();
     let requester = client.requester(client::Trust::by_address());
-    let asking = async {
-        soon("connect", requester.connect(&server.url("/echo")))
+    let requesting = async {
+        with_timeout("connect", requester.connect(&server.url("/echo")))
             .await
             .unwrap();
         for len in [0, 1, 64, 16_383, 16_384, 1_048_576] {
@@ -37,32 +37,32 @@ async fn wire_30_5_small_empty_and_labelled_bodies_come_back() {
                 .with_content_type("x/y")
                 .with_topic("a.k")
                 .with_content_len(len as u64);
-            let reply = soon("reply", requester.request_with(meta, &body))
+            let reply = with_timeout("reply", requester.request_with(meta, &body))
                 .await
                 .unwrap();
             assert_eq!(reply.meta().content_type.as_deref(), Some("x/y"));
             assert_eq!(reply.meta().topic.as_deref(), Some("a.k"));
             assert!(
-                soon("body", reply.collect(len + 1)).await.unwrap() == body,
+                with_timeout("body", reply.collect(len + 1)).await.unwrap() == body,
                 "{len} bytes"
             );
         }
     };
     tokio::select! {
         () = serving => panic!("the replier ended"),
-        () = asking => {}
+        () = requesting => {}
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_20_both_directions_of_one_exchange_carry_more_than_a_connection_window() {
+async fn request_and_reply_exceed_the_connection_window() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let server = Server::start().await;
     let serving = echo(server.listener.replier("/echo").unwrap());
-    let client = dialler();
+    let client = client_runtime();
     let requester = client.requester(client::Trust::by_address());
-    let asking = async {
-        soon("connect", requester.connect(&server.url("/echo")))
+    let requesting = async {
+        with_timeout("connect", requester.connect(&server.url("/echo")))
             .await
             .unwrap();
         let body = pattern(20 * 1024 * 1024);
@@ -82,45 +82,48 @@ async fn wire_30_20_both_directions_of_one_exchange_carry_more_than_a_connection
             incoming.read_to_end(&mut received).await.unwrap();
             received
         };
-        let ((), received) = soon("echo", async { tokio::join!(sending, receiving) }).await;
+        let ((), received) = with_timeout("echo", async { tokio::join!(sending, receiving) }).await;
         assert!(received == body);
     };
     tokio::select! {
         () = serving => panic!("the replier ended"),
-        () = asking => {}
+        () = requesting => {}
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wire_30_5_every_refusal_keeps_its_name() {
+async fn each_rejection_maps_to_its_error() {
     let server = Server::start().await;
     let replier = server.listener.replier("/ask").unwrap();
     let _puller = server.listener.puller("/jobs").unwrap();
     let _publisher = server.listener.publisher("/md").unwrap();
-    let client = dialler();
+    let client = client_runtime();
 
-    let ask = async |path: &str| {
+    let request_to = async |path: &str| {
         let requester = client.requester(client::Trust::by_address());
-        soon("connect", requester.connect(&server.url(path)))
+        with_timeout("connect", requester.connect(&server.url(path)))
             .await
             .unwrap();
-        soon("outcome", requester.request(b"x")).await
+        with_timeout("outcome", requester.request(b"x")).await
     };
     assert!(matches!(
-        ask("/nope").await,
+        request_to("/nope").await,
         Err(client::Error::UnknownEndpoint)
     ));
     assert!(matches!(
-        ask("/ask/").await,
+        request_to("/ask/").await,
         Err(client::Error::UnknownEndpoint)
     ));
     assert!(matches!(
-        ask("/jobs").await,
+        request_to("/jobs").await,
         Err(client::Error::Unsupported)
     ));
-    assert!(matches!(ask("/md").await, Err(client::Error::Unsupported)));
+    assert!(matches!(
+        request_to("/md").await,
+        Err(client::Error::Unsupported)
+    ));
 
-    let answers = async {
+    let responding = async {
         replier
             .accept()
             .await
@@ -144,31 +147,42 @@ async fn wire_30_5_every_refusal_keeps_its_name() {
             .finish()
             .unwrap()
     };
-    let asks = async {
-        assert!(matches!(ask("/ask").await, Err(client::Error::Rejected)));
+    let requesting = async {
         assert!(matches!(
-            ask("/ask").await,
+            request_to("/ask").await,
+            Err(client::Error::Rejected)
+        ));
+        assert!(matches!(
+            request_to("/ask").await,
             Err(client::Error::UnknownEndpoint)
         ));
-        assert!(matches!(ask("/ask").await, Err(client::Error::NoReply)));
-        let reply = ask("/ask").await.unwrap();
-        assert_eq!(soon("empty reply", reply.collect(10)).await.unwrap(), b"");
+        assert!(matches!(
+            request_to("/ask").await,
+            Err(client::Error::NoReply)
+        ));
+        let reply = request_to("/ask").await.unwrap();
+        assert_eq!(
+            with_timeout("empty reply", reply.collect(10))
+                .await
+                .unwrap(),
+            b""
+        );
     };
-    let (_delivery, ()) = tokio::join!(answers, asks);
+    let (_delivery, ()) = tokio::join!(responding, requesting);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trace_comes_back_with_the_reply() {
+async fn reply_inherits_the_trace_context() {
     let server = Server::start().await;
     let replier = server.listener.replier("/ask").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let requester = client.requester(client::Trust::by_address());
-    soon("connect", requester.connect(&server.url("/ask")))
+    with_timeout("connect", requester.connect(&server.url("/ask")))
         .await
         .unwrap();
     let trace = client::new_trace();
     let meta = client::TransferMeta::default().with_trace(trace);
-    let answer = async {
+    let serve = async {
         let request = replier.accept().await.unwrap();
         assert_eq!(
             request.meta().trace.as_ref().map(ToString::to_string),
@@ -181,8 +195,8 @@ async fn a_trace_comes_back_with_the_reply() {
             .finish()
             .unwrap()
     };
-    let (_delivery, reply) = soon("exchange", async {
-        tokio::join!(answer, requester.request_with(meta, b"x"))
+    let (_delivery, reply) = with_timeout("exchange", async {
+        tokio::join!(serve, requester.request_with(meta, b"x"))
     })
     .await;
     assert_eq!(
@@ -197,12 +211,12 @@ async fn a_trace_comes_back_with_the_reply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_reply_stream_cancels_the_exchange() {
+async fn dropped_reply_stream_cancels_the_request() {
     let server = Server::start().await;
     let replier = server.listener.replier("/ask").unwrap();
-    let client = dialler();
+    let client = client_runtime();
     let requester = client.requester(client::Trust::by_address());
-    soon("connect", requester.connect(&server.url("/ask")))
+    with_timeout("connect", requester.connect(&server.url("/ask")))
         .await
         .unwrap();
     let (transfer, reply) = requester
@@ -210,8 +224,8 @@ async fn a_dropped_reply_stream_cancels_the_exchange() {
         .await
         .unwrap();
     drop(transfer.finish().unwrap());
-    let request = soon("request", replier.accept()).await.unwrap();
+    let request = with_timeout("request", replier.accept()).await.unwrap();
     let canceled = request.canceled();
     drop(reply);
-    soon("the cancel", canceled).await;
+    with_timeout("the cancel", canceled).await;
 }

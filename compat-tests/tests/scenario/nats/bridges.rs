@@ -1,4 +1,4 @@
-//! Bridges and pipelines with the configuration that a user would write: rules 5 and 8 of
+//! Bridges and pipelines with the configuration that a user would write. See rules 5 and 8 of
 //! `docs/delivery.md`.
 
 use std::time::Duration;
@@ -8,9 +8,9 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, eventually, free_port};
 
-use super::Other;
+use super::NatsClient;
 use crate::killed::mosquitto;
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, TIMEOUT, run_command};
 
 /// How long a test waits for a copy that must not arrive.
 const QUIET: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ impl Mosquitto {
             .args(["-oL", "mosquitto_sub", "-d", "-p", &port, "-q", "1"])
             .args(["-t", "#", "-t", "$hub/#", "-F", "got %t %p"])
             .ready(Ready::Line("Subscribed".to_owned()))
-            .ready_within(PATIENCE)
+            .ready_within(TIMEOUT)
             .spawn()
             .await
             .unwrap();
@@ -49,21 +49,21 @@ impl Mosquitto {
         format!("mqtt://127.0.0.1:{}", self.port)
     }
 
-    async fn publish(&self, topic: &str, payload: &str, more: &[&str]) {
+    async fn publish(&self, topic: &str, payload: &str, extra: &[&str]) {
         let mut arguments = vec!["-p", &self.port, "-q", "1", "-t", topic, "-m", payload];
-        arguments.extend(more);
-        let (code, _, stderr) = finish("mosquitto_pub", &arguments, b"").await;
+        arguments.extend(extra);
+        let (code, _, stderr) = run_command("mosquitto_pub", &arguments, b"").await;
         assert_eq!(code, Some(0), "{stderr}");
     }
 
     fn copies(&self, topic: &str, payload: &str) -> usize {
         let line = format!("got {topic} {payload}");
         let lines = self.subscriber.stdout();
-        lines.iter().filter(|got| **got == line).count()
+        lines.iter().filter(|received| **received == line).count()
     }
 
     async fn receives(&self, topic: &str, payload: &str) {
-        let received = eventually(|| self.copies(topic, payload) > 0, PATIENCE).await;
+        let received = eventually(|| self.copies(topic, payload) > 0, TIMEOUT).await;
         assert!(received, "{topic}: {:?}", self.subscriber.stdout());
     }
 
@@ -75,12 +75,12 @@ impl Mosquitto {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, probe).await.expect("the route delivers");
+        timeout(TIMEOUT, probe).await.expect("the route delivers");
     }
 
     async fn retained(&self, topic: &str) -> String {
         let arguments = ["-p", &self.port, "-t", topic, "-C", "1", "-W", "5"];
-        let (_, stdout, _) = finish("mosquitto_sub", &arguments, b"").await;
+        let (_, stdout, _) = run_command("mosquitto_sub", &arguments, b"").await;
         stdout.trim().to_owned()
     }
 }
@@ -123,7 +123,7 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
         free_port()
     );
     let init: Vec<&str> = init.split(' ').collect();
-    let (code, _, stderr) = finish(bin("weida-gateway").unwrap(), &init, b"").await;
+    let (code, _, stderr) = run_command(bin("weida-gateway").unwrap(), &init, b"").await;
     assert_eq!(code, Some(0), "{stderr}");
     let text = std::fs::read_to_string(&file).unwrap();
     // The harness reads the admin API without a token.
@@ -132,13 +132,13 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
     one.reaches("plant/probe", &other, "plant/probe").await;
     other.reaches("plant/back", &one, "plant/back").await;
 
-    let nats = Other::at(&server).await;
+    let nats = NatsClient::connect(&server).await;
     let mut subscriber = nats.0.subscribe("plant.7.>").await.unwrap();
     nats.0.flush().await.unwrap();
     one.publish("plant/7/temp", "21.5", &["--repeat", "20"])
         .await;
     for _ in 0..20 {
-        timeout(PATIENCE, subscriber.next()).await.unwrap().unwrap();
+        timeout(TIMEOUT, subscriber.next()).await.unwrap().unwrap();
     }
     nats.0.publish("plant.8", "9".into()).await.unwrap();
     one.receives("plant/8", "9").await;
@@ -155,7 +155,7 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
 async fn second_route_reads_what_the_first_wrote_to_a_stream() {
     let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
     let server = NatsServer::start(NatsVersion::Current).await;
-    let nats = Other::at(&server).await;
+    let nats = NatsClient::connect(&server).await;
     nats.stream("BUFFER", &["plant.>"]).await;
     let stream = "broker = 'n', stream = 'BUFFER', consumer = 'up', provision = 'ensure'";
     let gateway = Gateway::run(&configuration(&[
@@ -219,7 +219,7 @@ async fn second_route_reads_what_the_first_wrote_to_an_mqtt_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answer_with_copied_headers_crosses_a_two_way_bridge() {
+async fn reply_with_copied_headers_passes_a_two_way_bridge() {
     let near = NatsServer::start(NatsVersion::Current).await;
     let far = NatsServer::start(NatsVersion::Current).await;
     let gateway = Gateway::run(&configuration(&[
@@ -237,17 +237,20 @@ async fn answer_with_copied_headers_crosses_a_two_way_bridge() {
         ),
     ]))
     .await;
-    let (caller, worker) = (Other::at(&near).await.0, Other::at(&far).await.0);
+    let (caller, worker) = (
+        NatsClient::connect(&near).await.0,
+        NatsClient::connect(&far).await.0,
+    );
     let mut results = caller.subscribe("app.result").await.unwrap();
     let mut jobs = worker.subscribe("app.job").await.unwrap();
     tokio::select! {
-        _ = timeout(PATIENCE, async {
+        _ = timeout(TIMEOUT, async {
             loop {
                 caller.publish("app.job", "job".into()).await.unwrap();
                 if let Ok(Some(job)) = timeout(QUIET, jobs.next()).await {
                     let copied = job.headers.expect("the gateway marks the job");
-                    let answer = worker.publish_with_headers("app.result", copied, "done".into());
-                    answer.await.unwrap();
+                    let published = worker.publish_with_headers("app.result", copied, "done".into());
+                    published.await.unwrap();
                 }
                 sleep(Duration::from_millis(50)).await;
             }
@@ -259,11 +262,11 @@ async fn answer_with_copied_headers_crosses_a_two_way_bridge() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
-    let (here, there) = (Mosquitto::start().await, Mosquitto::start().await);
+    let (local, remote) = (Mosquitto::start().await, Mosquitto::start().await);
     let folder = tempfile::tempdir().unwrap();
     let text = configuration(&[
-        broker("a", &here.url()),
-        broker("b", &there.url()),
+        broker("a", &local.url()),
+        broker("b", &remote.url()),
         route(
             "out",
             "broker = 'a', filter = 'local/#'",
@@ -276,26 +279,26 @@ async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
         ),
     ]);
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
-    here.reaches("local/up", &there, "site/up").await;
-    there.reaches("site/down", &here, "local/down").await;
-    here.publish("local/v1.0/door", "closed", &["-r"]).await;
-    there.receives("site/v1.0/door", "closed").await;
-    gateway.process.stop(PATIENCE).await.unwrap();
+    local.reaches("local/up", &remote, "site/up").await;
+    remote.reaches("site/down", &local, "local/down").await;
+    local.publish("local/v1.0/door", "closed", &["-r"]).await;
+    remote.receives("site/v1.0/door", "closed").await;
+    gateway.process.stop(TIMEOUT).await.unwrap();
 
-    here.publish("local/v1.0/door", "open", &["-r"]).await;
+    local.publish("local/v1.0/door", "open", &["-r"]).await;
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
-    there.receives("site/v1.0/door", "open").await;
+    remote.receives("site/v1.0/door", "open").await;
     sleep(QUIET).await;
-    for (broker, topic) in [(&here, "local/v1.0/door"), (&there, "site/v1.0/door")] {
+    for (broker, topic) in [(&local, "local/v1.0/door"), (&remote, "site/v1.0/door")] {
         assert_eq!(broker.copies(topic, "closed"), 1, "{topic}");
         assert_eq!(broker.retained(topic).await, "open", "{topic}");
     }
-    assert_eq!(here.copies("local/v1.0/door", "open"), 1);
+    assert_eq!(local.copies("local/v1.0/door", "open"), 1);
     assert_no_losses(&gateway).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topics_of_a_cloud_hub_cross_unchanged_behind_their_prefix() {
+async fn cloud_hub_topics_are_unchanged_behind_their_prefix() {
     let (edge, hub) = (Mosquitto::start().await, Mosquitto::start().await);
     let _gateway = Gateway::run(&configuration(&[
         broker("a", &edge.url()),
@@ -344,14 +347,14 @@ async fn ordered_at_most_once_blocks_keep_their_order_between_two_gateways() {
         route("r", "broker = 'n', subject = 'in'", &peer) + keys,
     ]))
     .await;
-    let client = Other::at(&server).await.0;
+    let client = NatsClient::connect(&server).await.0;
     let mut out = client.subscribe("out").await.unwrap();
     let probe = async {
         while timeout(QUIET, out.next()).await.is_err() {
             client.publish("in", "".into()).await.unwrap();
         }
     };
-    timeout(PATIENCE, probe).await.expect("the link delivers");
+    timeout(TIMEOUT, probe).await.expect("the link delivers");
 
     for number in 0..BLOCKS {
         let mut block = number.to_be_bytes().to_vec();
@@ -360,7 +363,7 @@ async fn ordered_at_most_once_blocks_keep_their_order_between_two_gateways() {
     }
     let mut blocks = out.filter(|message| std::future::ready(!message.payload.is_empty()));
     for number in 0..BLOCKS {
-        let block = timeout(PATIENCE, blocks.next()).await.unwrap().unwrap();
+        let block = timeout(TIMEOUT, blocks.next()).await.unwrap().unwrap();
         assert!(block.payload.starts_with(&number.to_be_bytes()), "{number}");
     }
 }

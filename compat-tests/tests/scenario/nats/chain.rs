@@ -1,4 +1,4 @@
-//! Messages on a long way: MQTT client, gateway, weida, gateway, stream. [gateway 17: 2, 23]
+//! Messages over several hops: MQTT client, gateway, weida, gateway, stream.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_core::TraceContext;
 use weida_testkit::{NatsServer, NatsVersion, eventually_some, free_port};
 
-use super::{Other, pusher, runtime};
+use super::{NatsClient, pusher, runtime};
 use crate::rabbit::Rabbit;
-use crate::sockets::Socket;
-use crate::world::{Gateway, PATIENCE, finish, is_long};
+use crate::sockets::LibzmqSocket;
+use crate::world::{Gateway, TIMEOUT, is_long, run_command};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-/// From weida into a stream.
+/// Starts a gateway that forwards from weida to a stream.
 async fn into_stream(server: &NatsServer) -> Gateway {
     Gateway::run(&format!(
         r##"
@@ -54,24 +54,24 @@ bind = "127.0.0.1:{}"
     .await
 }
 
-/// The MQTT and NATS legs of the chain: every message, in the order of its key, with its headers and content type.
+/// Every message arrives in the order of its key, with its headers and content type.
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_scenario_2_a_chain_of_hops_keeps_order_and_headers() {
+async fn chain_of_hops_keeps_order_and_headers() {
     let server = NatsServer::start(NatsVersion::Current).await;
-    let other = Other::at(&server).await;
-    other.stream("PLANT", &["plant.>"]).await;
+    let nats = NatsClient::connect(&server).await;
+    nats.stream("PLANT", &["plant.>"]).await;
     let second = into_stream(&server).await;
     let first = from_mqtt(&second).await;
-    travel(&first, &other, 2).await;
-    second.law_holds().await;
+    publish_and_verify(&first, &nats, 2).await;
+    second.assert_counters_balance().await;
 }
 
-/// The whole chain: MQTT, weida, an exchange with its queue, a stream, a ZeroMQ socket. Each leg has a gateway of its own, as one that met its own mark would take
-/// it for a loop.
-pub(crate) async fn scenario_2_the_whole_chain_keeps_order_and_headers(rabbit: &Rabbit) {
+/// The whole chain: MQTT, weida, an exchange with its queue, a stream, and a ZeroMQ socket. Each
+/// leg has its own gateway, because a gateway treats its own `via` entry as a loop.
+pub(crate) async fn whole_chain_keeps_order_and_headers(rabbit: &Rabbit) {
     let server = NatsServer::start(NatsVersion::Current).await;
-    let other = Other::at(&server).await;
-    other.stream("PLANT", &["plant.>"]).await;
+    let nats = NatsClient::connect(&server).await;
+    nats.stream("PLANT", &["plant.>"]).await;
     rabbit.client().await.exchange("chain", "#").await;
     let broker = format!(
         "[gateway]\ndata_dir = \"data\"\n[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\nurl = \"{}\"\n",
@@ -119,14 +119,14 @@ bind = "127.0.0.1:{}"
     ))
     .await;
     let first = from_mqtt(&second).await;
-    travel(&first, &other, 3).await;
-    second.law_holds().await;
-    third.law_holds().await;
-    to_a_socket(&server, &other).await;
+    publish_and_verify(&first, &nats, 3).await;
+    second.assert_counters_balance().await;
+    third.assert_counters_balance().await;
+    to_a_socket(&server, &nats).await;
 }
 
-/// The last leg: libzmq gets what the stream has, in its order. Its messages have no headers.
-async fn to_a_socket(server: &NatsServer, other: &Other) {
+/// The last leg: libzmq receives the stream's messages in order. ZeroMQ messages have no headers.
+async fn to_a_socket(server: &NatsServer, nats: &NatsClient) {
     let fourth = Gateway::run(&format!(
         r##"
 [gateway]
@@ -158,21 +158,23 @@ bind = "127.0.0.1:{}"
         free_port()
     ))
     .await;
-    let at = format!("tcp://{}", fourth.address("out").await);
-    let mut socket = Socket::open(&json!({ "type": "PULL", "connect": [at] })).await;
-    let kept = other.all("PLANT", other.kept("PLANT").await).await;
-    let numbers = kept
+    let endpoint = format!("tcp://{}", fourth.address("out").await);
+    let mut socket = LibzmqSocket::open(&json!({ "type": "PULL", "connect": [endpoint] })).await;
+    let stored = nats
+        .read_stream("PLANT", nats.message_count("PLANT").await)
+        .await;
+    let numbers = stored
         .iter()
-        .map(|it| serde_json::from_slice(&it.payload).unwrap());
-    socket.begin(&json!({ "receive": kept.len() }));
+        .map(|value| serde_json::from_slice(&value.payload).unwrap());
+    socket.begin(&json!({ "receive": stored.len() }));
     assert_eq!(
         socket.end().await.unwrap(),
         json!(numbers.collect::<Vec<u32>>())
     );
 }
 
-/// Takes what MQTT clients publish to the next gateway. A receipt would not keep the order: two transfers that a transport holds may
-/// be read either way round. [weida BR-11]
+/// Starts a gateway that forwards MQTT messages to `next`. A transport receipt would not preserve
+/// order, because the receiver may read two buffered transfers in either order.
 async fn from_mqtt(next: &Gateway) -> Gateway {
     Gateway::run(&format!(
         r##"
@@ -203,16 +205,16 @@ bind = "127.0.0.1:{}"
     .await
 }
 
-/// Publishes at the first of so many gateways, and looks at what the stream has.
-async fn travel(first: &Gateway, other: &Other, gateways: usize) {
+/// Publishes at the first of `gateways` gateways, and checks the stream's contents.
+async fn publish_and_verify(first: &Gateway, nats: &NatsClient, gateways: usize) {
     const KEYS: usize = 4;
-    let each: usize = if is_long() { 2500 } else { 250 };
+    let per_key: usize = if is_long() { 2500 } else { 250 };
     let port = first.mqtt_port.to_string();
     let publishes = (0..KEYS).map(async |key| {
         let topic = format!("line/{key}/v1.0");
-        let lines: String = (0..each).map(|number| format!("{number}\n")).collect();
+        let lines: String = (0..per_key).map(|number| format!("{number}\n")).collect();
         let publish = ["-V", "5", "-p", &port, "-q", "1", "-t", &topic, "-l"];
-        let more = [
+        let properties = [
             "-D",
             "publish",
             "content-type",
@@ -228,41 +230,41 @@ async fn travel(first: &Gateway, other: &Other, gateways: usize) {
             "traceparent",
             TRACE,
         ];
-        let publish = [&publish[..], &more].concat();
-        let (code, _, said) = finish("mosquitto_pub", &publish, lines.as_bytes()).await;
-        assert_eq!(code, Some(0), "{said}");
+        let publish = [&publish[..], &properties].concat();
+        let (code, _, stderr) = run_command("mosquitto_pub", &publish, lines.as_bytes()).await;
+        assert_eq!(code, Some(0), "{stderr}");
     });
     join_all(publishes).await;
-    let all = (KEYS * each) as u64;
-    other.keeps("PLANT", all).await;
+    let total = (KEYS * per_key) as u64;
+    nats.wait_for_count("PLANT", total).await;
     let mut next: BTreeMap<String, usize> = BTreeMap::new();
-    for message in other.all("PLANT", all).await {
-        // A dot inside a level is no border of levels anywhere on the way.
+    for message in nats.read_stream("PLANT", total).await {
+        // A dot inside a topic level never becomes a separator.
         let subject = message.subject.to_string();
         assert!(subject.ends_with(".v1%2E0"), "{subject}");
         let expected = next.entry(subject).or_default();
         assert_eq!(message.payload, expected.to_string());
         *expected += 1;
         let headers = message.headers.unwrap();
-        let header = |name: &str| headers.get(name).map(|it| it.as_str().to_owned());
+        let header = |name: &str| headers.get(name).map(|value| value.as_str().to_owned());
         assert_eq!(header("site").as_deref(), Some("7"));
         assert_eq!(header("Content-Type").as_deref(), Some("text/plain"));
         assert_eq!(header("traceparent").as_deref(), Some(TRACE));
-        // The marks of all gateways, and no peer but the first of them; a broker in between proves nobody.
+        // Every gateway is in `via`. The peer is the first gateway, unless a broker in between
+        // drops the identity.
         assert_eq!(header("Weida-Via").unwrap().split(',').count(), gateways);
-        let proved = (gateways == 2).then(|| first.fingerprint.clone());
-        assert_eq!(header("Weida-Peer"), proved);
+        let peer = (gateways == 2).then(|| first.fingerprint.clone());
+        assert_eq!(header("Weida-Peer"), peer);
     }
     assert_eq!(next.len(), KEYS);
-    first.law_holds().await;
+    first.assert_counters_balance().await;
 }
 
-/// The trace of a message is the same on the other side, both ways, and none is invented.
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_scenario_23_a_trace_crosses_both_ways() {
+async fn trace_context_is_forwarded_both_ways() {
     let server = NatsServer::start(NatsVersion::Current).await;
-    let other = Other::at(&server).await;
-    other.stream("PLANT", &["plant.>"]).await;
+    let nats = NatsClient::connect(&server).await;
+    nats.stream("PLANT", &["plant.>"]).await;
     let gateway = into_stream(&server).await;
     let runtime = runtime();
     let pusher = pusher(&runtime, &format!("{}/chain", gateway.weida))
@@ -273,10 +275,10 @@ async fn nats_scenario_23_a_trace_crosses_both_ways() {
     pusher.send_with(traced, b"traced").await.unwrap();
     let plain = TransferMeta::default().with_topic("a");
     pusher.send_with(plain, b"plain").await.unwrap();
-    other.keeps("PLANT", 2).await;
-    for message in other.all("PLANT", 2).await {
+    nats.wait_for_count("PLANT", 2).await;
+    for message in nats.read_stream("PLANT", 2).await {
         let headers = message.headers.unwrap();
-        let parent = headers.get("traceparent").map(|it| it.as_str());
+        let parent = headers.get("traceparent").map(|value| value.as_str());
         match &*message.payload {
             b"traced" => assert_eq!(parent, Some(TRACE)),
             _ => assert_eq!(parent, None),
@@ -293,9 +295,9 @@ async fn nats_scenario_23_a_trace_crosses_both_ways() {
         .unwrap();
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("traceparent", TRACE);
-    let came = eventually_some(
+    let received = eventually_some(
         || async {
-            let published = other
+            let published = nats
                 .0
                 .publish_with_headers("up.x", headers.clone(), "x".into());
             published.await.unwrap();
@@ -303,12 +305,16 @@ async fn nats_scenario_23_a_trace_crosses_both_ways() {
                 tokio::time::timeout(std::time::Duration::from_millis(50), subscriber.recv());
             next.await.ok()
         },
-        PATIENCE,
+        TIMEOUT,
     )
     .await;
-    let came = came.unwrap().unwrap();
+    let received = received.unwrap().unwrap();
     assert_eq!(
-        came.meta().trace.map(|it| it.to_traceparent()).as_deref(),
+        received
+            .meta()
+            .trace
+            .map(|value| value.to_traceparent())
+            .as_deref(),
         Some(TRACE)
     );
 }

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some, free_port};
 use weida_zmq::{Context, PushSocket, SubSocket};
 
-use super::Other;
-use crate::world::{Gateway, PATIENCE, ended, http_get};
+use super::NatsClient;
+use crate::world::{Gateway, TIMEOUT, http_get, wait_for_exit};
 
 /// A route's name, `from` and `to`.
 type Route<'a> = (&'a str, &'a str, &'a str);
@@ -20,17 +20,17 @@ const TO_STREAM: &str = "broker = 'n', subject = 'out.{topic}', expect_stream = 
 const TO_SUBJECT: &str = "broker = 'n', subject = 'core.{topic}'";
 const TO_BUCKET: &str = "broker = 'n', bucket = 'out'";
 
-/// A server with the stream `IN`, and the data folder of one gateway.
-struct Site {
+/// A server with the stream `IN`, and the data directory of one gateway.
+struct Fixture {
     server: NatsServer,
-    client: Other,
+    client: NatsClient,
     folder: TempDir,
 }
 
-impl Site {
+impl Fixture {
     async fn new() -> Self {
         let server = NatsServer::start(NatsVersion::Current).await;
-        let client = Other::at(&server).await;
+        let client = NatsClient::connect(&server).await;
         client.stream("IN", &["in.>"]).await;
         let folder = tempfile::tempdir().unwrap();
         Self {
@@ -75,17 +75,17 @@ impl Site {
         }
     }
 
-    /// Waits until the consumers of `IN` satisfy `holds`.
-    async fn consumers(&self, holds: impl Fn(&[Value]) -> bool) {
-        let list = || self.client.ask("CONSUMER.LIST.IN", json!({}));
-        let check = || async { holds(list().await["consumers"].as_array()?).then_some(()) };
-        let held = eventually_some(check, PATIENCE).await;
-        assert!(held.is_some(), "{}", list().await);
+    /// Waits until the consumers of `IN` satisfy `predicate`.
+    async fn consumers(&self, predicate: impl Fn(&[Value]) -> bool) {
+        let list = || self.client.api_request("CONSUMER.LIST.IN", json!({}));
+        let check = || async { predicate(list().await["consumers"].as_array()?).then_some(()) };
+        let satisfied = eventually_some(check, TIMEOUT).await;
+        assert!(satisfied.is_some(), "{}", list().await);
     }
 
     async fn assert_numbers(&self, stream: &str, count: u64) {
-        self.client.keeps(stream, count).await;
-        let messages = self.client.all(stream, count).await;
+        self.client.wait_for_count(stream, count).await;
+        let messages = self.client.read_stream(stream, count).await;
         let payloads: Vec<_> = messages
             .into_iter()
             .map(|message| message.payload)
@@ -104,14 +104,14 @@ fn is_settled(consumer: &Value) -> bool {
 
 async fn stop(mut gateway: Gateway) {
     gateway.process.signal(Signal::Term).unwrap();
-    ended(&mut gateway, PATIENCE * 2).await;
+    wait_for_exit(&mut gateway, TIMEOUT * 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn default_consumer_keeps_its_position_when_routes_are_edited() {
-    let site = Site::new().await;
-    site.client.stream("A", &["a.>"]).await;
-    site.client.stream("B", &["b.>"]).await;
+    let fixture = Fixture::new().await;
+    fixture.client.stream("A", &["a.>"]).await;
+    fixture.client.stream("B", &["b.>"]).await;
     // Without `dedup = false`, the streams would hide a consumer that starts again.
     let to_a = "broker = 'n', subject = 'a.x', expect_stream = 'A', dedup = false";
     let to_b = "broker = 'n', subject = 'b.x', expect_stream = 'B', dedup = false";
@@ -123,85 +123,98 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
         &[("wide", FROM_STREAM, to_a), ("b", FROM_STREAM, to_b)],
     ];
     for (routes, round) in edits.into_iter().zip(0..) {
-        site.publish("in.x", numbers(round * 10..round * 10 + 10))
+        fixture
+            .publish("in.x", numbers(round * 10..round * 10 + 10))
             .await;
-        let gateway = site.start(routes).await;
-        let settled = |all: &[Value]| all.iter().filter(|consumer| is_settled(consumer)).count();
-        site.consumers(|all| all.len() == 2 && settled(all) == routes.len())
+        let gateway = fixture.start(routes).await;
+        let settled = |consumers: &[Value]| {
+            consumers
+                .iter()
+                .filter(|consumer| is_settled(consumer))
+                .count()
+        };
+        fixture
+            .consumers(|consumers| consumers.len() == 2 && settled(consumers) == routes.len())
             .await;
         stop(gateway).await;
     }
-    site.assert_numbers("A", 40).await;
-    site.assert_numbers("B", 40).await;
+    fixture.assert_numbers("A", 40).await;
+    fixture.assert_numbers("B", 40).await;
 
     // Another installation with the same routes gets consumers of its own.
-    let _other = Gateway::run(&site.config(edits[3])).await;
-    site.client.keeps("A", 80).await;
-    site.consumers(|all| all.len() == 4).await;
+    let _other = Gateway::run(&fixture.config(edits[3])).await;
+    fixture.client.wait_for_count("A", 80).await;
+    fixture.consumers(|consumers| consumers.len() == 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_during_an_outage_do_not_use_up_max_deliver() {
-    let site = Site::new().await;
+    let fixture = Fixture::new().await;
     let config = json!({
         "durable_name": "ours", "ack_policy": "explicit", "max_deliver": 3,
         "ack_wait": 2_000_000_000u64,
     });
     let request = json!({ "stream_name": "IN", "config": config });
-    site.client
-        .ask("CONSUMER.DURABLE.CREATE.IN.ours", request)
+    fixture
+        .client
+        .api_request("CONSUMER.DURABLE.CREATE.IN.ours", request)
         .await;
-    site.publish("in.x", numbers(0..20)).await;
+    fixture.publish("in.x", numbers(0..20)).await;
     let routes = [(
         "r",
         "broker = 'n', stream = 'IN', consumer = 'ours'",
         TO_STREAM,
     )];
-    let mut gateway = site.start(&routes).await;
-    site.consumers(|all| all[0]["num_ack_pending"] == 20).await;
+    let mut gateway = fixture.start(&routes).await;
+    fixture
+        .consumers(|consumers| consumers[0]["num_ack_pending"] == 20)
+        .await;
     gateway.process.kill().unwrap();
     // The second delivery moves the messages to the spool.
-    let mut gateway = site.start(&routes).await;
-    site.consumers(|all| is_settled(&all[0])).await;
+    let mut gateway = fixture.start(&routes).await;
+    fixture
+        .consumers(|consumers| is_settled(&consumers[0]))
+        .await;
     gateway.process.kill().unwrap();
-    site.client.stream("OUT", &["out.>"]).await;
-    let _gateway = site.start(&routes).await;
-    site.assert_numbers("OUT", 20).await;
+    fixture.client.stream("OUT", &["out.>"]).await;
+    let _gateway = fixture.start(&routes).await;
+    fixture.assert_numbers("OUT", 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_waits_for_a_destination_that_appears_later() {
     const MESSAGES: u64 = 20;
-    let site = Site::new().await;
-    site.publish("in.x", numbers(0..MESSAGES)).await;
+    let fixture = Fixture::new().await;
+    fixture.publish("in.x", numbers(0..MESSAGES)).await;
     let routes = [
         ("stream", FROM_STREAM, TO_STREAM),
         ("bucket", FROM_STREAM, TO_BUCKET),
         ("subject", FROM_STREAM, TO_SUBJECT),
         ("socket", FROM_STREAM, "socket = 'pub'"),
     ];
-    let gateway = site.start(&routes).await;
+    let gateway = fixture.start(&routes).await;
     for (name, ..) in routes {
         let retries =
             format!("weida_gateway_route_retries_total{{route=\"{name}\",cause=\"refused\"}}");
         gateway.metric_reaches(&retries, 1.0).await;
     }
-    let is_held = |consumer: &Value| consumer["num_ack_pending"] == MESSAGES;
-    site.consumers(|all| all.len() == routes.len() && all.iter().any(is_held))
+    let is_pending = |consumer: &Value| consumer["num_ack_pending"] == MESSAGES;
+    fixture
+        .consumers(|consumers| consumers.len() == routes.len() && consumers.iter().any(is_pending))
         .await;
 
-    let mut subject = site.client.0.subscribe("core.>").await.unwrap();
+    let mut subject = fixture.client.0.subscribe("core.>").await.unwrap();
     let socket = subscribe(&gateway, "").await;
-    site.client.stream("OUT", &["out.>"]).await;
-    site.client.stream("KV_out", &["$KV.out.>"]).await;
+    fixture.client.stream("OUT", &["out.>"]).await;
+    fixture.client.stream("KV_out", &["$KV.out.>"]).await;
     for number in numbers(0..MESSAGES) {
-        let message = timeout(PATIENCE, subject.next()).await.unwrap().unwrap();
+        let message = timeout(TIMEOUT, subject.next()).await.unwrap().unwrap();
         assert_eq!(message.payload, number);
-        let message = timeout(PATIENCE, socket.recv()).await.unwrap().unwrap();
+        let message = timeout(TIMEOUT, socket.recv()).await.unwrap().unwrap();
         assert_eq!(message.frames()[1], number);
     }
-    site.assert_numbers("OUT", MESSAGES).await;
-    site.assert_numbers("KV_out", MESSAGES).await;
+    fixture.assert_numbers("OUT", MESSAGES).await;
+    fixture.assert_numbers("KV_out", MESSAGES).await;
     assert!(gateway.sum("route_dead_lettered_total").await < 0.5);
 }
 
@@ -215,27 +228,27 @@ async fn subscribe(gateway: &Gateway, prefix: &'static str) -> SubSocket {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_topic_does_not_stall_the_others() {
-    let site = Site::new().await;
+    let fixture = Fixture::new().await;
     // More than a consumer's window.
-    site.publish("in.unwanted", numbers(0..300)).await;
-    site.publish("in.wanted", numbers(0..1)).await;
-    let mut subject = site.client.0.subscribe("core.in.wanted").await.unwrap();
+    fixture.publish("in.unwanted", numbers(0..300)).await;
+    fixture.publish("in.wanted", numbers(0..1)).await;
+    let mut subject = fixture.client.0.subscribe("core.in.wanted").await.unwrap();
     let routes = [
         ("subject", FROM_STREAM, TO_SUBJECT),
         ("socket", FROM_STREAM, "socket = 'pub'"),
     ];
-    let gateway = site.start(&routes).await;
+    let gateway = fixture.start(&routes).await;
     let socket = subscribe(&gateway, "in.wanted").await;
-    let patience = PATIENCE + Duration::from_secs(20);
-    timeout(patience, socket.recv()).await.unwrap().unwrap();
-    timeout(patience, subject.next()).await.unwrap().unwrap();
+    let limit = TIMEOUT + Duration::from_secs(20);
+    timeout(limit, socket.recv()).await.unwrap().unwrap();
+    timeout(limit, subject.next()).await.unwrap().unwrap();
     assert!(gateway.sum("route_dropped_total").await < 0.5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn long_topics_and_many_headers_cross_and_a_large_message_costs_only_itself() {
-    let site = Site::new().await;
-    site.client.stream("KV_in", &["$KV.in.>"]).await;
+async fn oversized_message_fails_alone_and_long_topics_pass() {
+    let fixture = Fixture::new().await;
+    fixture.client.stream("KV_in", &["$KV.in.>"]).await;
     let sources = [
         ("stream", FROM_STREAM, "in"),
         ("subject", "broker = 'n', subject = 'core.>'", "core"),
@@ -248,18 +261,19 @@ async fn long_topics_and_many_headers_cross_and_a_large_message_costs_only_itsel
     for ((name, from, _), to) in sources.into_iter().zip(&destinations) {
         let config =
             json!({ "name": name, "subjects": [format!("{name}.>")], "max_msg_size": 2000 });
-        site.client
-            .ask(&format!("STREAM.CREATE.{name}"), config)
+        fixture
+            .client
+            .api_request(&format!("STREAM.CREATE.{name}"), config)
             .await;
         routes.push((name, from, to.as_str()));
     }
-    let gateway = site.start(&routes).await;
+    let gateway = fixture.start(&routes).await;
     let is_subscribed = || async {
         let route = http_get(&gateway.admin, "/api/v1/routes/subject").await;
         let route: Value = serde_json::from_str(&route).unwrap();
         (route["state"] == "idle").then_some(())
     };
-    assert!(eventually_some(is_subscribed, PATIENCE).await.is_some());
+    assert!(eventually_some(is_subscribed, TIMEOUT).await.is_some());
     let long = "x".repeat(300);
     let mut headers = async_nats::HeaderMap::new();
     for number in 0..40 {
@@ -268,14 +282,15 @@ async fn long_topics_and_many_headers_cross_and_a_large_message_costs_only_itsel
     for (name, _, prefix) in sources {
         for (key, payload) in [("a", "0"), ("large", &"x".repeat(3000)), (&long, "1")] {
             let (subject, payload) = (format!("{prefix}.{key}"), payload.to_owned().into());
-            let published = site
-                .client
-                .0
-                .publish_with_headers(subject, headers.clone(), payload);
+            let published =
+                fixture
+                    .client
+                    .0
+                    .publish_with_headers(subject, headers.clone(), payload);
             published.await.unwrap();
         }
-        site.assert_numbers(name, 2).await;
-        let last = site.client.all(name, 2).await.remove(1);
+        fixture.assert_numbers(name, 2).await;
+        let last = fixture.client.read_stream(name, 2).await.remove(1);
         assert!(last.subject.ends_with(&long), "{name}");
         assert_eq!(last.headers.unwrap().get("h39").unwrap().as_str(), "39");
         // Only a stream can keep a message until its dead letter is stored.
@@ -291,10 +306,10 @@ async fn long_topics_and_many_headers_cross_and_a_large_message_costs_only_itsel
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_zeromq_message_is_dead_lettered_and_costs_only_itself() {
-    let site = Site::new().await;
+async fn oversized_zeromq_message_is_dead_lettered_alone() {
+    let fixture = Fixture::new().await;
     let to = "broker = 'n', subject = 'in.x', expect_stream = 'IN'";
-    let gateway = site.start(&[("r", "socket = 'pull'", to)]).await;
+    let gateway = fixture.start(&[("r", "socket = 'pull'", to)]).await;
     let (socket, address) = (
         PushSocket::new(&Context::new()).unwrap(),
         gateway.address("pull").await,
@@ -303,7 +318,7 @@ async fn oversized_zeromq_message_is_dead_lettered_and_costs_only_itself() {
     for payload in ["0".to_owned(), "x".repeat(2 << 20), "1".to_owned()] {
         socket.send(payload).await.unwrap();
     }
-    site.assert_numbers("IN", 2).await;
-    let letters = r#"weida_gateway_route_dead_lettered_total{route="r",cause="too_large"}"#;
-    gateway.metric_reaches(letters, 1.0).await;
+    fixture.assert_numbers("IN", 2).await;
+    let dead_letters = r#"weida_gateway_route_dead_lettered_total{route="r",cause="too_large"}"#;
+    gateway.metric_reaches(dead_letters, 1.0).await;
 }

@@ -1,4 +1,4 @@
-//! The server and the gateway are killed under load, with numbered messages both ways. [nats 19: N-05 to N-07] [nats 18.5, 18.7, 18.11]
+//! Kills the server and the gateway under load, with numbered messages in both directions.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,14 +13,14 @@ use weida::{
 };
 use weida_testkit::{NatsServer, NatsVersion, eventually, free_port};
 
-use super::{Other, runtime};
+use super::{NatsClient, runtime};
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, is_long, report};
+use crate::world::{Gateway, TIMEOUT, is_long, report};
 
-/// Of the server, and of the gateway.
+/// How often the server and the gateway are each killed.
 const KILLS: u32 = 5;
 
-/// The gateway on what the last one left.
+/// Starts a gateway on the previous one's data.
 async fn gateway(folder: &Path, server: &NatsServer, peer: &Peer) -> Gateway {
     let text = format!(
         r##"
@@ -63,8 +63,8 @@ bind = "127.0.0.1:{admin}"
     Gateway::run_in(folder.to_owned(), &text).await
 }
 
-/// Pushes a number and waits to be told that the stream has it.
-async fn told(pusher: &Pusher, number: u32) -> bool {
+/// Pushes a number, and returns whether it was reported as accepted.
+async fn push_accepted(pusher: &Pusher, number: u32) -> bool {
     let id = number.to_string();
     let id = ["message-id", &id].map(ExtensionItem::Text);
     let meta = TransferMeta::default()
@@ -79,94 +79,96 @@ async fn told(pusher: &Pusher, number: u32) -> bool {
         transfer.finish().ok()?;
         cursors.changed().await
     };
-    matches!(timeout(PATIENCE, pushed).await, Ok(Some(_)))
+    matches!(timeout(TIMEOUT, pushed).await, Ok(Some(_)))
 }
 
-/// As a weida peer does that hears of no success: the same number again, at the next gateway if need be.
-async fn push_all(numbers: std::ops::Range<u32>, mut at: watch::Receiver<String>) {
+/// Pushes each number until it is accepted, and moves to the next gateway after a kill.
+async fn push_all(numbers: std::ops::Range<u32>, mut gateway_url: watch::Receiver<String>) {
     let runtime = runtime();
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
-    let mut left: BTreeSet<u32> = numbers.collect();
-    while !left.is_empty() {
-        let url = at.borrow_and_update().clone();
+    let mut remaining: BTreeSet<u32> = numbers.collect();
+    while !remaining.is_empty() {
+        let url = gateway_url.borrow_and_update().clone();
         let work = async {
             let pusher = runtime.pusher(tls.clone());
             if pusher.connect(&url).await.is_err() {
                 return sleep(Duration::from_millis(20)).await;
             }
-            let pushes = stream::iter(left.clone()).map(async |number| {
-                let told = told(&pusher, number).await;
-                told.then_some(number)
+            let pushes = stream::iter(remaining.clone()).map(async |number| {
+                let is_accepted = push_accepted(&pusher, number).await;
+                is_accepted.then_some(number)
             });
             let mut pushes = std::pin::pin!(pushes.buffer_unordered(32));
             while let Some(number) = pushes.next().await {
                 let Some(number) = number else { return };
-                left.remove(&number);
+                remaining.remove(&number);
             }
         };
         tokio::select! {
             () = work => {}
-            // The one before was killed.
-            moved = at.changed() => moved.unwrap(),
+            // The previous gateway was killed.
+            moved = gateway_url.changed() => moved.unwrap(),
         }
     }
 }
 
-/// Each arrives in each direction, and the stream has each of them once. What the peer got twice was in hand at a kill.
+/// Every message arrives in both directions, and the stream has no duplicates. The peer's
+/// duplicates are bounded by the messages in flight at each kill.
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_19_n05_nats_19_n06_nats_19_n07_kills_lose_and_double_nothing() {
+async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
     let messages: u32 = if is_long() { 10_000 } else { 1500 };
     let mut server = NatsServer::start(NatsVersion::Current).await;
-    let other = Other::at(&server).await;
-    other.stream("IN", &["plant.>"]).await;
-    other.stream("OUT", &["out.>"]).await;
+    let nats = NatsClient::connect(&server).await;
+    nats.stream("IN", &["plant.>"]).await;
+    nats.stream("OUT", &["out.>"]).await;
     let peer = Peer::start().await;
     let folder = tempfile::tempdir().unwrap().keep();
     let mut running = gateway(&folder, &server, &peer).await;
     let down = |gateway: &Gateway| format!("{}/down", gateway.weida);
-    let (moved, at) = watch::channel(down(&running));
+    let (moved, gateway_url) = watch::channel(down(&running));
 
     let share = messages / (KILLS + 1);
-    let mut begun = 0;
+    let mut start = 0;
     for round in 0..=KILLS {
         let end = if round == KILLS {
             messages
         } else {
-            begun + share
+            start + share
         };
-        let numbers = begun..end;
+        let numbers = start..end;
         let publishes = stream::iter(numbers.clone()).for_each_concurrent(32, async |number| {
-            other.keep_once("plant.7.count", &number.to_string()).await;
+            nats.publish_once("plant.7.count", &number.to_string())
+                .await;
         });
-        let pushes = push_all(numbers, at.clone());
+        let pushes = push_all(numbers, gateway_url.clone());
         let kills = async {
             if round == KILLS {
                 return;
             }
             sleep(Duration::from_millis(20)).await;
-            server.kill_and_start_again().await;
+            server.kill_and_restart().await;
             sleep(Duration::from_millis(20)).await;
             running.process.kill().unwrap();
             running = gateway(&folder, &server, &peer).await;
             moved.send(down(&running)).unwrap();
         };
-        let all = async { tokio::join!(publishes, pushes, kills) };
-        timeout(PATIENCE * 3, all).await.unwrap();
-        begun = end;
+        let round_done = async { tokio::join!(publishes, pushes, kills) };
+        timeout(TIMEOUT * 3, round_done).await.unwrap();
+        start = end;
     }
     let arrived = || peer.distinct() == messages as usize;
-    assert!(eventually(arrived, PATIENCE).await, "{}", peer.distinct());
-    other.keeps("OUT", u64::from(messages)).await;
-    let twice = peer.seen().values().filter(|times| **times > 1).count();
-    let in_hand = (2 * KILLS * 256) as usize;
-    assert!(twice <= in_hand, "{twice} duplicates");
+    assert!(eventually(arrived, TIMEOUT).await, "{}", peer.distinct());
+    nats.wait_for_count("OUT", u64::from(messages)).await;
+    let duplicates = peer.seen().values().filter(|count| **count > 1).count();
+    let max_duplicates = (2 * KILLS * 256) as usize;
+    assert!(duplicates <= max_duplicates, "{duplicates} duplicates");
     let unacked = r#"weida_gateway_broker_in_flight{broker="n"}"#;
     assert_eq!(running.metric(unacked).await, Some(0.0));
-    running.law_holds().await;
+    running.assert_counters_balance().await;
     report(
         "NATS: numbered messages each way, server and gateway killed five times each",
         &format!(
-            "{messages}: none missing, {twice} duplicates at the weida peer, none in the stream"
+            "{messages}: none missing, {duplicates} duplicates at the weida peer, none in the stream"
         ),
     );
 }

@@ -1,13 +1,12 @@
-//! The most used client library beside Go's as the other side: a script that gives messages to the server and takes them out again.
-//! [nats 19: nats-py]
+//! Interoperability with nats-py: a script publishes to the server and reads the messages back.
 
 use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, free_port};
 
 use super::runtime;
-use crate::world::{Gateway, PATIENCE, finish, python, script};
+use crate::world::{Gateway, TIMEOUT, python, run_command, script};
 
-/// From weida to the server.
+/// Starts a gateway from weida to the server.
 async fn outward(server: &NatsServer) -> Gateway {
     Gateway::run(&format!(
         r##"
@@ -57,7 +56,7 @@ bind = "127.0.0.1:{}"
     .await
 }
 
-/// From the server to the next gateway, and to a weida peer that answers.
+/// Starts a gateway from the server to the next gateway, and to a weida peer that replies.
 async fn inward(server: &NatsServer, next: &Gateway, echo: &str) -> Gateway {
     Gateway::run(&format!(
         r##"
@@ -101,33 +100,33 @@ bind = "127.0.0.1:{admin}"
     .await
 }
 
-/// Streams, subjects, requests both ways and a bucket, with nats-py at both ends of each way.
+/// Covers streams, subjects, requests in both directions and a bucket.
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_19_nats_py_gets_out_what_it_gives_in() {
+async fn nats_py_messages_round_trip() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let (client, url) = (script("nats_peer.py"), server.url());
-    let (code, _, said) = finish(python(), &[&client, "prepare", &url], b"").await;
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = run_command(python(), &[&client, "prepare", &url], b"").await;
+    assert_eq!(code, Some(0), "{stderr}");
     let folder = tempfile::tempdir().unwrap();
     let echo = Process::builder(bin("weida").unwrap())
         .args(["serve", "--echo", "--identity"])
         .arg(folder.path().join("peer.pem"))
         .arg("weida://127.0.0.1:0/ask")
         .ready(Ready::Line("weida://sha256:".to_owned()))
-        .ready_within(PATIENCE)
+        .ready_within(TIMEOUT)
         .spawn()
         .await
         .unwrap();
-    let at = echo.line("weida://sha256:", PATIENCE).await.unwrap();
+    let echo_url = echo.line("weida://sha256:", TIMEOUT).await.unwrap();
     let second = outward(&server).await;
-    let first = inward(&server, &second, &at).await;
+    let first = inward(&server, &second, &echo_url).await;
     let mut client = Process::builder(python())
         .args([&client, "run", &url])
         .spawn()
         .await
         .unwrap();
-    let listens = client.line("answering", PATIENCE * 3).await;
-    assert!(listens.is_some(), "{:#?}", client.stderr());
+    let is_ready = client.line("answering", TIMEOUT * 3).await;
+    assert!(is_ready.is_some(), "{:#?}", client.stderr());
     let runtime = runtime();
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
     let requester = runtime.requester(tls);
@@ -136,8 +135,8 @@ async fn nats_19_nats_py_gets_out_what_it_gives_in() {
     let meta = TransferMeta::default().with_topic("tea");
     let reply = requester.request_with(meta, b"tea?").await.unwrap();
     assert_eq!(reply.collect(64).await.unwrap(), b"re tea?");
-    let ended = client.wait(PATIENCE).await.unwrap().unwrap();
+    let ended = client.wait(TIMEOUT).await.unwrap().unwrap();
     assert!(ended.success(), "{:#?}", client.stderr());
-    first.law_holds().await;
-    second.law_holds().await;
+    first.assert_counters_balance().await;
+    second.assert_counters_balance().await;
 }

@@ -1,19 +1,20 @@
-//! Another configuration for a NATS server that is connected. [gateway 7.4]
+//! Configuration reloads with a connected NATS server.
 
 use weida::TransferMeta;
 use weida_testkit::{NatsServer, NatsVersion, free_port};
 
-use super::{Other, pusher, runtime};
+use super::{NatsClient, pusher, runtime};
 use crate::world::{GENERATION, Gateway, reload};
 
-/// The connection, the bounds of the route and the routes beside it change while messages go into a stream: each arrives, once.
+/// The connection settings, the route's limits and other routes change while messages flow into a
+/// stream. Each message arrives once.
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_4_a_nats_server_gets_another_configuration_while_messages_move() {
+async fn reloads_under_load_lose_and_duplicate_nothing() {
     const MESSAGES: u64 = 1200;
     let (server, admin) = (NatsServer::start(NatsVersion::Current).await, free_port());
-    let other = Other::at(&server).await;
-    other.stream("JOBS", &["jobs.>"]).await;
-    let configuration = |min: u32, in_flight: u32, more: &str| {
+    let nats = NatsClient::connect(&server).await;
+    nats.stream("JOBS", &["jobs.>"]).await;
+    let configuration = |min: u32, in_flight: u32, extra: &str| {
         format!(
             r##"
 [gateway]
@@ -35,7 +36,7 @@ from = {{ weida = "/jobs", pattern = "pull" }}
 to = {{ broker = "n", subject = "jobs.{{topic}}", expect_stream = "JOBS", dedup = true }}
 ack_on = "accepted"
 in_flight = {in_flight}
-{more}
+{extra}
 [[grant]]
 who = ["peer:*"]
 publish = ["/jobs"]
@@ -49,13 +50,13 @@ bind = "127.0.0.1:{admin}"
     let first = configuration(100, 32, "");
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &first).await;
     let runtime = runtime();
-    let at = format!("{}/jobs", gateway.weida);
-    let pusher = pusher(&runtime, &at).await.unwrap();
-    let more = "[[route]]\nname = \"more\"\nfrom = { broker = \"n\", subject = \"more.>\" }\nto = { weida = \"/more\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\noverflow = \"drop-newest\"";
+    let url = format!("{}/jobs", gateway.weida);
+    let pusher = pusher(&runtime, &url).await.unwrap();
+    let extra = "[[route]]\nname = \"more\"\nfrom = { broker = \"n\", subject = \"more.>\" }\nto = { weida = \"/more\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\noverflow = \"drop-newest\"";
     let reloads = [
         configuration(200, 32, ""),
         configuration(200, 8, ""),
-        configuration(200, 8, more),
+        configuration(200, 8, extra),
         configuration(200, 8, ""),
     ];
     let share = MESSAGES / (reloads.len() as u64 + 1);
@@ -73,16 +74,16 @@ bind = "127.0.0.1:{admin}"
         pusher.send_with(meta, payload.as_bytes()).await.unwrap();
     }
     let delivered = r#"weida_gateway_route_delivered_total{route="jobs"}"#;
-    let all = f64::from(u32::try_from(MESSAGES).unwrap());
-    gateway.metric_reaches(delivered, all).await;
-    assert_eq!(other.kept("JOBS").await, MESSAGES);
+    let total = f64::from(u32::try_from(MESSAGES).unwrap());
+    gateway.metric_reaches(delivered, total).await;
+    assert_eq!(nats.message_count("JOBS").await, MESSAGES);
     let connects = r#"weida_gateway_broker_connects_total{broker="n"}"#;
     let connects = gateway.metric(connects).await;
     println!("all of {MESSAGES} over {connects:?} connections");
-    // One that is begun and ended within moments may not come to a connection.
+    // A client that is replaced quickly may never connect, so the exact count varies.
     assert!(
         connects > Some(1.0),
         "the counter survives reloads: {connects:?}"
     );
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }

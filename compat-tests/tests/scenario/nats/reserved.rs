@@ -4,13 +4,13 @@ use futures_util::StreamExt;
 use tokio::time::timeout;
 use weida_testkit::{NatsServer, NatsVersion, free_port};
 
-use super::Other;
-use crate::world::{Gateway, PATIENCE};
+use super::NatsClient;
+use crate::world::{Gateway, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_route_that_names_a_reserved_space_publishes_there() {
     let server = NatsServer::start(NatsVersion::Current).await;
-    let other = Other::at(&server).await;
+    let nats = NatsClient::connect(&server).await;
     for (stream, subjects) in [
         ("IN", "in.>"),
         ("CONFIG", "config.>"),
@@ -18,9 +18,9 @@ async fn only_a_route_that_names_a_reserved_space_publishes_there() {
         ("ORDERS", "orders.>"),
         ("KV_cfg", "$KV.cfg.>"),
     ] {
-        other.stream(stream, &[subjects]).await;
+        nats.stream(stream, &[subjects]).await;
     }
-    let mut inbox = other.0.subscribe("gw.inbox.forged").await.unwrap();
+    let mut inbox = nats.0.subscribe("gw.inbox.forged").await.unwrap();
     for subject in [
         "in.$JS.API.STREAM.DELETE.ORDERS",
         "in.$KV.cfg.forged",
@@ -29,7 +29,7 @@ async fn only_a_route_that_names_a_reserved_space_publishes_there() {
         "config.mode",
     ] {
         // The server deletes a stream only if the request has no payload.
-        other.0.request(subject, "".into()).await.unwrap();
+        nats.0.request(subject, "".into()).await.unwrap();
     }
     let gateway = Gateway::run(&format!(
         r##"
@@ -60,19 +60,22 @@ bind = "127.0.0.1:{}"
 
     let dead_letters = r#"weida_gateway_route_dead_letters{route="data"}"#;
     gateway.metric_reaches(dead_letters, 3.0).await;
-    other.keeps("DATA", 1).await;
-    other.keeps("KV_cfg", 1).await;
+    nats.wait_for_count("DATA", 1).await;
+    nats.wait_for_count("KV_cfg", 1).await;
     assert_eq!(
-        other.all("KV_cfg", 1).await[0].subject.as_str(),
+        nats.read_stream("KV_cfg", 1).await[0].subject.as_str(),
         "$KV.cfg.mode"
     );
-    assert_eq!(other.kept("ORDERS").await, 0, "the stream still exists");
-    other
-        .0
+    assert_eq!(
+        nats.message_count("ORDERS").await,
+        0,
+        "the stream still exists"
+    );
+    nats.0
         .publish("gw.inbox.forged", "marker".into())
         .await
         .unwrap();
-    let first = timeout(PATIENCE, inbox.next()).await.unwrap().unwrap();
+    let first = timeout(TIMEOUT, inbox.next()).await.unwrap().unwrap();
     assert_eq!(first.payload, "marker");
-    gateway.law_holds().await;
+    gateway.assert_counters_balance().await;
 }

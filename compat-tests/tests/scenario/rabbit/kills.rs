@@ -1,5 +1,5 @@
-//! The broker and the gateway are killed while numbered messages go from a queue to a weida peer, from a weida peer to a queue, and from a
-//! 1.0 client to a queue. [amqp 21 A-2] [amqp 5]
+//! Kills the broker and the gateway while numbered messages flow from a queue to a weida peer, from
+//! a weida peer to a queue, and from an AMQP 1.0 client to a queue.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,115 +10,120 @@ use tokio::time::timeout;
 use weida::{Runtime, RuntimeConfig};
 use weida_testkit::{Ready, eventually};
 
-use super::{Client, World, proton};
-use crate::killed::{pusher, told};
-use crate::world::{PATIENCE, is_long, report};
+use super::{Client, Harness, proton};
+use crate::killed::{push_accepted, pusher};
+use crate::world::{TIMEOUT, is_long, report};
 
-/// Messages without an answer, of the pusher and of the script.
+/// The number of unacknowledged messages of the pusher and of the script.
 const WINDOW: usize = 32;
-/// The default of a route.
+/// A route's default prefetch.
 const PREFETCH: usize = 128;
-/// So that no way is done with its share before the others have begun.
-const PACE: &str = "rate = { per_second = 400, burst = 32 }";
+/// A rate limit, so that no flow finishes its share before the others have started.
+const RATE_LIMIT: &str = "rate = { per_second = 400, burst = 32 }";
 
-/// As a weida peer does that hears of no success: the same number again, at the next gateway if need be.
-async fn push_all(numbers: Range<usize>, mut at: watch::Receiver<String>) {
+/// Pushes each number until it is accepted, and moves to the next gateway after a kill.
+async fn push_all(numbers: Range<usize>, mut gateway_url: watch::Receiver<String>) {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
-    let mut left: BTreeSet<usize> = numbers.collect();
-    while !left.is_empty() {
-        let url = at.borrow_and_update().clone();
+    let mut remaining: BTreeSet<usize> = numbers.collect();
+    while !remaining.is_empty() {
+        let url = gateway_url.borrow_and_update().clone();
         let work = async {
             let pusher = pusher(&runtime, &url).await.unwrap();
-            let push = async |number| told(&pusher, number).await.then_some(number);
-            let mut pushes = stream::iter(left.clone())
+            let push = async |number| push_accepted(&pusher, number).await.then_some(number);
+            let mut pushes = stream::iter(remaining.clone())
                 .map(push)
                 .buffer_unordered(WINDOW);
             while let Some(Some(number)) = pushes.next().await {
-                left.remove(&number);
+                remaining.remove(&number);
             }
         };
         tokio::select! {
             () = work => {}
-            moved = at.changed() => moved.unwrap(),
+            moved = gateway_url.changed() => moved.unwrap(),
         }
     }
 }
 
-/// Every number is in the queue, persistent; how many copies there are besides.
-async fn doubled(client: &Client, queue: &str, messages: usize) -> usize {
-    let all = client.ready(queue).await as usize;
+/// Checks that every number is in the queue and persistent, and returns the number of duplicates.
+async fn count_duplicates(client: &Client, queue: &str, messages: usize) -> usize {
+    let total = client.ready(queue).await as usize;
     let mut missing: BTreeSet<usize> = (0..messages).collect();
-    for taken in client.take_many(queue, all).await {
-        assert_eq!(*taken.properties.delivery_mode(), Some(2));
-        missing.remove(&std::str::from_utf8(&taken.data).unwrap().parse().unwrap());
+    for message in client.take_many(queue, total).await {
+        assert_eq!(*message.properties.delivery_mode(), Some(2));
+        missing.remove(&std::str::from_utf8(&message.data).unwrap().parse().unwrap());
     }
     assert!(missing.is_empty(), "{queue} lacks {missing:?}");
-    all - messages
+    total - messages
 }
 
-/// None is missing, and what comes twice was on its way when something died, or forgotten by the broker. Each death has its share of the
-/// numbers, and comes when all three ways are at it.
+/// No message is missing. Duplicates are bounded by the messages in flight at each kill, and by the
+/// acknowledgements that the broker lost. Each kill happens while all three flows are active.
 #[tokio::test(flavor = "multi_thread")]
-async fn amqp_scenario_3_amqp_a02_kills_on_both_sides_lose_nothing() {
+async fn broker_and_gateway_kills_lose_nothing() {
     let (messages, kills, crashes) = match is_long() {
         true => (10_000, 5, 3),
         false => (1500, 2, 1),
     };
-    let mut world = World::start().await;
-    let mut gateway = world.gateway(PACE).await;
-    let (moved, at) = watch::channel(gateway.weida.clone());
-    let deaths = kills + crashes;
-    let mut forgotten = 0;
-    for death in 1..=deaths {
-        let numbers = (death - 1) * messages / deaths..death * messages / deaths;
-        let mut marks = Vec::new();
+    let mut harness = Harness::start().await;
+    let mut gateway = harness.gateway(RATE_LIMIT).await;
+    let (moved, gateway_url) = watch::channel(gateway.weida.clone());
+    let failures = kills + crashes;
+    let mut lost_acks = 0;
+    for failure in 1..=failures {
+        let numbers = (failure - 1) * messages / failures..failure * messages / failures;
+        let mut thresholds = Vec::new();
         for route in ["in", "down", "up"] {
             let series = format!(r#"weida_gateway_route_delivered_total{{route="{route}"}}"#);
-            marks.push((gateway.metric(&series).await.unwrap() + 50.0, series));
+            thresholds.push((gateway.metric(&series).await.unwrap() + 50.0, series));
         }
-        let client = world.rabbit.client().await;
-        let uploads = proton("insist", world.port, "up", numbers.end)
+        let client = harness.rabbit.client().await;
+        let uploads = proton("insist", harness.port, "up", numbers.end)
             .arg(numbers.start.to_string())
             .ready(Ready::Line("begun".to_owned()));
         let uploads = uploads.spawn().await.unwrap();
-        let dying = async {
+        let kill = async {
             client.put_range("in", numbers.clone()).await;
-            for (mark, series) in &marks {
-                gateway.metric_reaches(series, *mark).await;
+            for (threshold, series) in &thresholds {
+                gateway.metric_reaches(series, *threshold).await;
             }
-            // The broker dies in the middle, with gateways before and after it.
-            if death % 2 == 0 && death / 2 <= crashes {
-                world.rabbit.crash_and_return().await;
-                // It writes acknowledgements down when it has nothing else to do, so it delivers again what it was told before.
-                forgotten += world.peer.distinct();
+            // Broker crashes alternate with gateway kills.
+            if failure % 2 == 0 && failure / 2 <= crashes {
+                harness.rabbit.kill_and_restart().await;
+                // The broker persists acknowledgements lazily, so it may redeliver acknowledged
+                // messages.
+                lost_acks += harness.peer.distinct();
             } else {
                 gateway.process.kill().unwrap();
-                gateway = world.gateway(PACE).await;
+                gateway = harness.gateway(RATE_LIMIT).await;
                 moved.send(gateway.weida.clone()).unwrap();
             }
         };
-        let both = async { tokio::join!(push_all(numbers.clone(), at.clone()), dying) };
-        timeout(PATIENCE * 8, Box::pin(both)).await.unwrap();
-        let sent = uploads.line("done", PATIENCE).await;
+        let both = async { tokio::join!(push_all(numbers.clone(), gateway_url.clone()), kill) };
+        timeout(TIMEOUT * 8, Box::pin(both)).await.unwrap();
+        let sent = uploads.line("done", TIMEOUT).await;
         assert!(sent.is_some(), "{:?}", uploads.stderr());
-        let all = || world.peer.distinct() == numbers.end;
-        assert!(eventually(all, PATIENCE).await, "{}", world.peer.distinct());
+        let has_all = || harness.peer.distinct() == numbers.end;
+        assert!(
+            eventually(has_all, TIMEOUT).await,
+            "{}",
+            harness.peer.distinct()
+        );
     }
-    let client = world.rabbit.client().await;
+    let client = harness.rabbit.client().await;
     assert!(client.is_settled("in").await);
-    gateway.process.stop(PATIENCE).await.unwrap();
+    gateway.process.stop(TIMEOUT).await.unwrap();
     assert!(client.is_settled("in").await, "no message was requeued");
 
-    let read = world.peer.order().len() - messages;
-    let pushed = doubled(&client, "down", messages).await;
-    let sent = doubled(&client, "up", messages).await;
-    let said = format!(
+    let read = harness.peer.order().len() - messages;
+    let pushed = count_duplicates(&client, "down", messages).await;
+    let sent = count_duplicates(&client, "up", messages).await;
+    let summary = format!(
         "{messages} each: none missing; duplicates: {read} from a queue, {pushed} from weida, {sent} from the 1.0 client"
     );
-    assert!(read <= deaths * PREFETCH + forgotten, "{said}");
-    assert!(pushed.max(sent) <= deaths * WINDOW, "{said}");
-    let what = format!(
+    assert!(read <= failures * PREFETCH + lost_acks, "{summary}");
+    assert!(pushed.max(sent) <= failures * WINDOW, "{summary}");
+    let title = format!(
         "AMQP: numbered messages on three routes, gateway killed {kills} times and broker {crashes}"
     );
-    report(&what, &said);
+    report(&title, &summary);
 }

@@ -1,4 +1,5 @@
-//! Ten thousand messages through every pair of a ZeroMQ socket and a weida pattern, whoever connects, with and without CURVE.
+//! Ten thousand messages through every pairing of a ZeroMQ socket and a weida pattern, with bind
+//! and connect, with and without CURVE.
 
 use std::time::Duration;
 
@@ -11,14 +12,15 @@ use weida::{
 };
 use weida_testkit::free_port;
 
-use super::{Keys, Socket, bound, folder, head};
-use crate::world::{Gateway, PATIENCE};
+use super::{CurveKeys, LibzmqSocket, base_config, endpoint_of, folder};
+use crate::world::{Gateway, TIMEOUT};
 
 const MESSAGES: u64 = 10_000;
-/// Messages under way at once: a fan-out waits for nobody, so whoever sends waits for whoever counts.
-const AT_ONCE: u64 = 500;
+/// The number of messages in flight. A fan-out has no backpressure, so the sender waits for the
+/// receiver after each batch.
+const BATCH: u64 = 500;
 
-/// A weida peer in this process.
+/// An in-process weida peer.
 pub(super) struct Peer {
     pub(super) runtime: Runtime,
     pub(super) tls: ClientTls,
@@ -34,7 +36,7 @@ impl Peer {
         let key = identity.fingerprint().unwrap().to_string();
         let listener = runtime.listener();
         let any = ([127, 0, 0, 1], 0).into();
-        // Who has a key is asked for it: some tests look who is there.
+        // Request the client's key, because some tests check its identity.
         let tls = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
         let binding = listener.bind_quic(any, tls).await.unwrap();
         Self {
@@ -51,30 +53,35 @@ impl Peer {
     }
 }
 
-/// One way of joining the two sides: a gateway with one route, and the socket at its other end.
-struct Joined {
+/// A gateway with one route, and the libzmq socket at its other end.
+struct Setup {
     gateway: Gateway,
-    socket: Socket,
+    socket: LibzmqSocket,
 }
 
-/// Runs `flow` once for each way: the gateway's socket binds or connects, in clear text or with CURVE.
-async fn each_way(pattern: &str, kind: &str, route: &str, mut flow: impl AsyncFnMut(&mut Joined)) {
+/// Runs `flow` for each combination of bind or connect, and plain text or CURVE.
+async fn for_each_mode(
+    pattern: &str,
+    kind: &str,
+    route: &str,
+    mut flow: impl AsyncFnMut(&mut Setup),
+) {
     for binds in [true, false] {
         for curve in [false, true] {
-            let mut joined = join(pattern, kind, route, binds, curve).await;
-            flow(&mut joined).await;
+            let mut setup = set_up(pattern, kind, route, binds, curve).await;
+            flow(&mut setup).await;
             let delivered = r#"weida_gateway_route_delivered_total{route="flow"}"#;
-            let all = f64::from(u32::try_from(MESSAGES).unwrap());
-            joined.gateway.metric_reaches(delivered, all).await;
-            joined.gateway.law_holds().await;
-            let lost = joined.gateway.sum("zmq_lost_total").await;
+            let total = f64::from(u32::try_from(MESSAGES).unwrap());
+            setup.gateway.metric_reaches(delivered, total).await;
+            setup.gateway.assert_counters_balance().await;
+            let lost = setup.gateway.sum("zmq_lost_total").await;
             assert!(lost < 0.5, "binds {binds}, curve {curve}: {lost} lost");
         }
     }
 }
 
-async fn join(pattern: &str, kind: &str, route: &str, binds: bool, curve: bool) -> Joined {
-    let (folder, keys) = (folder(), Keys::new());
+async fn set_up(pattern: &str, kind: &str, route: &str, binds: bool, curve: bool) -> Setup {
+    let (folder, keys) = (folder(), CurveKeys::new());
     for secret in ["server_secret", "client_secret"] {
         keys.write(&folder, secret);
     }
@@ -84,7 +91,7 @@ async fn join(pattern: &str, kind: &str, route: &str, binds: bool, curve: bool) 
         description["subscribe"] = json!([prefix]);
     }
     let table = if binds {
-        let (auth, who) = match curve {
+        let (auth, principal) = match curve {
             true => (
                 "curve = { secret_key_file = \"server_secret\" }",
                 format!("curve-key:{}", keys.text("client")),
@@ -100,7 +107,7 @@ bind = "tcp://127.0.0.1:0"
 pattern = "{pattern}"
 {auth}
 [[grant]]
-who = ["{who}"]
+who = ["{principal}"]
 listen = "socket"
 publish = [""]
 subscribe = ["{prefix}"]
@@ -113,15 +120,15 @@ subscribe = ["{prefix}"]
         description["keys"] = keys.json.clone();
         description["side"] = json!(if binds { "client" } else { "server" });
     }
-    let head = head(free_port());
+    let head = base_config(free_port());
     if binds {
         let gateway = Gateway::run_in(folder, &format!("{head}{table}{route}")).await;
-        description["connect"] = json!([bound(&gateway, "socket").await]);
-        let socket = Socket::open(&description).await;
-        return Joined { gateway, socket };
+        description["connect"] = json!([endpoint_of(&gateway, "socket").await]);
+        let socket = LibzmqSocket::open(&description).await;
+        return Setup { gateway, socket };
     }
     description["bind"] = json!(["tcp://127.0.0.1:*"]);
-    let socket = Socket::open(&description).await;
+    let socket = LibzmqSocket::open(&description).await;
     let security = match curve {
         true => format!(
             "curve = {{ secret_key_file = \"client_secret\", server_key = {:?} }}",
@@ -131,36 +138,39 @@ subscribe = ["{prefix}"]
     };
     let table = format!(
         "[[broker]]\nname = \"socket\"\nprotocol = \"zmq\"\nurl = \"{}\"\npattern = \"{pattern}\"\n{security}\n",
-        socket.at
+        socket.endpoint
     );
     let gateway = Gateway::run_in(folder, &format!("{head}{table}{route}")).await;
-    Joined { gateway, socket }
+    Setup { gateway, socket }
 }
 
 fn chunks() -> impl Iterator<Item = (u64, u64)> {
-    (0..MESSAGES / AT_ONCE).map(|at| (at * AT_ONCE, (at + 1) * AT_ONCE))
+    (0..MESSAGES / BATCH).map(|index| (index * BATCH, (index + 1) * BATCH))
 }
 
-/// Every number of a chunk once, in whatever order.
-fn assert_whole(mut numbers: Vec<u64>, (from, to): (u64, u64)) {
+/// Asserts that each number of the range occurs once, in any order.
+fn assert_complete(mut numbers: Vec<u64>, (from, to): (u64, u64)) {
     numbers.sort_unstable();
     assert_eq!(numbers, (from..to).collect::<Vec<_>>());
 }
 
 fn numbers(done: &Value) -> Vec<u64> {
     let numbers = done.as_array().unwrap();
-    numbers.iter().map(|it| it.as_u64().unwrap()).collect()
+    numbers
+        .iter()
+        .map(|value| value.as_u64().unwrap())
+        .collect()
 }
 
 fn number(payload: &[u8]) -> u64 {
     std::str::from_utf8(payload).unwrap().parse().unwrap()
 }
 
-/// Longest that something takes which is there.
-const SOON: Duration = Duration::from_millis(200);
+/// The timeout for a message that is already in transit.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b1_pub_to_weida_subscribers() {
+async fn pub_to_weida_subscribers() {
     let peer = Peer::new().await;
     let route = r#"
 [[route]]
@@ -169,43 +179,47 @@ from = { socket = "socket", prefix = ["t."] }
 to = { weida = "/feed", pattern = "publish" }
 delivery = "at-most-once"
 "#;
-    each_way("sub", "PUB", route, async |joined| {
+    for_each_mode("sub", "PUB", route, async |setup| {
         let subscriber = peer.runtime.subscriber(peer.tls.clone());
         subscriber.subscribe("#").await.unwrap();
-        let url = format!("{}/feed", joined.gateway.weida);
+        let url = format!("{}/feed", setup.gateway.weida);
         subscriber.connect(&url).await.unwrap();
-        // A fan-out has whoever is there: single messages until one arrives.
-        let until = Instant::now() + PATIENCE;
-        let arrives = async || tokio::time::timeout(SOON, subscriber.recv()).await.is_ok();
+        // A fan-out drops messages until the subscription is active, so probe first.
+        let until = Instant::now() + TIMEOUT;
+        let arrives = async || {
+            tokio::time::timeout(SHORT_TIMEOUT, subscriber.recv())
+                .await
+                .is_ok()
+        };
         while !arrives().await {
             assert!(
                 Instant::now() < until,
                 "timed out waiting for the subscription"
             );
             let first = json!({ "frames": [["t.warm", "0"]] });
-            joined.socket.step(&first).await;
+            setup.socket.step(&first).await;
         }
         while arrives().await {}
         for chunk in chunks() {
-            joined.socket.begin(&json!({ "send": [chunk.0, chunk.1] }));
+            setup.socket.begin(&json!({ "send": [chunk.0, chunk.1] }));
             let mut seen = Vec::new();
-            while (seen.len() as u64) < AT_ONCE {
-                let copy = tokio::time::timeout(PATIENCE, subscriber.recv()).await;
+            while (seen.len() as u64) < BATCH {
+                let copy = tokio::time::timeout(TIMEOUT, subscriber.recv()).await;
                 let copy = copy.expect("every copy arrives").unwrap();
                 let topic = copy.meta().topic.clone().unwrap();
                 let number = number(&copy.collect(64).await.unwrap());
                 assert_eq!(topic, format!("t.{}", number % 7));
                 seen.push(number);
             }
-            assert_whole(seen, chunk);
-            joined.socket.end().await.unwrap();
+            assert_complete(seen, chunk);
+            setup.socket.end().await.unwrap();
         }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b2_weida_publishers_to_sub() {
+async fn weida_publishers_to_sub() {
     let peer = Peer::new().await;
     let publisher = peer.listener.publisher("/quotes").unwrap();
     let route = format!(
@@ -218,34 +232,34 @@ delivery = "at-most-once"
 "#,
         peer.url("/quotes")
     );
-    each_way("pub", "SUB", &route, async |joined| {
-        joined.socket.step(&json!({ "patience": 200 })).await;
+    for_each_mode("pub", "SUB", &route, async |setup| {
+        setup.socket.step(&json!({ "patience": 200 })).await;
         let one = json!({ "receive": 1 });
-        let until = Instant::now() + PATIENCE;
-        while joined.socket.try_step(&one).await.is_err() {
+        let until = Instant::now() + TIMEOUT;
+        while setup.socket.try_step(&one).await.is_err() {
             assert!(
                 Instant::now() < until,
                 "timed out waiting for the subscription"
             );
             publisher.publish("t.0", "0").unwrap();
         }
-        while joined.socket.try_step(&one).await.is_ok() {}
-        joined.socket.step(&json!({ "patience": 30_000 })).await;
+        while setup.socket.try_step(&one).await.is_ok() {}
+        setup.socket.step(&json!({ "patience": 30_000 })).await;
         for chunk in chunks() {
             for number in chunk.0..chunk.1 {
                 let copies = publisher.publish(&format!("t.{}", number % 7), number.to_string());
-                // The gateway of the run before may be missed only later.
+                // The gateway of the previous run may still count as a subscriber.
                 assert!(copies.unwrap() >= 1);
             }
-            let done = joined.socket.step(&json!({ "receive": AT_ONCE })).await;
-            assert_whole(numbers(&done), chunk);
+            let done = setup.socket.step(&json!({ "receive": BATCH })).await;
+            assert_complete(numbers(&done), chunk);
         }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b3_push_to_weida_pullers() {
+async fn push_to_weida_pullers() {
     let peer = Peer::new().await;
     let puller = peer.listener.puller("/jobs").unwrap();
     let route = format!(
@@ -258,23 +272,23 @@ delivery = "at-most-once"
 "#,
         peer.url("/jobs")
     );
-    each_way("pull", "PUSH", &route, async |joined| {
-        // All at once: whoever is full makes the other side wait.
-        joined.socket.begin(&json!({ "send": [0, MESSAGES] }));
+    for_each_mode("pull", "PUSH", &route, async |setup| {
+        // Send all at once, and rely on backpressure.
+        setup.socket.begin(&json!({ "send": [0, MESSAGES] }));
         let mut seen = Vec::new();
         while (seen.len() as u64) < MESSAGES {
-            let transfer = tokio::time::timeout(PATIENCE, puller.recv()).await;
+            let transfer = tokio::time::timeout(TIMEOUT, puller.recv()).await;
             let transfer = transfer.expect("every message arrives").unwrap();
             seen.push(number(&transfer.collect(64).await.unwrap()));
         }
-        assert_whole(seen, (0, MESSAGES));
-        joined.socket.end().await.unwrap();
+        assert_complete(seen, (0, MESSAGES));
+        setup.socket.end().await.unwrap();
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b4_weida_pushers_to_pull() {
+async fn weida_pushers_to_pull() {
     let peer = Peer::new().await;
     let route = r#"
 [[route]]
@@ -283,37 +297,37 @@ from = { weida = "/work", pattern = "pull" }
 to = { socket = "socket" }
 delivery = "at-most-once"
 "#;
-    each_way("push", "PULL", route, async |joined| {
+    for_each_mode("push", "PULL", route, async |setup| {
         let pusher = peer.runtime.pusher(peer.tls.clone());
-        let url = format!("{}/work", joined.gateway.weida);
+        let url = format!("{}/work", setup.gateway.weida);
         pusher.connect(&url).await.unwrap();
-        joined.socket.begin(&json!({ "receive": MESSAGES }));
+        setup.socket.begin(&json!({ "receive": MESSAGES }));
         for number in 0..MESSAGES {
             pusher.send(number.to_string().as_bytes()).await.unwrap();
         }
-        assert_whole(numbers(&joined.socket.end().await.unwrap()), (0, MESSAGES));
+        assert_complete(numbers(&setup.socket.end().await.unwrap()), (0, MESSAGES));
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b5_dealer_to_weida_repliers() {
+async fn dealer_to_weida_repliers() {
     let peer = Peer::new().await;
     let replier = peer.listener.replier("/ask").unwrap();
-    let mut answering = JoinSet::new();
-    answering.spawn(async move {
-        let mut answers = JoinSet::new();
+    let mut server = JoinSet::new();
+    server.spawn(async move {
+        let mut handlers = JoinSet::new();
         while let Ok(mut request) = replier.accept().await {
-            while answers.try_join_next().is_some() {}
-            answers.spawn(async move {
-                let mut question = Vec::new();
-                while let Some(piece) = request.body().read_chunk(64).await.unwrap() {
-                    question.extend_from_slice(&piece);
+            while handlers.try_join_next().is_some() {}
+            handlers.spawn(async move {
+                let mut body = Vec::new();
+                while let Some(chunk) = request.body().read_chunk(64).await.unwrap() {
+                    body.extend_from_slice(&chunk);
                 }
-                let mut answer = request.reply(TransferMeta::default()).await.unwrap();
-                let text = [&b"re:"[..], &question].concat();
-                answer.write_chunk(text).await.unwrap();
-                answer.finish().unwrap();
+                let mut response = request.reply(TransferMeta::default()).await.unwrap();
+                let text = [&b"re:"[..], &body].concat();
+                response.write_chunk(text).await.unwrap();
+                response.finish().unwrap();
             });
         }
     });
@@ -327,16 +341,16 @@ delivery = "at-most-once"
 "#,
         peer.url("/ask")
     );
-    each_way("router", "DEALER", &route, async |joined| {
+    for_each_mode("router", "DEALER", &route, async |setup| {
         for (from, to) in chunks() {
-            joined.socket.step(&json!({ "ask": [from, to] })).await;
+            setup.socket.step(&json!({ "ask": [from, to] })).await;
         }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b6_weida_requesters_to_rep() {
+async fn weida_requesters_to_rep() {
     let peer = Peer::new().await;
     let route = r#"
 [[route]]
@@ -345,26 +359,26 @@ from = { weida = "/service", pattern = "reply" }
 to = { socket = "socket" }
 delivery = "at-most-once"
 "#;
-    each_way("dealer", "REP", route, async |joined| {
+    for_each_mode("dealer", "REP", route, async |setup| {
         let requester = peer.runtime.requester(peer.tls.clone());
-        let url = format!("{}/service", joined.gateway.weida);
+        let url = format!("{}/service", setup.gateway.weida);
         requester.connect(&url).await.unwrap();
-        joined.socket.begin(&json!({ "answer": MESSAGES }));
+        setup.socket.begin(&json!({ "answer": MESSAGES }));
         for (from, to) in chunks() {
-            let asked = (from..to).map(|number| {
+            let requests = (from..to).map(|number| {
                 let requester = &requester;
                 async move {
                     let reply = requester
                         .request(number.to_string().as_bytes())
                         .await
                         .unwrap();
-                    let answer = reply.collect(64).await.unwrap();
-                    assert_eq!(answer, format!("re:{number}").as_bytes());
+                    let response = reply.collect(64).await.unwrap();
+                    assert_eq!(response, format!("re:{number}").as_bytes());
                 }
             });
-            futures_util::future::join_all(asked).await;
+            futures_util::future::join_all(requests).await;
         }
-        joined.socket.end().await.unwrap();
+        setup.socket.end().await.unwrap();
     })
     .await;
 }

@@ -1,14 +1,15 @@
-//! Who is who on both sides: what the transport proved is named outward, what a ZeroMQ peer claims stays a claim. [weida S8-31, S8-32]
+//! Authenticated weida peers are reported to ZeroMQ peers, and a ZeroMQ routing ID never becomes an
+//! identity.
 
 use serde_json::json;
 use weida::{ClientTls, Identity, Trust};
 
 use super::flows::Peer;
-use super::{Socket, bound, gateway};
-use crate::world::PATIENCE;
+use super::{LibzmqSocket, endpoint_of, gateway};
+use crate::world::TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_s8_32_outward_the_proved_peer_is_named() {
+async fn authenticated_peer_is_reported_to_zeromq() {
     let gateway = gateway(
         r#"
 [[listen]]
@@ -37,15 +38,15 @@ delivery = "at-most-once"
     let url = format!("{}/work", gateway.weida);
     pusher.connect(&url).await.unwrap();
     pusher.send(b"job").await.unwrap();
-    let at = bound(&gateway, "work").await;
-    let mut worker = Socket::open(&json!({ "type": "PULL", "connect": [at] })).await;
+    let endpoint = endpoint_of(&gateway, "work").await;
+    let mut worker = LibzmqSocket::open(&json!({ "type": "PULL", "connect": [endpoint] })).await;
     let done = worker.step(&json!({ "raw": 1 })).await;
     assert_eq!(done, json!([[key, "job"]]));
 }
 
-/// A DEALER that calls itself like a weida key is a header at most: the peer that weida sees is the gateway.
+/// Even if a DEALER's routing ID is a weida fingerprint, the weida peer sees the gateway's key.
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_s8_32_inward_no_claim_becomes_a_peer() {
+async fn routing_id_cannot_impersonate_a_peer() {
     let peer = Peer::new().await;
     let replier = peer.listener.replier("/ask").unwrap();
     let gateway = gateway(&format!(
@@ -70,17 +71,17 @@ labels = true
         peer.url("/ask")
     ))
     .await;
-    let claimed = Identity::generate().unwrap().fingerprint().unwrap();
-    let at = bound(&gateway, "ask").await;
-    let description = json!({ "type": "DEALER", "connect": [at], "identity": claimed.to_string() });
-    let mut dealer = Socket::open(&description).await;
+    let fake_fingerprint = Identity::generate().unwrap().fingerprint().unwrap();
+    let endpoint = endpoint_of(&gateway, "ask").await;
+    let description = json!({ "type": "DEALER", "connect": [endpoint], "identity": fake_fingerprint.to_string() });
+    let mut dealer = LibzmqSocket::open(&description).await;
     dealer.begin(&json!({ "ask": [0, 1] }));
-    let asked = tokio::time::timeout(PATIENCE, replier.accept()).await;
-    let mut asked = asked.expect("the request arrives").unwrap();
-    let seen = asked.body().meta().peer.and_then(|it| it.key());
+    let request = tokio::time::timeout(TIMEOUT, replier.accept()).await;
+    let mut request = request.expect("the request arrives").unwrap();
+    let seen = request.body().meta().peer.and_then(|peer| peer.key());
     let seen = seen
         .expect("the gateway authenticates with its key")
         .to_string();
     assert_eq!(seen, gateway.fingerprint);
-    assert_ne!(seen, claimed.to_string());
+    assert_ne!(seen, fake_fingerprint.to_string());
 }

@@ -1,5 +1,5 @@
-//! Each of the three processes is killed once and started again, and messages cross as before: nobody has to mend anything at the
-//! other two. [zmq 17.6]
+//! Each of the three processes is killed and restarted once, and messages flow again without any
+//! action at the other two.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,34 +8,34 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_testkit::{Process, bin, free_port};
 
-use super::{Socket, folder, head, serve};
+use super::{LibzmqSocket, base_config, folder, serve};
 use crate::world::Gateway;
 
-/// The largest wait between two tries of whoever connects, and 2 s; before that a killed weida peer may be missed only after the idle
-/// timeout of its connection.
-const RECOVERY: Duration = Duration::from_secs(62);
-const SOON: Duration = Duration::from_millis(500);
+/// The maximum reconnect delay plus 2 s. A killed weida peer may be detected only at its
+/// connection's idle timeout.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(62);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-struct World {
+struct Harness {
     pattern: &'static str,
     folder: PathBuf,
     configuration: String,
     zmq_port: u16,
-    /// Where `weida serve` is, for routes that dial.
-    served: String,
+    /// The address of `weida serve`, for routes that dial.
+    serve_url: String,
     gateway: Gateway,
-    socket: Socket,
+    socket: LibzmqSocket,
     peer: Option<Process>,
     number: u64,
 }
 
-impl World {
+impl Harness {
     async fn start(pattern: &'static str) -> Self {
         let (folder, zmq_port) = (folder(), free_port());
-        let served = format!("weida://127.0.0.1:{}/there", free_port());
+        let serve_url = format!("weida://127.0.0.1:{}/there", free_port());
         let (peer, url) = match role(pattern) {
             Some(role) => {
-                let (peer, url) = serve(&folder, role, &served).await;
+                let (peer, url) = serve(&folder, role, &serve_url).await;
                 (Some(peer), url)
             }
             None => (None, String::new()),
@@ -63,8 +63,8 @@ to = {{ weida = "{url}", pattern = "push" }}"#
 to = {{ weida = "{url}", pattern = "request" }}"#
             ),
         };
-        let here = format!("bind = \"127.0.0.1:{}\"", free_port());
-        let head = head(free_port()).replace("bind = \"127.0.0.1:0\"", &here);
+        let bind = format!("bind = \"127.0.0.1:{}\"", free_port());
+        let head = base_config(free_port()).replace("bind = \"127.0.0.1:0\"", &bind);
         let configuration = format!(
             r#"{head}
 [[listen]]
@@ -85,21 +85,21 @@ delivery = "at-most-once"
 "#
         );
         let gateway = Gateway::run_in(folder.clone(), &configuration).await;
-        let mut world = Self {
+        let mut harness = Self {
             socket: socket(pattern, zmq_port).await,
             pattern,
             folder,
             configuration,
             zmq_port,
-            served,
+            serve_url,
             gateway,
             peer,
             number: 0,
         };
         if pattern == "sub" {
-            world.peer = Some(world.subscribe().await);
+            harness.peer = Some(harness.subscribe().await);
         }
-        world
+        harness
     }
 
     async fn subscribe(&self) -> Process {
@@ -112,8 +112,8 @@ delivery = "at-most-once"
             .unwrap()
     }
 
-    /// Whether a message of its own crosses from one end to the other.
-    async fn crosses(&mut self) -> bool {
+    /// Returns whether a new message gets from one end to the other.
+    async fn delivers(&mut self) -> bool {
         self.number += 1;
         let text = format!("m{}", self.number);
         let frames = match self.pattern {
@@ -122,10 +122,10 @@ delivery = "at-most-once"
         };
         match self.pattern {
             "sub" | "pull" => {
-                // A PUSH without anybody to push to waits, and gives up.
+                // A PUSH socket without peers blocks, and then times out.
                 let sent = self.socket.try_step(&frames).await.is_ok();
                 let peer = self.peer.as_ref().unwrap();
-                sent && peer.line(&text, SOON).await.is_some()
+                sent && peer.line(&text, SHORT_TIMEOUT).await.is_some()
             }
             "pub" => {
                 let peer = self.peer.as_mut().unwrap();
@@ -137,22 +137,25 @@ delivery = "at-most-once"
                 self.arrives(&text).await
             }
             "router" => {
-                let ask = json!({ "ask": [self.number, self.number + 1], "prefix": "" });
-                self.socket.try_step(&ask).await.is_ok()
+                let request = json!({ "ask": [self.number, self.number + 1], "prefix": "" });
+                self.socket.try_step(&request).await.is_ok()
             }
             _ => {
-                let mut asked = self.weida("request", &text).await;
-                let until = Instant::now() + SOON * 4;
-                while asked.is_running() && Instant::now() < until {
-                    // Nothing asked yet is no failure.
-                    let _answered = self.socket.try_step(&json!({ "answer": 1 })).await;
+                let mut requester = self.weida("request", &text).await;
+                let until = Instant::now() + SHORT_TIMEOUT * 4;
+                while requester.is_running() && Instant::now() < until {
+                    // The request may not have arrived yet.
+                    let _result = self.socket.try_step(&json!({ "answer": 1 })).await;
                 }
-                asked.line(&format!("re:{text}"), SOON).await.is_some()
+                requester
+                    .line(&format!("re:{text}"), SHORT_TIMEOUT)
+                    .await
+                    .is_some()
             }
         }
     }
 
-    /// Reads what comes until it is this.
+    /// Receives until `text` arrives.
     async fn arrives(&mut self, text: &str) -> bool {
         while let Ok(frames) = self.socket.try_step(&json!({ "raw": 1 })).await {
             if frames[0].as_array().unwrap().last().unwrap() == text {
@@ -170,19 +173,19 @@ delivery = "at-most-once"
             .spawn()
             .await
             .unwrap();
-        // One that could not connect is gone already.
+        // A process that failed to connect has already exited.
         let _written: std::io::Result<()> = process.write_stdin(stdin.as_bytes());
         process.close_stdin();
         process
     }
 
-    async fn recovers(&mut self, from: &str) {
-        let until = Instant::now() + RECOVERY;
-        while !self.crosses().await {
+    async fn recovers(&mut self, event: &str) {
+        let until = Instant::now() + RECOVERY_TIMEOUT;
+        while !self.delivers().await {
             let state = || self.gateway.process.stderr();
             assert!(
                 Instant::now() < until,
-                "{} after {from}: {:?}",
+                "{} after {event}: {:?}",
                 self.pattern,
                 state()
             );
@@ -190,7 +193,7 @@ delivery = "at-most-once"
     }
 }
 
-/// What `weida serve` does for routes that dial.
+/// Returns the role of `weida serve`, for routes that dial.
 fn role(pattern: &str) -> Option<&'static str> {
     match pattern {
         "pub" => Some("--pub"),
@@ -200,7 +203,7 @@ fn role(pattern: &str) -> Option<&'static str> {
     }
 }
 
-async fn socket(pattern: &str, port: u16) -> Socket {
+async fn socket(pattern: &str, port: u16) -> LibzmqSocket {
     let kind = match pattern {
         "sub" => "PUB",
         "pub" => "SUB",
@@ -209,65 +212,65 @@ async fn socket(pattern: &str, port: u16) -> Socket {
         "router" => "DEALER",
         _ => "REP",
     };
-    let at = format!("tcp://127.0.0.1:{port}");
-    let mut description = json!({ "type": kind, "connect": [at] });
+    let endpoint = format!("tcp://127.0.0.1:{port}");
+    let mut description = json!({ "type": kind, "connect": [endpoint] });
     if kind == "SUB" {
         description["subscribe"] = json!([""]);
     }
-    let mut socket = Socket::open(&description).await;
+    let mut socket = LibzmqSocket::open(&description).await;
     socket.step(&json!({ "patience": 500 })).await;
     socket
 }
 
-async fn everybody_is_killed_once(pattern: &'static str) {
-    let mut world = World::start(pattern).await;
-    world.recovers("the start").await;
+async fn kill_each_process(pattern: &'static str) {
+    let mut harness = Harness::start(pattern).await;
+    harness.recovers("the start").await;
 
-    world.socket.process.kill().unwrap();
-    world.socket = socket(pattern, world.zmq_port).await;
-    world.recovers("killing libzmq").await;
+    harness.socket.process.kill().unwrap();
+    harness.socket = socket(pattern, harness.zmq_port).await;
+    harness.recovers("killing libzmq").await;
 
-    // Whoever sends or asks by a command is a new process each time.
-    if let Some(mut peer) = world.peer.take() {
+    // The `send` and `request` commands are new processes each time anyway.
+    if let Some(mut peer) = harness.peer.take() {
         peer.kill().unwrap();
-        world.peer = Some(match role(pattern) {
-            Some(role) => serve(&world.folder, role, &world.served).await.0,
-            None => world.subscribe().await,
+        harness.peer = Some(match role(pattern) {
+            Some(role) => serve(&harness.folder, role, &harness.serve_url).await.0,
+            None => harness.subscribe().await,
         });
-        world.recovers("killing the weida peer").await;
+        harness.recovers("killing the weida peer").await;
     }
 
-    world.gateway.process.kill().unwrap();
-    world.gateway = Gateway::run_in(world.folder.clone(), &world.configuration).await;
-    world.recovers("killing the gateway").await;
+    harness.gateway.process.kill().unwrap();
+    harness.gateway = Gateway::run_in(harness.folder.clone(), &harness.configuration).await;
+    harness.recovers("killing the gateway").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b1_survives_the_end_of_each() {
-    everybody_is_killed_once("sub").await;
+async fn sub_route_recovers_from_each_kill() {
+    kill_each_process("sub").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b2_survives_the_end_of_each() {
-    everybody_is_killed_once("pub").await;
+async fn pub_route_recovers_from_each_kill() {
+    kill_each_process("pub").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b3_survives_the_end_of_each() {
-    everybody_is_killed_once("pull").await;
+async fn pull_route_recovers_from_each_kill() {
+    kill_each_process("pull").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b4_survives_the_end_of_each() {
-    everybody_is_killed_once("push").await;
+async fn push_route_recovers_from_each_kill() {
+    kill_each_process("push").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b5_survives_the_end_of_each() {
-    everybody_is_killed_once("router").await;
+async fn router_route_recovers_from_each_kill() {
+    kill_each_process("router").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zmq_17_6_b6_survives_the_end_of_each() {
-    everybody_is_killed_once("dealer").await;
+async fn dealer_route_recovers_from_each_kill() {
+    kill_each_process("dealer").await;
 }

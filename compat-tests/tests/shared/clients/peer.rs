@@ -1,10 +1,10 @@
-//! What every client can be told to do.
+//! The interface through which the scenarios drive an MQTT client library.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Longest wait for anything.
-pub(crate) const LIMIT: Duration = Duration::from_secs(20);
+/// The time limit for one step.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
@@ -21,29 +21,29 @@ impl Version {
     }
 }
 
-/// A listener as a client sees it.
+/// The address and transport of a listener.
 #[derive(Debug, Clone)]
-pub(crate) struct Door {
+pub(crate) struct ListenerAddress {
     pub(crate) port: u16,
     /// A Unix socket instead of the port.
     pub(crate) socket: Option<PathBuf>,
-    /// The authority of its certificate; none for a plain one.
+    /// The CA of the listener's certificate, if it uses TLS.
     pub(crate) ca: Option<PathBuf>,
-    /// At the path `/mqtt`.
+    /// Whether to use WebSocket, at the path `/mqtt`.
     pub(crate) websocket: bool,
 }
 
-/// How to connect.
+/// The options for a connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Connect {
-    pub(crate) door: Door,
+    pub(crate) listener: ListenerAddress,
     pub(crate) version: Version,
     pub(crate) clean: bool,
-    /// Session Expiry Interval of 5.0.
+    /// The Session Expiry Interval, for MQTT 5.0.
     pub(crate) expiry_secs: u32,
 }
 
-/// A message as it arrived.
+/// A published or received message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Message {
     pub(crate) topic: String,
@@ -52,23 +52,23 @@ pub(crate) struct Message {
     pub(crate) retain: bool,
 }
 
-/// Clients of one library, each known by its ClientID. Every step panics with what went wrong.
-pub(crate) trait Peer {
-    /// Whether the library speaks MQTT over WebSocket.
+/// A set of clients of one library, identified by client ID. Every method panics on failure.
+pub(crate) trait ClientDriver {
+    /// Whether the library supports MQTT over WebSocket.
     const WEBSOCKET: bool;
 
-    /// Connects and is let in.
-    async fn connect(&mut self, id: &str, how: &Connect);
+    /// Connects a client and waits for a successful CONNACK.
+    async fn connect(&mut self, id: &str, options: &Connect);
 
     /// Subscribes and returns the granted QoS.
     async fn subscribe(&mut self, id: &str, filter: &str, qos: u8) -> u8;
 
-    /// Publishes and waits until the library says that it is done.
+    /// Publishes and waits until the library reports completion.
     async fn publish(&mut self, id: &str, message: &Message);
 
-    /// The next message.
+    /// Receives the next message.
     async fn receive(&mut self, id: &str) -> Message;
 
-    /// Leaves with DISCONNECT.
+    /// Disconnects with DISCONNECT.
     async fn disconnect(&mut self, id: &str);
 }

@@ -1,18 +1,18 @@
-//! The list: every row is run by every client, in every version that it speaks.
+//! The scenarios that every client runs, in every MQTT version that it supports.
 
 use futures_util::FutureExt as _;
 
-use super::peer::{Connect, Door, Message, Peer, Version};
-use super::world::World;
+use super::peer::{ClientDriver, Connect, ListenerAddress, Message, Version};
+use super::world::TestGateway;
 
-/// Runs every row; a failure names client version and row, and does not keep the others from running.
-pub(crate) async fn run_all<P: Peer>(peer: &mut P, versions: &[Version]) {
-    let world = World::start().await;
+/// Runs all scenarios. A failure names its scenario and version, and does not stop the others.
+pub(crate) async fn run_all<P: ClientDriver>(peer: &mut P, versions: &[Version]) {
+    let gateway = TestGateway::start().await;
     let mut failed = Vec::new();
     for &version in versions {
-        let stage = &mut Stage {
+        let stage = &mut Scenario {
             peer: &mut *peer,
-            world: &world,
+            gateway: &gateway,
             version,
         };
         macro_rules! rows {
@@ -30,16 +30,16 @@ pub(crate) async fn run_all<P: Peer>(peer: &mut P, versions: &[Version]) {
             shared,
             resume,
             order_is_kept,
-            every_door_leads_to_the_same_house,
+            all_transports_share_topics,
         ];
     }
     assert!(failed.is_empty(), "{failed:?}");
 }
 
-/// One client library, one gateway, one version.
-struct Stage<'a, P> {
+/// The context of a scenario: a client library, a gateway and an MQTT version.
+struct Scenario<'a, P> {
     peer: &'a mut P,
-    world: &'a World,
+    gateway: &'a TestGateway,
     version: Version,
 }
 
@@ -52,10 +52,10 @@ fn message(topic: &str, payload: &str, qos: u8) -> Message {
     }
 }
 
-impl<P: Peer> Stage<'_, P> {
-    fn through(&self, door: &Door) -> Connect {
+impl<P: ClientDriver> Scenario<'_, P> {
+    fn options_for(&self, listener: &ListenerAddress) -> Connect {
         Connect {
-            door: door.clone(),
+            listener: listener.clone(),
             version: self.version,
             clean: true,
             expiry_secs: 0,
@@ -63,9 +63,9 @@ impl<P: Peer> Stage<'_, P> {
     }
 
     async fn exchange(&mut self, qos: u8) {
-        let how = self.through(self.world.tcp());
-        self.peer.connect("reader", &how).await;
-        self.peer.connect("writer", &how).await;
+        let options = self.options_for(self.gateway.tcp());
+        self.peer.connect("reader", &options).await;
+        self.peer.connect("writer", &options).await;
         let granted = self.peer.subscribe("reader", "plant/+/temp", qos).await;
         assert_eq!(granted, qos);
         let sent = message("plant/7/temp", "21.5 °C", qos);
@@ -88,24 +88,24 @@ impl<P: Peer> Stage<'_, P> {
     }
 
     async fn retained(&mut self) {
-        let how = self.through(self.world.tcp());
-        self.peer.connect("writer", &how).await;
-        let mut kept = message("kept/here", "on", 1);
-        kept.retain = true;
-        self.peer.publish("writer", &kept).await;
-        self.peer.connect("late", &how).await;
+        let options = self.options_for(self.gateway.tcp());
+        self.peer.connect("writer", &options).await;
+        let mut retained = message("kept/here", "on", 1);
+        retained.retain = true;
+        self.peer.publish("writer", &retained).await;
+        self.peer.connect("late", &options).await;
         self.peer.subscribe("late", "kept/+", 1).await;
-        assert_eq!(self.peer.receive("late").await, kept);
+        assert_eq!(self.peer.receive("late").await, retained);
         self.peer.disconnect("late").await;
         self.peer.disconnect("writer").await;
     }
 
-    /// Two members of a group take turns, and nothing reaches both.
+    /// Two members of a group receive messages in turn, and no message reaches both.
     async fn shared(&mut self) {
-        let how = self.through(self.world.tcp());
-        self.peer.connect("writer", &how).await;
+        let options = self.options_for(self.gateway.tcp());
+        self.peer.connect("writer", &options).await;
         for member in ["one", "two"] {
-            self.peer.connect(member, &how).await;
+            self.peer.connect(member, &options).await;
             let granted = self.peer.subscribe(member, "$share/team/jobs/+", 1).await;
             assert_eq!(granted, 1);
         }
@@ -123,27 +123,27 @@ impl<P: Peer> Stage<'_, P> {
         }
         seen.sort_unstable();
         assert_eq!(seen, jobs);
-        for who in ["one", "two", "writer"] {
-            self.peer.disconnect(who).await;
+        for id in ["one", "two", "writer"] {
+            self.peer.disconnect(id).await;
         }
     }
 
-    /// Whoever returns finds what came meanwhile, in its order, and need not subscribe again.
+    /// A resumed session receives its queued messages in order, without subscribing again.
     async fn resume(&mut self) {
-        let how = self.through(self.world.tcp());
-        // The next version's turn must not find this session.
-        let sleeper = &format!("sleeper-{:?}", self.version);
-        let sleeping = Connect {
+        let options = self.options_for(self.gateway.tcp());
+        // Each version uses its own session.
+        let client_id = &format!("sleeper-{:?}", self.version);
+        let persistent = Connect {
             clean: false,
             expiry_secs: 600,
-            ..how.clone()
+            ..options.clone()
         };
-        self.peer.connect(sleeper, &sleeping).await;
-        let granted = self.peer.subscribe(sleeper, "night/#", 2).await;
+        self.peer.connect(client_id, &persistent).await;
+        let granted = self.peer.subscribe(client_id, "night/#", 2).await;
         assert_eq!(granted, 2);
-        self.peer.disconnect(sleeper).await;
-        self.peer.connect("writer", &how).await;
-        // The one of QoS 2 last: some libraries show such a message only when its exchange is over.
+        self.peer.disconnect(client_id).await;
+        self.peer.connect("writer", &options).await;
+        // The QoS 2 message is last, because some libraries deliver it only after PUBREL.
         let sent: Vec<Message> = [1, 1, 1, 2]
             .iter()
             .enumerate()
@@ -152,52 +152,53 @@ impl<P: Peer> Stage<'_, P> {
         for message in &sent {
             self.peer.publish("writer", message).await;
         }
-        self.peer.connect(sleeper, &sleeping).await;
+        self.peer.connect(client_id, &persistent).await;
         for message in &sent {
-            assert_eq!(self.peer.receive(sleeper).await, *message);
+            assert_eq!(self.peer.receive(client_id).await, *message);
         }
-        self.peer.disconnect(sleeper).await;
+        self.peer.disconnect(client_id).await;
         self.peer.disconnect("writer").await;
     }
 
     async fn order_is_kept(&mut self) {
-        let how = self.through(self.world.tcp());
-        self.peer.connect("reader", &how).await;
-        self.peer.connect("writer", &how).await;
+        let options = self.options_for(self.gateway.tcp());
+        self.peer.connect("reader", &options).await;
+        self.peer.connect("writer", &options).await;
         self.peer.subscribe("reader", "count/#", 1).await;
         for number in 0..20 {
             let sent = message("count/x", &number.to_string(), 1);
             self.peer.publish("writer", &sent).await;
         }
         for number in 0..20 {
-            let came = self.peer.receive("reader").await;
-            assert_eq!(came.payload, number.to_string());
+            let received = self.peer.receive("reader").await;
+            assert_eq!(received.payload, number.to_string());
         }
         self.peer.disconnect("writer").await;
         self.peer.disconnect("reader").await;
     }
 
-    /// TCP, TLS, WebSocket, WebSocket over TLS and a Unix socket, each way.
-    async fn every_door_leads_to_the_same_house(&mut self) {
-        let tcp = self.through(self.world.tcp());
+    /// Exchanges messages over TCP, TLS, WebSocket, WebSocket over TLS and a Unix socket.
+    async fn all_transports_share_topics(&mut self) {
+        let tcp = self.options_for(self.gateway.tcp());
         self.peer.connect("home", &tcp).await;
         self.peer.subscribe("home", "from/#", 1).await;
-        for (number, door) in self.world.doors.iter().enumerate() {
-            if door.websocket && !P::WEBSOCKET {
+        for (number, listener) in self.gateway.listeners.iter().enumerate() {
+            if listener.websocket && !P::WEBSOCKET {
                 continue;
             }
-            let how = self.through(door);
-            // Each door knows it by another name, and an id belongs to one of them until its session is over.
-            let guest = format!("guest-{number}");
-            self.peer.connect(&guest, &how).await;
-            self.peer.subscribe(&guest, "to/#", 1).await;
-            let there = message("from/guest", &number.to_string(), 1);
-            self.peer.publish(&guest, &there).await;
-            assert_eq!(self.peer.receive("home").await, there);
-            let back = message("to/guest", &number.to_string(), 1);
-            self.peer.publish("home", &back).await;
-            assert_eq!(self.peer.receive(&guest).await, back);
-            self.peer.disconnect(&guest).await;
+            let options = self.options_for(listener);
+            // Listeners can authenticate different principals, and a client ID belongs to one
+            // principal until its session ends.
+            let client_id = format!("guest-{number}");
+            self.peer.connect(&client_id, &options).await;
+            self.peer.subscribe(&client_id, "to/#", 1).await;
+            let outbound = message("from/guest", &number.to_string(), 1);
+            self.peer.publish(&client_id, &outbound).await;
+            assert_eq!(self.peer.receive("home").await, outbound);
+            let inbound = message("to/guest", &number.to_string(), 1);
+            self.peer.publish("home", &inbound).await;
+            assert_eq!(self.peer.receive(&client_id).await, inbound);
+            self.peer.disconnect(&client_id).await;
         }
         self.peer.disconnect("home").await;
     }

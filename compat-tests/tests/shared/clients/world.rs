@@ -1,4 +1,4 @@
-//! A gateway that serves one group of clients through five doors.
+//! A gateway with five MQTT listeners that share their topics.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -8,16 +8,16 @@ use std::time::Duration;
 use serde_json::Value;
 use weida_testkit::{Process, Ready, TestCa, bin};
 
-use super::peer::Door;
+use super::peer::ListenerAddress;
 
-pub(crate) struct World {
-    /// TCP, TLS, WebSocket, WebSocket over TLS, a Unix socket.
-    pub(crate) doors: [Door; 5],
+pub(crate) struct TestGateway {
+    /// The listeners: TCP, TLS, WebSocket, WebSocket over TLS and a Unix socket.
+    pub(crate) listeners: [ListenerAddress; 5],
     _process: Process,
     _folder: tempfile::TempDir,
 }
 
-/// `UID` stands for the user that runs the tests.
+/// `UID` is replaced with the ID of the user that runs the tests.
 const CONFIGURATION: &str = r##"
 [gateway]
 data_dir = "data"
@@ -65,7 +65,7 @@ auth = ["unix-peer"]
 mqtt = { group = "all", share_strategy = "round-robin" }
 "##;
 
-impl World {
+impl TestGateway {
     pub(crate) async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let authority = TestCa::new().unwrap();
@@ -73,22 +73,22 @@ impl World {
         let server = authority.server(&["localhost", "127.0.0.1"]).unwrap();
         let (_, key) = server.write_to(folder.path(), "server").unwrap();
         std::fs::set_permissions(key, Permissions::from_mode(0o600)).unwrap();
-        let me = std::fs::metadata(folder.path()).unwrap().uid();
-        let configuration = CONFIGURATION.replace("UID", &me.to_string());
+        let uid = std::fs::metadata(folder.path()).unwrap().uid();
+        let configuration = CONFIGURATION.replace("UID", &uid.to_string());
         std::fs::write(folder.path().join("gateway.toml"), configuration).unwrap();
         let process = run(folder.path()).await;
-        let door = |name: &str, ca: Option<&Path>, websocket| Door {
+        let listener = |name: &str, ca: Option<&Path>, websocket| ListenerAddress {
             port: port(&process, name),
             socket: None,
             ca: ca.map(Path::to_owned),
             websocket,
         };
-        let doors = [
-            door("tcp", None, false),
-            door("tls", Some(&ca), false),
-            door("ws", None, true),
-            door("wss", Some(&ca), true),
-            Door {
+        let listeners = [
+            listener("tcp", None, false),
+            listener("tls", Some(&ca), false),
+            listener("ws", None, true),
+            listener("wss", Some(&ca), true),
+            ListenerAddress {
                 port: 0,
                 socket: Some(folder.path().join("mqtt.sock")),
                 ca: None,
@@ -96,18 +96,18 @@ impl World {
             },
         ];
         Self {
-            doors,
+            listeners,
             _process: process,
             _folder: folder,
         }
     }
 
-    pub(crate) fn tcp(&self) -> &Door {
-        &self.doors[0]
+    pub(crate) fn tcp(&self) -> &ListenerAddress {
+        &self.listeners[0]
     }
 }
 
-/// Runs the `gateway.toml` of a folder.
+/// Runs a gateway with the `gateway.toml` in `folder`.
 pub(crate) async fn run(folder: &Path) -> Process {
     Process::builder(bin("weida-gateway").unwrap())
         .args(["--config", "gateway.toml", "--log-format", "json", "run"])
@@ -120,7 +120,7 @@ pub(crate) async fn run(folder: &Path) -> Process {
         .unwrap()
 }
 
-/// Where the log says that a listener is bound.
+/// Returns a listener's port from the gateway's log.
 pub(crate) fn port(process: &Process, name: &str) -> u16 {
     let lines = process.stderr();
     let bound = lines

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use crate::admin::access::Caller;
-use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{BrokerView, LastError, State};
+use crate::topology::state::{BrokerSnapshot, GatewayState, LastError};
 
 /// Status of a broker connection.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -36,7 +36,7 @@ pub(crate) struct BrokerInfo {
 }
 
 impl BrokerInfo {
-    pub(crate) fn of(state: &State, broker: &BrokerView, now: Instant) -> Self {
+    pub(crate) fn new(state: &GatewayState, broker: &BrokerSnapshot, now: Instant) -> Self {
         Self {
             name: broker.name.to_string(),
             protocol: broker.protocol.to_owned(),
@@ -45,19 +45,19 @@ impl BrokerInfo {
             reason: broker.reason.as_deref().map(str::to_owned),
             for_seconds: now.saturating_duration_since(broker.since).as_secs(),
             connects: broker.connects,
-            last_error: state.pulse().broker_error(&broker.name),
+            last_error: state.monitor().broker_error(&broker.name),
             in_flight: broker.in_flight,
             rtt_seconds: broker.rtt.map(|rtt| rtt.as_secs_f64()),
         }
     }
 }
 
-fn all(state: &State) -> Vec<BrokerInfo> {
+fn broker_infos(state: &GatewayState) -> Vec<BrokerInfo> {
     let now = Instant::now();
     state
         .brokers()
         .iter()
-        .map(|broker| BrokerInfo::of(state, broker, now))
+        .map(|broker| BrokerInfo::new(state, broker, now))
         .collect()
 }
 
@@ -65,21 +65,23 @@ fn all(state: &State) -> Vec<BrokerInfo> {
 #[utoipa::path(get, path = "/api/v1/brokers", tag = "brokers", params(Paging),
     responses((status = 200, body = Page<BrokerInfo>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<State>>,
-    Asked(paging): Asked<Paging>,
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<BrokerInfo>> {
-    Json(paging.page(all(&state), |broker| broker.name.clone()))
+    Json(paging.page(broker_infos(&state), |broker| broker.name.clone()))
 }
 
 /// Returns the status of a broker.
 #[utoipa::path(get, path = "/api/v1/brokers/{name}", tag = "brokers",
     params(("name" = String, Path, description = "broker name")),
     responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
-pub(in crate::admin) async fn one(
-    Shared(state): Shared<Arc<State>>,
+pub(in crate::admin) async fn get(
+    Shared(state): Shared<Arc<GatewayState>>,
     Path(name): Path<String>,
 ) -> Result<Json<BrokerInfo>, Problem> {
-    let found = all(&state).into_iter().find(|broker| broker.name == name);
+    let found = broker_infos(&state)
+        .into_iter()
+        .find(|broker| broker.name == name);
     found
         .map(Json)
         .ok_or_else(|| Problem::unknown("broker", &name))
@@ -89,21 +91,21 @@ pub(in crate::admin) async fn one(
 #[utoipa::path(post, path = "/api/v1/brokers/{name}:reconnect", tag = "brokers",
     params(("name" = String, Path, description = "broker name")),
     responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
-pub(in crate::admin) async fn act(
-    state: Shared<Arc<State>>,
+pub(in crate::admin) async fn reconnect(
+    state: Shared<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    Path(word): Path<String>,
+    Path(segment): Path<String>,
 ) -> Result<Json<BrokerInfo>, Problem> {
-    let Some(name) = word.strip_suffix(":reconnect") else {
+    let Some(name) = segment.strip_suffix(":reconnect") else {
         return Err(Problem::malformed("missing action: append `:reconnect`"));
     };
     if !state.0.reconnect(name) {
         return Err(Problem::unknown("broker", name));
     }
-    caller.note(
+    caller.audit(
         &state.0,
         "broker-reconnect",
         serde_json::json!({ "broker": name }),
     );
-    one(state, Path(name.to_owned())).await
+    get(state, Path(name.to_owned())).await
 }

@@ -1,4 +1,4 @@
-//! How much moved until now, for whoever begins to watch; from then on the events say it. [gateway 5]
+//! Recent traffic history, which a client fetches once before it follows the event stream.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use axum::extract::State as Shared;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::admin::paging::Asked;
-use crate::topology::state::{Past, State, Track};
+use crate::admin::paging::ApiQuery;
+use crate::topology::state::{GatewayState, HistoryRange, TrafficSeries};
 
 /// Time range of the history.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Which {
+pub(crate) struct HistoryQuery {
     /// `day` for 24 hours at one point per minute. Default: 15 minutes at one point per second.
     past: Option<String>,
 }
@@ -30,27 +30,27 @@ pub(crate) struct History {
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RouteHistory {
     route: String,
-    track: Track,
+    track: TrafficSeries,
 }
 
 /// Returns the recent message rates and drops of each route.
-#[utoipa::path(get, path = "/api/v1/history", tag = "watching", params(Which),
+#[utoipa::path(get, path = "/api/v1/history", tag = "watching", params(HistoryQuery),
     responses((status = 200, body = History)))]
 pub(in crate::admin) async fn history(
-    Shared(state): Shared<Arc<State>>,
-    Asked(which): Asked<Which>,
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(query): ApiQuery<HistoryQuery>,
 ) -> Json<History> {
-    let past = match which.past.as_deref() {
-        Some("day") => Past::Day,
-        _ => Past::Quarter,
+    let range = match query.past.as_deref() {
+        Some("day") => HistoryRange::Day,
+        _ => HistoryRange::FifteenMinutes,
     };
     let routes = state.routes();
-    let each = routes.iter().map(|route| RouteHistory {
+    let histories = routes.iter().map(|route| RouteHistory {
         route: route.id().as_str().to_owned(),
-        track: state.pulse().track(route.id(), past),
+        track: state.monitor().series(route.id(), range),
     });
     Json(History {
-        step_seconds: past.seconds(),
-        routes: each.collect(),
+        step_seconds: range.seconds(),
+        routes: histories.collect(),
     })
 }

@@ -9,9 +9,9 @@ use serde::Serialize;
 use utoipa::ToSchema;
 use weida_bridge::metrics::{self, MetricsScope, label};
 
-use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{Bound, State};
+use crate::topology::state::{BoundAddress, GatewayState};
 
 /// Bound address of a listener.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -22,7 +22,7 @@ pub(crate) struct BoundView {
 }
 
 impl BoundView {
-    pub(crate) fn of(bound: &Bound) -> Self {
+    pub(crate) fn new(bound: &BoundAddress) -> Self {
         Self {
             name: bound.name.to_string(),
             protocol: bound.protocol.to_owned(),
@@ -47,28 +47,28 @@ pub(crate) struct ListenerView {
     certificate_ends: Option<u64>,
 }
 
-fn all(state: &State) -> Vec<ListenerView> {
+fn listener_views(state: &GatewayState) -> Vec<ListenerView> {
     state.refresh_metrics();
-    let view = |bound: Bound| {
+    let view = |bound: BoundAddress| {
         let scope = state.metrics().with_label(label::LISTENER, &*bound.name);
-        let total = |metric| scope.value(metric, &[]).map(whole);
+        let total = |metric| scope.value(metric, &[]).map(to_u64);
         ListenerView {
             name: bound.name.to_string(),
             protocol: bound.protocol.to_owned(),
             address: bound.address.to_string(),
             sessions: total(&metrics::LISTENER_SESSIONS).unwrap_or(0),
             accepted: total(&metrics::LISTENER_ACCEPTED).unwrap_or(0),
-            refused: refused(&scope),
+            refused: rejections(&scope),
             certificate_ends: total(&metrics::TLS_CERTIFICATE_EXPIRY),
         }
     };
-    state.bound().into_iter().map(view).collect()
+    state.bound_addresses().into_iter().map(view).collect()
 }
 
-fn refused(listener: &MetricsScope) -> BTreeMap<String, u64> {
+fn rejections(listener: &MetricsScope) -> BTreeMap<String, u64> {
     let series = listener.values(&metrics::LISTENER_REFUSED).into_iter();
     let counted = series.filter_map(|(labels, count)| match &labels[..] {
-        [.., (_, op), (_, cause)] if count > 0.0 => Some((format!("{op}/{cause}"), whole(count))),
+        [.., (_, op), (_, cause)] if count > 0.0 => Some((format!("{op}/{cause}"), to_u64(count))),
         _ => None,
     });
     counted.collect()
@@ -79,7 +79,7 @@ fn refused(listener: &MetricsScope) -> BTreeMap<String, u64> {
     clippy::cast_sign_loss,
     reason = "the values are counts and timestamps"
 )]
-const fn whole(value: f64) -> u64 {
+const fn to_u64(value: f64) -> u64 {
     value as u64
 }
 
@@ -87,21 +87,21 @@ const fn whole(value: f64) -> u64 {
 #[utoipa::path(get, path = "/api/v1/listeners", tag = "listeners", params(Paging),
     responses((status = 200, body = Page<ListenerView>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<State>>,
-    Asked(paging): Asked<Paging>,
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<ListenerView>> {
-    Json(paging.page(all(&state), |listener| listener.name.clone()))
+    Json(paging.page(listener_views(&state), |listener| listener.name.clone()))
 }
 
 /// Returns the status of a listener.
 #[utoipa::path(get, path = "/api/v1/listeners/{name}", tag = "listeners",
     params(("name" = String, Path, description = "listener name")),
     responses((status = 200, body = ListenerView), (status = 404, body = Problem, content_type = "application/problem+json")))]
-pub(in crate::admin) async fn one(
-    Shared(state): Shared<Arc<State>>,
+pub(in crate::admin) async fn get(
+    Shared(state): Shared<Arc<GatewayState>>,
     Path(name): Path<String>,
 ) -> Result<Json<ListenerView>, Problem> {
-    let found = all(&state)
+    let found = listener_views(&state)
         .into_iter()
         .find(|listener| listener.name == name);
     found

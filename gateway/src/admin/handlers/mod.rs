@@ -1,8 +1,10 @@
 //! The request handlers, by resource. Their doc comments become the OpenAPI description.
 
 pub(super) mod brokers;
+pub(super) mod dead_letter;
+pub(super) mod dry_run;
+pub(super) mod events;
 pub(super) mod history;
-pub(super) mod letters;
 pub(super) mod listeners;
 pub(super) mod peers;
 pub(super) mod probes;
@@ -10,5 +12,3 @@ pub(super) mod process;
 pub(super) mod routes;
 pub(super) mod sessions;
 pub(super) mod topology;
-pub(super) mod trial;
-pub(super) mod watching;

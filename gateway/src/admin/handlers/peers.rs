@@ -8,9 +8,9 @@ use axum::extract::State as Shared;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::topology::PeerConnection;
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// A weida peer, summed over its connections.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
@@ -19,7 +19,7 @@ pub(crate) struct PeerInfo {
     /// `anonymous`.
     peer: String,
     /// Outgoing connections.
-    dialled: u64,
+    dialed: u64,
     /// Incoming connections.
     accepted: u64,
     /// Number of the peer's subscriptions.
@@ -36,8 +36,8 @@ pub(crate) struct PeerInfo {
 
 impl PeerInfo {
     fn add(&mut self, connection: &PeerConnection) {
-        match connection.is_dialled {
-            true => self.dialled += 1,
+        match connection.is_outgoing {
+            true => self.dialed += 1,
             false => self.accepted += 1,
         }
         self.subscriptions += connection.subscriptions as u64;
@@ -55,8 +55,8 @@ impl PeerInfo {
 #[utoipa::path(get, path = "/api/v1/peers", tag = "peers", params(Paging),
     responses((status = 200, body = Page<PeerInfo>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<State>>,
-    Asked(paging): Asked<Paging>,
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<PeerInfo>> {
     let mut peers: BTreeMap<String, PeerInfo> = BTreeMap::new();
     for connection in state.peers().connections() {

@@ -9,14 +9,14 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
 #[utoipa::path(get, path = "/livez", tag = "probes", responses(
     (status = 200, description = "the main loop is responsive", body = String, content_type = "text/plain"),
     (status = 503, description = "the main loop has been unresponsive for 5 s", body = String, content_type = "text/plain"),
 ))]
-pub(in crate::admin) async fn livez(Shared(state): Shared<Arc<State>>) -> Response {
+pub(in crate::admin) async fn livez(Shared(state): Shared<Arc<GatewayState>>) -> Response {
     if state.is_alive() {
         (StatusCode::OK, "ok\n").into_response()
     } else {
@@ -49,7 +49,7 @@ pub(crate) struct Readiness {
         (status = 503, description = "not ready", body = Readiness),
     ))]
 pub(in crate::admin) async fn readyz(
-    Shared(state): Shared<Arc<State>>,
+    Shared(state): Shared<Arc<GatewayState>>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let verbose = query.is_some_and(|query| {
@@ -57,21 +57,21 @@ pub(in crate::admin) async fn readyz(
             .split('&')
             .any(|pair| pair == "verbose" || pair.starts_with("verbose="))
     });
-    let checks = state.checks();
+    let checks = state.readiness_checks();
     let reasons: Vec<_> = checks.iter().filter_map(|(_, problem)| *problem).collect();
     let ready = reasons.is_empty();
     let code = match ready {
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let each = checks.iter().map(|(name, problem)| {
-        let said = problem.unwrap_or("ok");
-        ((*name).to_owned(), said.to_owned())
+    let results = checks.iter().map(|(name, problem)| {
+        let status = problem.unwrap_or("ok");
+        ((*name).to_owned(), status.to_owned())
     });
     let body = Readiness {
         ready,
         reasons: reasons.into_iter().map(str::to_owned).collect(),
-        checks: verbose.then(|| each.collect()),
+        checks: verbose.then(|| results.collect()),
     };
     (code, axum::Json(body)).into_response()
 }
@@ -80,7 +80,7 @@ pub(in crate::admin) async fn readyz(
 #[utoipa::path(get, path = "/metrics", tag = "probes", responses(
     (status = 200, description = "all metrics", body = String, content_type = "application/openmetrics-text"),
 ))]
-pub(in crate::admin) async fn metrics(Shared(state): Shared<Arc<State>>) -> Response {
+pub(in crate::admin) async fn metrics(Shared(state): Shared<Arc<GatewayState>>) -> Response {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     match state.render_metrics() {
         Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),

@@ -25,14 +25,14 @@ use crate::config::{DefaultKey, defaults, load_text, needs_restart};
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
 use crate::topology::state::{
-    Alarm, DiagnosticSchema, Order, OrderError, RaisedAlarm, Reloaded, State,
+    Alarm, Command, CommandError, DiagnosticSchema, GatewayState, RaisedAlarm, ReloadResult,
 };
 
-/// Longest wait for a reload or a check that was asked for.
-const RELOAD: Duration = Duration::from_secs(15);
-/// Documents that are checked at once: each has a thread, which may hang with a file system.
-static CHECKS: Semaphore = Semaphore::const_new(4);
-/// Longest life of a log filter, and its usual one.
+/// Timeout for a requested reload or configuration check.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
+/// Limits concurrent configuration checks. Each occupies a thread, which can hang on a file system.
+static CHECK_PERMITS: Semaphore = Semaphore::const_new(4);
+/// Maximum and default lifetime of a temporary log filter.
 const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_mins(10));
 
 /// Status of the gateway.
@@ -68,13 +68,13 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn new(state: &GatewayState) -> Self {
         let now = Instant::now();
         let routes = state.routes();
         let is_degraded = routes
             .iter()
             .any(|route| matches!(route.state(now).0, RouteState::Failing | RouteState::Broken));
-        let word = if state.is_draining() {
+        let state_name = if state.is_draining() {
             "draining"
         } else if state.is_ready() {
             if is_degraded { "degraded" } else { "ready" }
@@ -85,22 +85,22 @@ impl Status {
         };
         Self {
             schema: 1,
-            state: word.to_owned(),
+            state: state_name.to_owned(),
             name: state.name().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             fingerprint: state.fingerprint().to_string(),
             generation: state.reloads().generation(),
             config_hash: state.reloads().loaded().settings.hash(),
             uptime_seconds: state.uptime().as_secs(),
-            alarms: state.pulse().alarms(),
-            recent_alarms: state.pulse().recent_alarms(),
+            alarms: state.monitor().alarms(),
+            recent_alarms: state.monitor().recent_alarms(),
             memory_bytes: resident_bytes(),
             memory_pressure: state.pressure() as u8,
-            listeners: state.bound().iter().map(BoundView::of).collect(),
+            listeners: state.bound_addresses().iter().map(BoundView::new).collect(),
             brokers: state
                 .brokers()
                 .iter()
-                .map(|broker| BrokerInfo::of(state, broker, now))
+                .map(|broker| BrokerInfo::new(state, broker, now))
                 .collect(),
             routes: RouteView::all(state, now),
         }
@@ -109,8 +109,8 @@ impl Status {
 
 /// Returns the status of the gateway, its listeners, brokers and routes.
 #[utoipa::path(get, path = "/api/v1/status", tag = "process", responses((status = 200, body = Status)))]
-pub(in crate::admin) async fn status(Shared(state): Shared<Arc<State>>) -> Json<Status> {
-    Json(Status::of(&state))
+pub(in crate::admin) async fn status(Shared(state): Shared<Arc<GatewayState>>) -> Json<Status> {
+    Json(Status::new(&state))
 }
 
 /// The active configuration.
@@ -126,7 +126,7 @@ pub(crate) struct ConfigView {
 
 /// Returns the active configuration and the origin of each value.
 #[utoipa::path(get, path = "/api/v1/config", tag = "process", responses((status = 200, body = ConfigView)))]
-pub(in crate::admin) async fn config(Shared(state): Shared<Arc<State>>) -> Json<ConfigView> {
+pub(in crate::admin) async fn config(Shared(state): Shared<Arc<GatewayState>>) -> Json<ConfigView> {
     let loaded = state.reloads().loaded();
     Json(ConfigView {
         generation: state.reloads().generation(),
@@ -138,7 +138,7 @@ pub(in crate::admin) async fn config(Shared(state): Shared<Arc<State>>) -> Json<
 
 /// Result of validating a configuration.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Checked {
+pub(crate) struct CheckResult {
     /// Whether the configuration is valid.
     good: bool,
     #[schema(value_type = Vec<DiagnosticSchema>)]
@@ -153,28 +153,28 @@ pub(crate) struct Checked {
 /// Validates the request body as if it replaced the configuration file, without applying it.
 #[utoipa::path(post, path = "/api/v1/config:check", tag = "process",
     request_body(content = String, content_type = "application/toml", description = "the configuration, as TOML"),
-    responses((status = 200, body = Checked),
+    responses((status = 200, body = CheckResult),
         (status = 400, body = Problem, content_type = "application/problem+json"),
         (status = 503, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn check(
-    Shared(state): Shared<Arc<State>>,
+    Shared(state): Shared<Arc<GatewayState>>,
     document: Bytes,
-) -> Result<Json<Checked>, Problem> {
+) -> Result<Json<CheckResult>, Problem> {
     let text = String::from_utf8(document.to_vec());
     let text = text.map_err(|_| Problem::malformed("the request body is not valid UTF-8"))?;
     let loaded = state.reloads().loaded();
     let input = loaded.input.clone();
-    let Ok(place) = CHECKS.try_acquire() else {
+    let Ok(permit) = CHECK_PERMITS.try_acquire() else {
         return Err(busy(
             "too many configuration checks are in progress; try again later",
         ));
     };
     let checked = tokio::task::spawn_blocking(move || {
-        // Until its thread has ended, also when nobody waits for it any more.
-        let _place = place;
+        // Hold the permit until the thread finishes, even if the request has timed out.
+        let _permit = permit;
         load_text(&input, text)
     });
-    let Ok(checked) = tokio::time::timeout(RELOAD, checked).await else {
+    let Ok(checked) = tokio::time::timeout(RELOAD_TIMEOUT, checked).await else {
         return Err(busy(
             "timed out reading a file or directory that the configuration refers to",
         ));
@@ -185,22 +185,22 @@ pub(in crate::admin) async fn check(
             "internal",
             "internal error",
         )
-        .with(error.to_string())
+        .with_detail(error.to_string())
     })?;
     Ok(Json(match checked {
         Ok((config, report)) => {
-            // Whether a secret is another one is a guess answered.
+            // Ignore secrets: reporting whether one differs would confirm a guess.
             let [old, new] =
                 [&loaded, &config.loaded].map(|loaded| loaded.settings.without_secrets());
             let changes = old.changes(&new);
-            Checked {
+            CheckResult {
                 good: true,
                 findings: report.entries().to_vec(),
                 restart: needs_restart(&changes).entries().to_vec(),
                 changes,
             }
         }
-        Err(report) => Checked {
+        Err(report) => CheckResult {
             good: false,
             findings: report.entries().to_vec(),
             changes: Vec::new(),
@@ -209,55 +209,55 @@ pub(in crate::admin) async fn check(
     }))
 }
 
-fn busy(why: impl Into<String>) -> Problem {
+fn busy(detail: impl Into<String>) -> Problem {
     Problem::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "busy",
         "temporarily unavailable",
     )
-    .with(why.into())
+    .with_detail(detail.into())
 }
 
-fn not_taken(error: OrderError) -> Problem {
+fn command_rejected(error: CommandError) -> Problem {
     busy(error.to_string())
 }
 
 /// Reloads the configuration, like SIGHUP, and waits for the result.
 #[utoipa::path(post, path = "/api/v1/reload", tag = "process", responses(
-    (status = 200, body = Reloaded),
+    (status = 200, body = ReloadResult),
     (status = 409, description = "the configuration was rejected; nothing changed", body = Problem, content_type = "application/problem+json"),
     (status = 503, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn reload(
-    Shared(state): Shared<Arc<State>>,
+    Shared(state): Shared<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Reloaded>, Problem> {
-    let (tells, told) = oneshot::channel();
+) -> Result<Json<ReloadResult>, Problem> {
+    let (reply_tx, reply_rx) = oneshot::channel();
     state
-        .orders()
-        .give(Order::Reload(tells))
-        .map_err(not_taken)?;
-    caller.note(&state, "reload-asked", json!({}));
-    let answer = tokio::time::timeout(RELOAD, told).await;
-    let answer = answer.ok().and_then(Result::ok);
-    match answer {
-        Some(Reloaded::Rejected { findings, .. }) => {
+        .commands()
+        .send(Command::Reload(reply_tx))
+        .map_err(command_rejected)?;
+    caller.audit(&state, "reload-asked", json!({}));
+    let result = tokio::time::timeout(RELOAD_TIMEOUT, reply_rx).await;
+    let result = result.ok().and_then(Result::ok);
+    match result {
+        Some(ReloadResult::Rejected { findings, .. }) => {
             let title = "configuration rejected; the previous one remains active";
-            Err(Problem::new(StatusCode::CONFLICT, "rejected", title).errors(findings))
+            Err(Problem::new(StatusCode::CONFLICT, "rejected", title).with_errors(findings))
         }
-        Some(done) => Ok(Json(done)),
+        Some(outcome) => Ok(Json(outcome)),
         None => Err(Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "busy",
             "temporarily unavailable",
         )
-        .with("the reload is still in progress; see the log for the result")),
+        .with_detail("the reload is still in progress; see the log for the result")),
     }
 }
 
 /// Drain options.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Drain {
+pub(crate) struct DrainRequest {
     /// Drain timeout, for example `8s`. Default: `gateway.drain_timeout`.
     timeout: Option<String>,
 }
@@ -269,32 +269,32 @@ pub(crate) struct Accepted {
 }
 
 /// Drains in-flight messages and shuts the gateway down.
-#[utoipa::path(post, path = "/api/v1/drain", tag = "process", request_body(content = Option<Drain>), responses(
+#[utoipa::path(post, path = "/api/v1/drain", tag = "process", request_body(content = Option<DrainRequest>), responses(
     (status = 202, body = Accepted),
     (status = 400, body = Problem, content_type = "application/problem+json"),
     (status = 503, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn drain(
-    Shared(state): Shared<Arc<State>>,
+    Shared(state): Shared<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
-    let drain: Drain = match body.is_empty() {
-        true => Drain::default(),
+    let drain: DrainRequest = match body.is_empty() {
+        true => DrainRequest::default(),
         false => {
             serde_json::from_slice(&body).map_err(|error| Problem::malformed(error.to_string()))?
         }
     };
-    let within = drain.timeout.as_deref().map(time).transpose()?;
+    let timeout = drain.timeout.as_deref().map(parse_duration).transpose()?;
     state
-        .orders()
-        .give(Order::Drain { within })
-        .map_err(not_taken)?;
-    caller.note(&state, "drain", json!({ "timeout": drain.timeout }));
+        .commands()
+        .send(Command::Drain { timeout })
+        .map_err(command_rejected)?;
+    caller.audit(&state, "drain", json!({ "timeout": drain.timeout }));
     Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })))
 }
 
 /// Parses a duration of at most one day.
-fn time(text: &str) -> Result<Duration, Problem> {
+fn parse_duration(text: &str) -> Result<Duration, Problem> {
     let parsed = humantime::parse_duration(text);
     let parsed = parsed.map_err(|error| Problem::malformed(format!("{text:?}: {error}")))?;
     match parsed <= LOG_TTL.0 {
@@ -327,15 +327,19 @@ pub(crate) struct LogLevelSet {
     (status = 200, body = LogLevelSet),
     (status = 400, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn log_level(
-    Shared(state): Shared<Arc<State>>,
+    Shared(state): Shared<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     body: Result<Json<LogLevel>, axum::extract::rejection::JsonRejection>,
 ) -> Result<Json<LogLevelSet>, Problem> {
     let Json(LogLevel { filter, ttl }) =
         body.map_err(|error| Problem::malformed(error.body_text()))?;
-    let ttl = ttl.as_deref().map(time).transpose()?.unwrap_or(LOG_TTL.1);
+    let ttl = ttl
+        .as_deref()
+        .map(parse_duration)
+        .transpose()?
+        .unwrap_or(LOG_TTL.1);
     logging::override_for(&filter, ttl).map_err(|error| Problem::malformed(error.to_string()))?;
-    caller.note(
+    caller.audit(
         &state,
         "loglevel",
         json!({ "filter": filter, "ttl_seconds": ttl.as_secs() }),
@@ -359,16 +363,18 @@ pub(crate) struct IdentityView {
 
 /// Returns the gateway's weida identity.
 #[utoipa::path(get, path = "/api/v1/identity", tag = "process", responses((status = 200, body = IdentityView)))]
-pub(in crate::admin) async fn identity(Shared(state): Shared<Arc<State>>) -> Json<IdentityView> {
+pub(in crate::admin) async fn identity(
+    Shared(state): Shared<Arc<GatewayState>>,
+) -> Json<IdentityView> {
     let (fingerprint, expiry) = (state.fingerprint(), state.identity_expiry());
     // `identity rotate` writes the next key while the process runs.
     let next = tokio::task::spawn_blocking(move || state.next_key()).await;
-    let (next_key, due) = next.ok().flatten().unzip();
+    let (next_key, activation) = next.ok().flatten().unzip();
     let keys = std::iter::once(fingerprint).chain(next_key);
-    let time = |at| humantime::format_rfc3339_seconds(at).to_string();
+    let format_time = |at| humantime::format_rfc3339_seconds(at).to_string();
     Json(IdentityView {
         fingerprints: keys.map(|key| key.to_string()).collect(),
-        expires: expiry.map(time),
-        next_from: due.map(time),
+        expires: expiry.map(format_time),
+        next_from: activation.map(format_time),
     })
 }

@@ -13,14 +13,14 @@ use tracing::info;
 use utoipa::ToSchema;
 use weida_bridge::metrics::{BreakerState, LATENCY_BUCKETS, LatencyCounts};
 
-use super::letters::{Since, replay_route};
-use super::trial::{Trial, TrialResult};
+use super::dead_letter::{ReplayQuery, replay_route};
+use super::dry_run::{TestMessage, TestResult};
 use crate::admin::access::Caller;
-use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
 use crate::topology::route::RouteHandle;
-use crate::topology::state::{LastError, State};
+use crate::topology::state::{GatewayState, LastError};
 
 /// Definition, status and counters of a route.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
@@ -108,17 +108,17 @@ pub(crate) struct TopicDrops {
 
 impl RouteView {
     /// Describes the running routes, followed by the disabled ones.
-    pub(crate) fn all(state: &State, now: Instant) -> Vec<Self> {
+    pub(crate) fn all(state: &GatewayState, now: Instant) -> Vec<Self> {
         let (running, config) = (state.routes(), state.config());
         let disabled = config.iter().flat_map(|config| &config.disabled_routes);
-        let running = running.iter().map(|route| Self::of(state, route, now));
+        let running = running.iter().map(|route| Self::new(state, route, now));
         running
             .chain(disabled.map(|config| Self::disabled(state, config)))
             .collect()
     }
 
     /// Describes a disabled route. Its `reason` has the number of its stored messages.
-    fn disabled(state: &State, config: &RouteConfig) -> Self {
+    fn disabled(state: &GatewayState, config: &RouteConfig) -> Self {
         let mut orphans = state.orphans().into_iter();
         let stored = orphans.find(|(name, _)| name == config.route.id.as_str());
         Self {
@@ -144,18 +144,18 @@ impl RouteView {
         }
     }
 
-    fn of(state: &State, route: &RouteHandle, now: Instant) -> Self {
-        let row = route.engine().counters();
+    fn new(state: &GatewayState, route: &RouteHandle, now: Instant) -> Self {
+        let counters = route.engine().counters();
         let stats = route.stats();
         let status = route.engine().status(now);
-        let dropped = row.dropped.iter().filter(|(_, count)| *count > 0);
-        let rate = state.pulse().rate(route.id());
-        let letters = route.letters();
+        let dropped = counters.dropped.iter().filter(|(_, count)| *count > 0);
+        let rate = state.monitor().rate(route.id());
+        let dead_letters = route.dead_letters();
         let histogram = route.engine().latency();
-        let latency = |share| quantile(&histogram, share);
+        let latency = |fraction| quantile(&histogram, fraction);
         Self {
             state: status.state.as_str().to_owned(),
-            last_error: state.pulse().route_error(
+            last_error: state.monitor().route_error(
                 route.id(),
                 status.state,
                 status.reason.as_deref(),
@@ -164,25 +164,25 @@ impl RouteView {
             waiting_seconds: status
                 .since
                 .map(|since| now.saturating_duration_since(since).as_secs_f64()),
-            received: row.received,
-            delivered: row.delivered,
-            filtered: row.filtered,
-            expired: row.expired,
-            requeued: row.requeued,
+            received: counters.received,
+            delivered: counters.delivered,
+            filtered: counters.filtered,
+            expired: counters.expired,
+            requeued: counters.requeued,
             dropped: dropped
                 .map(|(cause, count)| (cause.as_str().to_owned(), count))
                 .collect(),
-            dead_lettered: row.dead_lettered.total(),
-            dead_letters: letters.map_or(0, |letters| letters.held().0),
-            spooled_bytes: row.spooled_bytes,
-            in_flight: row.in_flight,
-            queued: row.queued,
-            difference: row.difference(),
-            indeterminate: row.indeterminate,
-            duplicates_possible: row.duplicates_possible,
-            duplicates_suppressed: row.duplicates_suppressed,
+            dead_lettered: counters.dead_lettered.total(),
+            dead_letters: dead_letters.map_or(0, |dead_letters| dead_letters.size().0),
+            spooled_bytes: counters.spooled_bytes,
+            in_flight: counters.in_flight,
+            queued: counters.queued,
+            difference: counters.difference(),
+            indeterminate: counters.indeterminate,
+            duplicates_possible: counters.duplicates_possible,
+            duplicates_suppressed: counters.duplicates_suppressed,
             breaker: route.engine().breaker_state().as_str().to_owned(),
-            redials: stats.redials(),
+            redials: stats.reconnects(),
             copies_dropped: copies_dropped(route),
             oldest_age_seconds: route.oldest_age(now).as_secs_f64(),
             received_per_second: rate.received,
@@ -196,21 +196,21 @@ impl RouteView {
 
 /// Returns the upper bound of the bucket that contains a quantile.
 #[expect(clippy::cast_precision_loss, reason = "quantiles are approximate")]
-fn quantile(histogram: &LatencyCounts, share: f64) -> Option<f64> {
+fn quantile(histogram: &LatencyCounts, fraction: f64) -> Option<f64> {
     let counts: Vec<u64> = histogram.counts().into_iter().collect();
-    let all: u64 = counts.iter().sum();
+    let total: u64 = counts.iter().sum();
     let mut below = 0;
     let bounds = LATENCY_BUCKETS.into_iter().chain([f64::MAX]);
     let mut found = bounds.zip(counts).filter(|(_, count)| {
         below += count;
-        below as f64 >= all as f64 * share
+        below as f64 >= total as f64 * fraction
     });
-    let (bound, _) = found.next().filter(|_| all > 0)?;
-    // Beyond the last bound nothing better is known.
+    let (bound, _) = found.next().filter(|_| total > 0)?;
+    // Clamp the overflow bucket to the largest finite bound.
     Some(bound.min(LATENCY_BUCKETS[LATENCY_BUCKETS.len() - 1]))
 }
 
-/// The most topics in `copies_dropped`.
+/// Maximum number of topics in `copies_dropped`.
 const MAX_TOPICS: usize = 100;
 
 /// Returns the topics with the most dropped copies. Topics are unbounded, so they are not a metric.
@@ -218,22 +218,22 @@ fn copies_dropped(route: &RouteHandle) -> Vec<TopicDrops> {
     let mut topics = route.topic_drops();
     topics.sort_by_key(|drops| std::cmp::Reverse(drops.total()));
     topics.truncate(MAX_TOPICS);
-    let each = topics.into_iter().map(|drops| TopicDrops {
+    let views = topics.into_iter().map(|drops| TopicDrops {
         topic: drops.topic,
         subscriber_budget: drops.subscriber_budget,
         subscriber_queue: drops.subscriber_queue,
         no_parked_connection: drops.no_parked_connection,
         declined: drops.declined,
     });
-    each.collect()
+    views.collect()
 }
 
 /// Lists the routes with their definitions and counters, including disabled routes.
 #[utoipa::path(get, path = "/api/v1/routes", tag = "routes", params(Paging),
     responses((status = 200, body = Page<RouteView>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<State>>,
-    Asked(paging): Asked<Paging>,
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<RouteView>> {
     let all = RouteView::all(&state, Instant::now());
     Json(paging.page(all, |route| route.name.clone()))
@@ -243,18 +243,18 @@ pub(in crate::admin) async fn list(
 #[utoipa::path(get, path = "/api/v1/routes/{name}", tag = "routes",
     params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
-pub(in crate::admin) async fn one(
-    Shared(state): Shared<Arc<State>>,
+pub(in crate::admin) async fn get(
+    Shared(state): Shared<Arc<GatewayState>>,
     Path(name): Path<String>,
 ) -> Result<Json<RouteView>, Problem> {
     if let Some(disabled) = find_disabled(&state, &name) {
         return Ok(Json(RouteView::disabled(&state, &disabled)));
     }
     let route = find(&state, &name)?;
-    Ok(Json(RouteView::of(&state, &route, Instant::now())))
+    Ok(Json(RouteView::new(&state, &route, Instant::now())))
 }
 
-fn find_disabled(state: &State, name: &str) -> Option<RouteConfig> {
+fn find_disabled(state: &GatewayState, name: &str) -> Option<RouteConfig> {
     let config = state.config()?;
     let mut routes = config.disabled_routes.iter();
     routes
@@ -263,28 +263,29 @@ fn find_disabled(state: &State, name: &str) -> Option<RouteConfig> {
 }
 
 /// Finds a running route.
-pub(crate) fn find(state: &State, name: &str) -> Result<Arc<RouteHandle>, Problem> {
+pub(crate) fn find(state: &GatewayState, name: &str) -> Result<Arc<RouteHandle>, Problem> {
     let routes = state.routes();
     let found = routes.iter().find(|route| route.id().as_str() == name);
     found
         .cloned()
         .ok_or_else(|| match find_disabled(state, name) {
             None => Problem::unknown("route", name),
-            Some(_) => Problem::new(StatusCode::NOT_FOUND, "disabled", "route is disabled").with(
-                format!("remove `enabled = false` from the route {name:?}, and reload"),
-            ),
+            Some(_) => Problem::new(StatusCode::NOT_FOUND, "disabled", "route is disabled")
+                .with_detail(format!(
+                    "remove `enabled = false` from the route {name:?}, and reload"
+                )),
         })
 }
 
-/// `POST /api/v1/routes/{name}:{action}`: the path has both in one word.
-pub(in crate::admin) async fn act(
-    Shared(state): Shared<Arc<State>>,
+/// Dispatches `POST /api/v1/routes/{name}:{action}`. Name and action share one path segment.
+pub(in crate::admin) async fn apply_action(
+    Shared(state): Shared<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    Path(word): Path<String>,
-    Asked(since): Asked<Since>,
-    body: Result<Json<Trial>, axum::extract::rejection::JsonRejection>,
+    Path(segment): Path<String>,
+    ApiQuery(replay_query): ApiQuery<ReplayQuery>,
+    body: Result<Json<TestMessage>, axum::extract::rejection::JsonRejection>,
 ) -> Response {
-    let Some((name, action)) = word.rsplit_once(':') else {
+    let Some((name, action)) = segment.rsplit_once(':') else {
         return Problem::malformed(
             "missing action: append `:pause`, `:resume`, `:test` or `:replay`",
         )
@@ -297,11 +298,11 @@ pub(in crate::admin) async fn act(
     match action {
         "pause" => pause(&state, &caller, &route).into_response(),
         "resume" => resume(&state, &caller, &route).into_response(),
-        "replay" => replay_route(&state, &caller, &route, &since)
+        "replay" => replay_route(&state, &caller, &route, &replay_query)
             .await
             .into_response(),
         "test" => match body {
-            Ok(Json(trial)) => test(&route, trial).into_response(),
+            Ok(Json(message)) => test(&route, message).into_response(),
             Err(error) => Problem::malformed(error.body_text()).into_response(),
         },
         other => Problem::unknown("route action", other).into_response(),
@@ -314,7 +315,7 @@ pub(in crate::admin) async fn act(
     params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) fn pause(
-    state: &State,
+    state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
 ) -> Json<RouteView> {
@@ -326,7 +327,7 @@ pub(in crate::admin) fn pause(
     params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) fn resume(
-    state: &State,
+    state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
 ) -> Json<RouteView> {
@@ -334,13 +335,13 @@ pub(in crate::admin) fn resume(
 }
 
 fn set_paused(
-    state: &State,
+    state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
     paused: bool,
 ) -> Json<RouteView> {
     let changed = route.engine().set_paused(paused);
-    let what = if paused {
+    let event = if paused {
         "route-pause"
     } else {
         "route-resume"
@@ -348,23 +349,23 @@ fn set_paused(
     if changed {
         info!(code = "ADM003", route = %route.id(), paused, by = %caller, "operator paused or resumed a route");
     }
-    caller.note(
+    caller.audit(
         state,
-        what,
+        event,
         serde_json::json!({ "route": route.id().as_str(), "changed": changed }),
     );
-    Json(RouteView::of(state, route, Instant::now()))
+    Json(RouteView::new(state, route, Instant::now()))
 }
 
 /// Shows how the route would handle a message, without sending it.
-#[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes", request_body = Trial,
+#[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes", request_body = TestMessage,
     params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = TrialResult),
+    responses((status = 200, body = TestResult),
         (status = 400, body = Problem, content_type = "application/problem+json"),
         (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) fn test(
     route: &RouteHandle,
-    trial: Trial,
-) -> Result<Json<TrialResult>, Problem> {
-    trial.run(route).map(Json)
+    message: TestMessage,
+) -> Result<Json<TestResult>, Problem> {
+    message.run(route).map(Json)
 }

@@ -10,14 +10,14 @@ use tracing::info;
 use utoipa::ToSchema;
 
 use crate::admin::access::Caller;
-use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{SessionInfo, State};
+use crate::topology::state::{GatewayState, SessionInfo};
 
 /// Session filters.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Which {
+pub(crate) struct SessionQuery {
     /// Returns only sessions of this principal.
     principal: Option<String>,
     /// Returns only sessions on this listener.
@@ -27,38 +27,38 @@ pub(crate) struct Which {
 }
 
 /// Lists client sessions, including those of disconnected clients.
-#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", params(Paging, Which),
+#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", params(Paging, SessionQuery),
     responses((status = 200, body = Page<SessionInfo>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<State>>,
-    Asked(paging): Asked<Paging>,
-    Asked(which): Asked<Which>,
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+    ApiQuery(query): ApiQuery<SessionQuery>,
 ) -> Json<Page<SessionInfo>> {
-    let mut all = state.sessions();
-    let matches = |wanted: &Option<String>, value: Option<&String>| {
-        wanted.is_none() || wanted.as_ref() == value
+    let mut sessions = state.sessions();
+    let matches = |filter: &Option<String>, value: Option<&String>| {
+        filter.is_none() || filter.as_ref() == value
     };
-    all.retain(|session| {
-        matches(&which.principal, Some(&session.principal))
-            && matches(&which.unproved_id, Some(&session.unproved_id))
-            && matches(&which.listener, session.listener.as_ref())
+    sessions.retain(|session| {
+        matches(&query.principal, Some(&session.principal))
+            && matches(&query.unproved_id, Some(&session.unproved_id))
+            && matches(&query.listener, session.listener.as_ref())
     });
-    Json(paging.page(all, |session| session.number))
+    Json(paging.page(sessions, |session| session.number))
 }
 
 /// Returns a session.
 #[utoipa::path(get, path = "/api/v1/sessions/{id}", tag = "sessions",
     params(("id" = u64, Path, description = "the session's `number`")),
     responses((status = 200, body = SessionInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
-pub(in crate::admin) async fn one(
-    Shared(state): Shared<Arc<State>>,
+pub(in crate::admin) async fn get(
+    Shared(state): Shared<Arc<GatewayState>>,
     Path(id): Path<String>,
 ) -> Result<Json<SessionInfo>, Problem> {
     find(&state, &id).map(Json)
 }
 
 /// Finds a session by its number. Client IDs are not unique across principals.
-fn find(state: &State, id: &str) -> Result<SessionInfo, Problem> {
+fn find(state: &GatewayState, id: &str) -> Result<SessionInfo, Problem> {
     let number = id.parse().ok();
     let found = state
         .sessions()
@@ -80,7 +80,7 @@ pub(crate) struct EndedSessions {
         ("purge" = Option<String>, Query, description = "also delete the session")),
     responses((status = 200, body = EndedSessions), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn end(
-    Shared(state): Shared<Arc<State>>,
+    Shared(state): Shared<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
@@ -102,7 +102,7 @@ pub(in crate::admin) async fn end(
         by = %caller,
         "operator ended a session"
     );
-    let more = json!({ "session": number, "principal": principal, "unproved_id": unproved_id, "purge": purge, "ended": ended });
-    caller.note(&state, "session-end", more);
+    let details = json!({ "session": number, "principal": principal, "unproved_id": unproved_id, "purge": purge, "ended": ended });
+    caller.audit(&state, "session-end", details);
     Ok(Json(EndedSessions { ended }))
 }

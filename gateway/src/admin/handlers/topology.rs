@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::adapter::AnyEnd;
 
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// A source or destination of routes.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -62,7 +62,7 @@ pub(crate) struct Topology {
 
 /// Returns the graph of sources, destinations and routes.
 #[utoipa::path(get, path = "/api/v1/topology", tag = "process", responses((status = 200, body = Topology)))]
-pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Json<Topology> {
+pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<GatewayState>>) -> Json<Topology> {
     let now = Instant::now();
     let mut nodes: BTreeMap<String, Node> = BTreeMap::new();
     let mut node = |kind: &str, label: &str, protocol: &str, state: Option<&str>| {
@@ -78,7 +78,7 @@ pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Jso
         id
     };
     for bound in state
-        .bound()
+        .bound_addresses()
         .iter()
         .filter(|bound| bound.protocol != "weida")
     {
@@ -101,21 +101,21 @@ pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Jso
         let to = node_at(&config.to, config.sink.address.as_deref());
         let from = match (&config.from, &config.dead_letters_of) {
             (Some(from), _) => node_at(from, config.source.address.as_deref()),
-            (None, of) => node(
+            (None, origin_route) => node(
                 "route",
-                of.as_ref().unwrap_or_else(|| route.id()).as_str(),
+                origin_route.as_ref().unwrap_or_else(|| route.id()).as_str(),
                 "weida",
                 None,
             ),
         };
-        let rate = state.pulse().rate(route.id());
+        let rate = state.monitor().rate(route.id());
         edges.push(Edge {
             from,
             to,
             route: route.id().as_str().to_owned(),
             rate: rate.delivered,
             drop_rate: rate.dropped,
-            lost_lately: state.pulse().lost_lately(route.id()),
+            lost_lately: state.monitor().dropped_last_minute(route.id()),
             tenant: config.route.tenant.as_deref().map(str::to_owned),
             state: route.state(now).0.as_str().to_owned(),
         });

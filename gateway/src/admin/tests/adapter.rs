@@ -1,4 +1,4 @@
-//! A protocol without any I/O, whose components do what a test tells them.
+//! A fake adapter without I/O, controlled by the test.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,9 +11,9 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Bind, BrokerConfig, Diagnostics, Empty, ListenerConfig};
-use weida_bridge::{Space, WEIDA};
+use weida_bridge::{TopicSyntax, WEIDA};
 
-pub(super) const SLASHES: Space = Space::new('/').one("+").rest("#");
+pub(super) const SLASHES: TopicSyntax = TopicSyntax::new('/').single_level("+").multi_level("#");
 
 pub(super) fn adapters() -> Vec<AnyAdapter> {
     vec![
@@ -22,9 +22,9 @@ pub(super) fn adapters() -> Vec<AnyAdapter> {
     ]
 }
 
-/// What the components of one process report, and what they were asked to do.
+/// State shared with the fake components: what they report, and the calls they received.
 #[derive(Debug, Default)]
-pub(super) struct Script {
+pub(super) struct FakeState {
     pub(super) store_fails: AtomicBool,
     /// The arguments of each call to `end_session`.
     pub(super) ended: Mutex<Vec<(u64, bool)>>,
@@ -42,7 +42,7 @@ struct Source {
 struct Handle {
     /// The listener's name, if this is a listener.
     listener: Option<Arc<str>>,
-    script: Arc<Script>,
+    fake: Arc<FakeState>,
 }
 
 impl<R: Role> Adapter for Fake<R> {
@@ -90,7 +90,7 @@ impl<R: Role> Adapter for Fake<R> {
         let is_listener = R::KIND == ListenerConfig::KIND;
         let handle = Handle {
             listener: is_listener.then(|| Arc::clone(&spec.instance().name)),
-            script: cx.shared(),
+            fake: cx.shared(),
         };
         Ok((handle, Task::new(|_| std::future::pending())))
     }
@@ -115,11 +115,11 @@ impl<R: Role> Component<Fake<R>> for Handle {
     }
 
     fn end_session(&self, number: u64, purge: bool) -> bool {
-        self.script.ended.lock().unwrap().push((number, purge));
+        self.fake.ended.lock().unwrap().push((number, purge));
         true
     }
 
     fn is_persisting(&self) -> bool {
-        !self.script.store_fails.load(Ordering::Relaxed)
+        !self.fake.store_fails.load(Ordering::Relaxed)
     }
 }

@@ -3,12 +3,12 @@
 use weida_bridge::config::{Diagnostic, Diagnostics, Severity};
 
 use super::Side;
-use crate::cli::plan::Plan;
+use crate::cli::plan::ConfigDraft;
 use crate::cli::terminal;
 
-pub(super) fn print(diagnostics: &Diagnostics, plan: &Plan) {
+pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
     for diagnostic in diagnostics.iter() {
-        let flag = flag(diagnostic, plan).map(|flag| format!("{flag}: "));
+        let flag = flag(diagnostic, draft).map(|flag| format!("{flag}: "));
         let text = format!("{}{}", flag.unwrap_or_default(), diagnostic.message);
         match diagnostic.severity {
             Severity::Error => drop(terminal::fail_with(text)),
@@ -43,8 +43,8 @@ pub(super) fn help_line(help: &str) -> String {
 }
 
 /// Returns the flag that produced the line of `diagnostic`.
-fn flag(diagnostic: &Diagnostic, plan: &Plan) -> Option<String> {
-    let text = plan.to_string();
+fn flag(diagnostic: &Diagnostic, draft: &ConfigDraft) -> Option<String> {
+    let text = draft.to_string();
     let lines: Vec<_> = text.lines().take(diagnostic.line).collect();
     let (line, _) = lines.last()?.split_once(" = ").unwrap_or_default();
     let mut tables = lines.iter().filter(|line| line.starts_with('['));
@@ -66,8 +66,8 @@ fn flag(diagnostic: &Diagnostic, plan: &Plan) -> Option<String> {
         ))
     };
     Some(match (*tables.next_back()?, line) {
-        ("[[route]]", "from") => end(Side::From, plan.brokers.first()?)?,
-        ("[[route]]", "to") => end(Side::To, plan.brokers.last()?)?,
+        ("[[route]]", "from") => end(Side::From, draft.brokers.first()?)?,
+        ("[[route]]", "to") => end(Side::To, draft.brokers.last()?)?,
         ("[[broker]]", "username") => format!("--{}-user", side.as_str()),
         ("[[broker]]", "tls") => "--ca-file".to_owned(),
         ("[[broker]]", _) => format!("--{}", side.as_str()),

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-use crate::cli::plan::Plan;
+use crate::cli::plan::ConfigDraft;
 use crate::cli::terminal;
 use crate::topology::route::RouteHandle;
-use crate::topology::state::State;
+use crate::topology::state::GatewayState;
 
 /// The time between two lines on a terminal, and before the first line anywhere.
 const TERMINAL_PERIOD: Duration = Duration::from_secs(1);
@@ -19,8 +19,8 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 
 /// Prints the counters of the bridge's route at intervals.
 pub(super) struct Progress<'a> {
-    state: &'a State,
-    plan: &'a Plan,
+    state: &'a GatewayState,
+    draft: &'a ConfigDraft,
     route: Option<Arc<RouteHandle>>,
     is_terminal: bool,
     interval: Interval,
@@ -31,7 +31,7 @@ pub(super) struct Progress<'a> {
 }
 
 impl<'a> Progress<'a> {
-    pub(super) fn new(state: &'a State, plan: &'a Plan) -> Self {
+    pub(super) fn new(state: &'a GatewayState, draft: &'a ConfigDraft) -> Self {
         let (is_terminal, now) = (std::io::stdout().is_terminal(), Instant::now());
         let period = if is_terminal {
             TERMINAL_PERIOD
@@ -42,7 +42,7 @@ impl<'a> Progress<'a> {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             state,
-            plan,
+            draft,
             route: state.routes().first().cloned(),
             is_terminal,
             interval,
@@ -115,7 +115,7 @@ impl<'a> Progress<'a> {
         }
         let brokers = self.state.brokers();
         let mut problems = brokers.iter().filter_map(|broker| {
-            let url = &self.plan.broker(&broker.name)?.url;
+            let url = &self.draft.broker(&broker.name)?.url;
             Some(format!("{url}: {}", broker.reason.as_ref()?))
         });
         let problem = problems.next().or_else(|| {

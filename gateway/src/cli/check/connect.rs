@@ -14,7 +14,7 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
         return terminal::out("no broker is configured");
     }
     let results = match run::runtime(config) {
-        Ok(runtime) => run::to_end(runtime, join_all(brokers.iter().map(|spec| spec.probe()))),
+        Ok(runtime) => run::block_on(runtime, join_all(brokers.iter().map(|spec| spec.probe()))),
         Err(code) => return code,
     };
     let reports = brokers.iter().zip(results);
@@ -35,7 +35,7 @@ fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {
             None => format!("broker {name}"),
         };
         code = code.max(match result {
-            Ok(found) => terminal::out(format!("{subject}: {found}")),
+            Ok(summary) => terminal::out(format!("{subject}: {summary}")),
             Err(error) => {
                 terminal::fail_with(format!("{subject}: {}", error.message));
                 if let Some(help) = &error.help {

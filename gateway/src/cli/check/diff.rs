@@ -2,24 +2,24 @@
 
 use serde_json::Value;
 
-use crate::cli::asked::{Asked, At, client_token, list};
+use crate::cli::admin_client::{AdminArgs, AdminClient, as_array, client_token};
 use crate::cli::http::Method;
-use crate::cli::{Common, OK, terminal};
+use crate::cli::{GlobalArgs, OK, terminal};
 use crate::config::settings::Settings;
 use crate::config::{Config, needs_restart};
 
-pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
-    let page = Asked::new(common, at).and_then(|mut asked| {
+pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8 {
+    let response = AdminClient::new(global, admin).and_then(|mut client| {
         let configured = || client_token(config.admin.token.as_ref()?);
-        asked.token = asked.token.take().or_else(configured);
-        asked.json(Method::Get, "/api/v1/config")
+        client.token = client.token.take().or_else(configured);
+        client.json(Method::Get, "/api/v1/config")
     });
-    let page = match page {
-        Ok(page) => page,
+    let response = match response {
+        Ok(response) => response,
         Err(code) => return code,
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let settings = list(&page["settings"]).iter();
+    let settings = as_array(&response["settings"]).iter();
     let settings = settings.map(|setting| {
         (
             text(&setting["path"]),
@@ -29,7 +29,7 @@ pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
     });
     // The admin API does not reveal secrets.
     let (old, new) = (
-        Settings::shown(settings),
+        Settings::from_redacted(settings),
         config.loaded.settings.without_secrets(),
     );
     let changes = old.changes(&new);
@@ -38,12 +38,12 @@ pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
         return terminal::out("no changes (secrets are not compared)");
     }
     for change in &changes {
-        let shown = |value: &Option<Value>| {
+        let display = |value: &Option<Value>| {
             value
                 .as_ref()
                 .map_or_else(|| "-".to_owned(), Value::to_string)
         };
-        let (before, after) = (shown(&change.before), shown(&change.after));
+        let (before, after) = (display(&change.before), display(&change.after));
         terminal::out(format!("{}: {before} -> {after}", change.path));
     }
     for diagnostic in restart.iter() {

@@ -10,8 +10,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, DecodeError, Decoded, DeliveryState, Disposition, Flow, FrameError, Header,
-    Message, Open, Performative, Role, Section, Source, Target, Transfer, decode_frame,
+    Attach, Begin, DecodeError, Decoded, DeliveryState, Disposition, Flow, FrameError, Message,
+    Open, Performative, ProtocolHeader, Role, Section, Source, Target, Transfer, decode_frame,
     encode_empty,
 };
 
@@ -30,7 +30,8 @@ pub(super) struct Link {
     /// Encoded frames that are not written yet.
     output: BytesMut,
     last_sent: Instant,
-    /// The longest time between two frames. The server closes a connection that stays silent (AMQP 1.0 §2.4.5).
+    /// The longest time between two frames. The server closes a connection that stays silent (AMQP
+    /// 1.0 §2.4.5).
     heartbeat: Duration,
     delivery_count: u32,
     /// How many more messages a sender may send.
@@ -38,7 +39,7 @@ pub(super) struct Link {
     next_incoming: u32,
 }
 
-/// Why the connection failed.
+/// A connection error.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("AMQP connection failed: {0}")]
@@ -96,8 +97,10 @@ impl Link {
             credit: 0,
             next_incoming: 0,
         };
-        link.stream.write_all(Header::Amqp.as_bytes()).await?;
-        while Header::take(&mut link.input)?.is_none() {
+        link.stream
+            .write_all(ProtocolHeader::Amqp.as_bytes())
+            .await?;
+        while ProtocolHeader::take(&mut link.input)?.is_none() {
             link.read().await?;
         }
         link.write(&Performative::Open(Open::new(id)), &[]).await?;
@@ -243,12 +246,13 @@ impl Link {
                     let error = error.as_ref().map(|error| error.condition.to_string());
                     return Err(error.map_or(Error::Closed, Error::Rejected));
                 }
-                Decoded::More(_) => self.read().await?,
+                Decoded::Incomplete(_) => self.read().await?,
             }
         }
     }
 
-    /// Applies the credit in a flow frame (AMQP 1.0 §2.6.7). A frame for the session alone has none.
+    /// Applies the credit in a flow frame (AMQP 1.0 §2.6.7). A frame for the session alone has
+    /// none.
     fn update_credit(&mut self, flow: &Flow) {
         if let Some(credit) = flow.link_credit {
             let in_flight = self

@@ -10,10 +10,11 @@ use weida_zmq::{Context, SubSocket};
 
 use super::{Message, amqp, mqtt, nats};
 
-/// The largest payload that the weida receiver reads: the message size limit of the generated configuration.
+/// The largest payload that the weida receiver reads: the message size limit of the generated
+/// configuration.
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
-/// Why a client's connection failed.
+/// A client connection error.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ClientError {
     #[error(transparent)]
@@ -27,10 +28,10 @@ pub(super) enum ClientError {
     #[error("NATS server {0}: {1}")]
     Nats(SocketAddr, io::Error),
     #[error("timed out waiting for a message")]
-    Silent,
+    Timeout,
 }
 
-/// Where a flow sends its messages.
+/// The endpoint that a flow sends its messages to.
 pub(super) enum Sender {
     Mqtt(SocketAddr),
     /// With the target address.
@@ -107,7 +108,7 @@ impl Connection {
     }
 }
 
-/// Where a flow receives its messages.
+/// The endpoint that a flow receives its messages from.
 pub(super) enum Receiver {
     /// With the topic filter.
     Mqtt(SocketAddr, &'static str),

@@ -31,7 +31,7 @@ pub(super) struct Client {
     keep_alive: Duration,
 }
 
-/// Why the connection failed.
+/// A connection error.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("MQTT connection failed: {0}")]

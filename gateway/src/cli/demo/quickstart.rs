@@ -1,4 +1,5 @@
-//! `quickstart`: generates a configuration and a key, runs a gateway on loopback, and prints commands to try.
+//! `quickstart`: generates a configuration and a key, runs a gateway on loopback, and prints
+//! commands to try.
 
 mod file;
 
@@ -16,10 +17,10 @@ use weida_bridge::config::Bind;
 
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};
-use crate::cli::run::{finish, runtime, to_end};
-use crate::cli::{Common, FAILED, INVALID, OK, USAGE, input, terminal};
-use crate::config::{Config, DEFAULT_FILE, admin_place, load};
-use crate::process::{self, Exit, Started};
+use crate::cli::run::{block_on, finish, runtime};
+use crate::cli::{FAILED, GlobalArgs, INVALID, OK, USAGE, input, terminal};
+use crate::config::{Config, DEFAULT_FILE, admin_location, load};
+use crate::process::{self, ExitStatus, Started};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Arguments {
@@ -28,14 +29,14 @@ pub(in crate::cli) struct Arguments {
     data_dir: PathBuf,
     /// Listen address for MQTT clients; port 0 picks a free port. Default: 127.0.0.1:1883, or the
     /// next free port.
-    #[arg(long, value_name = "ADDR", value_parser = address)]
+    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     mqtt: Option<SocketAddr>,
     /// Listen address for weida peers. Default: 127.0.0.1:7443, or the next free port.
-    #[arg(long, value_name = "ADDR", value_parser = address)]
+    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     weida: Option<SocketAddr>,
     /// Listen address for the dashboard, admin API and metrics. Default: 127.0.0.1:7480, or the
     /// next free port.
-    #[arg(long, value_name = "ADDR", value_parser = address)]
+    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     admin: Option<SocketAddr>,
     /// Print the addresses as one line of JSON instead of text.
     #[arg(long)]
@@ -46,7 +47,7 @@ pub(in crate::cli) struct Arguments {
     demo: bool,
     /// Also send demo messages to this NATS server, for example localhost:4222, under `demo.>`. The
     /// server must not require a login.
-    #[arg(long, value_name = "ADDR", value_parser = address, requires = "demo")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_address, requires = "demo")]
     nats: Option<SocketAddr>,
 }
 
@@ -58,7 +59,7 @@ const fn loopback(port: u16) -> SocketAddr {
 }
 
 /// Parses `IP:PORT` or resolves `HOST:PORT`.
-fn address(text: &str) -> Result<SocketAddr, String> {
+fn parse_address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
@@ -76,8 +77,8 @@ fn address(text: &str) -> Result<SocketAddr, String> {
 
 impl Arguments {
     fn file_options(&self) -> file::Options {
-        let tcp = |at: SocketAddr| TcpListener::bind(at).is_ok();
-        let udp = |at: SocketAddr| UdpSocket::bind(at).is_ok();
+        let tcp = |address: SocketAddr| TcpListener::bind(address).is_ok();
+        let udp = |address: SocketAddr| UdpSocket::bind(address).is_ok();
         file::Options {
             mqtt: self.mqtt.unwrap_or_else(|| free_port(1883, "MQTT", tcp)),
             weida: self.weida.unwrap_or_else(|| free_port(7443, "weida", udp)),
@@ -91,14 +92,14 @@ impl Arguments {
 }
 
 /// Returns `port` on loopback, or the next free port if it is in use.
-fn free_port(port: u16, what: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
-    let mut near = (port..port.saturating_add(20)).map(loopback);
-    let found = near
+fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
+    let mut candidates = (port..port.saturating_add(20)).map(loopback);
+    let found = candidates
         .find(|address| is_free(*address))
         .unwrap_or(loopback(0));
     if found.port() != port {
         terminal::note(format!(
-            "port {port} is in use; using {} for {what}",
+            "port {port} is in use; using {} for {purpose}",
             match found.port() {
                 0 => "a random port".to_owned(),
                 other => other.to_string(),
@@ -108,8 +109,8 @@ fn free_port(port: u16, what: &str, is_free: impl Fn(SocketAddr) -> bool) -> Soc
     found
 }
 
-pub(in crate::cli) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    if let Some(file) = common.named_file() {
+pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+    if let Some(file) = global.named_file() {
         let file = file.display();
         terminal::fail_with(format!(
             "quickstart generates its own configuration in --data-dir; to run your file, use `weida-gateway --config {file} run`"
@@ -131,17 +132,18 @@ pub(in crate::cli) fn run(common: &Common, arguments: &Arguments) -> u8 {
     if !arguments.json {
         LOG_FILTER.clone_into(&mut telemetry.level);
     }
-    if let Err(code) = common.start_logging(&telemetry) {
+    if let Err(code) = global.start_logging(&telemetry) {
         return code;
     }
     let runtime = match runtime(&config) {
         Ok(runtime) => runtime,
         Err(code) => return code,
     };
-    to_end(runtime, serve(config, &path, arguments, signals))
+    block_on(runtime, serve(config, &path, arguments, signals))
 }
 
-/// Catches SIGINT and SIGTERM from now on, so that a signal does not kill the process before the gateway handles them.
+/// Catches SIGINT and SIGTERM from now on, so that a signal does not kill the process before the
+/// gateway handles them.
 fn catch_signals() -> std::io::Result<[Signal; 2]> {
     // Signal handlers are process-wide and outlive this runtime.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -164,9 +166,9 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
             path.display()
         ))
     };
-    crate::store::make_folder(folder).map_err(io)?;
+    crate::store::create_private_dir(folder).map_err(io)?;
     let input = input(path.clone());
-    let socket = admin_place(&input).socket.filter(|_| path.exists());
+    let socket = admin_location(&input).socket.filter(|_| path.exists());
     if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
         return Err(terminal::fail_with(format!(
             "another gateway is using {}; stop it, or choose another directory with --data-dir",
@@ -198,7 +200,7 @@ fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(
         let listener = listeners.find(|listener| listener.adapter.protocol == protocol)?;
         listener.caps.addresses.first().cloned()
     };
-    let asked = [
+    let requested = [
         ("--mqtt", arguments.mqtt, bound("mqtt")),
         ("--weida", arguments.weida, bound("weida")),
         (
@@ -207,12 +209,13 @@ fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(
             Some(Bind::Ip(config.admin.bind)),
         ),
     ];
-    for (flag, wanted, has) in asked {
-        let wanted = wanted.map(Bind::Ip);
-        if wanted.is_some() && wanted != has {
-            let has = has.map_or_else(|| "none".to_owned(), |address| address.to_string());
+    for (flag, address, configured) in requested {
+        let address = address.map(Bind::Ip);
+        if address.is_some() && address != configured {
+            let configured =
+                configured.map_or_else(|| "none".to_owned(), |address| address.to_string());
             terminal::fail_with(format!(
-                "{flag} conflicts with the address in {} ({has}); change the file or omit {flag}",
+                "{flag} conflicts with the address in {} ({configured}); change the file or omit {flag}",
                 path.display()
             ));
             return Err(FAILED);
@@ -229,9 +232,9 @@ fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(
             path.display()
         )));
     }
-    if let Some(at) = ports::taken(config).first() {
+    if let Some(address) = ports::in_use(config).first() {
         terminal::fail_with(format!(
-            "{at} is already in use; stop the program that uses it, change `bind` in {}, or delete the file to regenerate it with free ports",
+            "{address} is already in use; stop the program that uses it, change `bind` in {}, or delete the file to regenerate it with free ports",
             path.display()
         ));
         return Err(FAILED);
@@ -252,7 +255,7 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
         ended.cancel();
         report
     };
-    let front = async {
+    let console = async {
         // If the gateway fails to start, it reports the error itself.
         let Ok(started) = started.await else {
             return OK;
@@ -262,41 +265,41 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
             stop.cancel();
             return OK;
         }
-        let places = Places::of(&started, path, arguments.nats);
+        let addresses = Addresses::new(&started, path, arguments.nats);
         let code = match arguments.demo {
             true => {
-                let demo = Box::pin(run_demo(&started, &places, arguments));
+                let demo = Box::pin(run_demo(&started, &addresses, arguments));
                 ended.run_until_cancelled(demo).await.unwrap_or(OK)
             }
-            false => announce(&places, None, arguments),
+            false => announce(&addresses, None, arguments),
         };
         if code != OK {
             stop.cancel();
         }
         code
     };
-    let (report, code) = tokio::join!(gateway, front);
+    let (report, code) = tokio::join!(gateway, console);
     match report.exit {
         // Abandoning a few demo messages, for example in a paused route, is not a failure.
-        Exit::DrainExpired if arguments.demo => code,
+        ExitStatus::DrainExpired if arguments.demo => code,
         _ => finish(&report).max(code),
     }
 }
 
 /// Runs the demo. Returns only if it fails, with the exit code.
-async fn run_demo(started: &Started, places: &Places, arguments: &Arguments) -> u8 {
-    let Some(demo) = Demo::new(&places.endpoints, Arc::clone(&started.state)) else {
+async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Arguments) -> u8 {
+    let Some(demo) = Demo::new(&addresses.endpoints, Arc::clone(&started.state)) else {
         return terminal::fail_with(format!(
             "{} lacks the demo's AMQP or ZeroMQ listener; delete the file to regenerate it, or omit --demo",
-            places.config.display()
+            addresses.config.display()
         ));
     };
     // An edited configuration may route real messages, which other local users must not control.
-    if matches!(file::is_edited(&places.config), Ok(false)) {
+    if matches!(file::is_edited(&addresses.config), Ok(false)) {
         started.access.allow_local_dashboard();
     }
     let output = async {
-        let code = announce(places, Some(&demo.samples().await), arguments);
+        let code = announce(addresses, Some(&demo.samples().await), arguments);
         if code != OK {
             return code;
         }
@@ -312,11 +315,11 @@ async fn run_demo(started: &Started, places: &Places, arguments: &Arguments) -> 
 }
 
 /// Prints the addresses, the demo's first messages and commands to try.
-fn announce(places: &Places, samples: Option<&[Sample<'_>]>, arguments: &Arguments) -> u8 {
+fn announce(addresses: &Addresses, samples: Option<&[Sample<'_>]>, arguments: &Arguments) -> u8 {
     if !arguments.json {
-        return terminal::out(places.to_text(samples));
+        return terminal::out(addresses.to_text(samples));
     }
-    let mut line = places.to_json();
+    let mut line = addresses.to_json();
     if let Some(samples) = samples {
         line["demo"] = samples.iter().map(Sample::to_json).collect();
     }
@@ -324,15 +327,15 @@ fn announce(places: &Places, samples: Option<&[Sample<'_>]>, arguments: &Argumen
 }
 
 /// The gateway's addresses, as a client on this machine reaches them.
-struct Places {
+struct Addresses {
     fingerprint: String,
     endpoints: Endpoints,
     admin: SocketAddr,
     config: PathBuf,
 }
 
-impl Places {
-    fn of(started: &Started, path: &Path, nats: Option<SocketAddr>) -> Self {
+impl Addresses {
+    fn new(started: &Started, path: &Path, nats: Option<SocketAddr>) -> Self {
         let found = |protocol: &str| {
             let found = started
                 .listeners
@@ -435,8 +438,8 @@ clients and the weida command (cargo install --path weida/runtime).
 mod tests {
     use super::*;
 
-    fn places() -> Places {
-        Places {
+    fn addresses() -> Addresses {
+        Addresses {
             fingerprint: "sha256:ab".into(),
             endpoints: Endpoints {
                 mqtt: loopback(1),
@@ -452,7 +455,7 @@ mod tests {
 
     #[test]
     fn json_output_is_one_line() {
-        let line = places().to_json().to_string();
+        let line = addresses().to_json().to_string();
         assert!(!line.contains('\n'));
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["subscribe"], "weida://sha256:ab@127.0.0.1:2/mqtt");
@@ -461,7 +464,7 @@ mod tests {
 
     #[test]
     fn printed_commands_have_the_bound_ports() {
-        let text = places().to_text(None);
+        let text = addresses().to_text(None);
         assert!(text.contains("mosquitto_pub -h 127.0.0.1 -p 1 -t plant/7/temp"));
         assert!(text.contains("weida sub --filter 'plant.#' 'weida://sha256:ab@127.0.0.1:2/mqtt'"));
         assert!(text.contains("AMQP 1.0   127.0.0.1:4\n") && !text.contains("ZeroMQ"));
@@ -470,7 +473,7 @@ mod tests {
     #[test]
     fn port_in_use_is_skipped() {
         let others = [1883, 1884];
-        let is_free = |at: SocketAddr| !others.contains(&at.port());
+        let is_free = |address: SocketAddr| !others.contains(&address.port());
         assert_eq!(free_port(1883, "MQTT", is_free), loopback(1885));
         assert_eq!(free_port(7443, "weida", is_free), loopback(7443));
         assert_eq!(free_port(1883, "MQTT", |_| false), loopback(0));
@@ -478,8 +481,8 @@ mod tests {
 
     #[test]
     fn host_name_is_resolved() {
-        assert_eq!(address("127.0.0.1:5"), Ok(loopback(5)));
-        assert_eq!(address("localhost:5"), Ok(loopback(5)));
-        assert!(address("localhost").is_err() && address("1883").is_err());
+        assert_eq!(parse_address("127.0.0.1:5"), Ok(loopback(5)));
+        assert_eq!(parse_address("localhost:5"), Ok(loopback(5)));
+        assert!(parse_address("localhost").is_err() && parse_address("1883").is_err());
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use weida_bridge::adapter::setup::shell_word;
 
-use super::Project;
+use super::GeneratedConfig;
 use crate::cli::IMAGE_DATA_DIR;
 use crate::config::DEFAULT_FILE;
 
@@ -35,7 +35,7 @@ impl Container {
     }
 
     /// Returns the command that starts the gateway from the directory where `init` ran.
-    pub(super) fn start_command(&self, project: &Project) -> String {
+    pub(super) fn start_command(&self, generated: &GeneratedConfig) -> String {
         let Self { image, network } = self;
         let mut lines = vec![format!(
             "docker run -d --name {NAME} --restart unless-stopped --read-only --cap-drop all \
@@ -44,14 +44,14 @@ impl Container {
         if self.own_network().is_some() {
             let publish = |address: SocketAddr| format!("-p {address}:{}", address.port());
             let mut ports =
-                Vec::from_iter(project.listeners.peers.map(|udp| publish(udp) + "/udp"));
-            ports.push(publish(project.admin));
-            ports.extend(project.listeners.clients.map(publish));
+                Vec::from_iter(generated.listeners.peers.map(|udp| publish(udp) + "/udp"));
+            ports.push(publish(generated.admin));
+            ports.extend(generated.listeners.clients.map(publish));
             lines.push(ports.join(" "));
         }
-        if project.path != Path::new(DEFAULT_FILE) {
+        if generated.path != Path::new(DEFAULT_FILE) {
             // The health check would not see `--config`.
-            let file = shell_word(&project.path.to_string_lossy());
+            let file = shell_word(&generated.path.to_string_lossy());
             lines.push(format!("-e WEIDA_GATEWAY_CONFIG={file}"));
         }
         // Only the user who ran `init` can read the secrets.

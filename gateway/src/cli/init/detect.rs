@@ -15,7 +15,7 @@ pub(super) fn local_brokers() -> Vec<BrokerUrl> {
     let urls = adapters
         .iter()
         .filter_map(|adapter| BrokerUrl::at(adapter, "localhost", None));
-    urls.filter(greets).collect()
+    urls.filter(speaks_protocol).collect()
 }
 
 /// Opens a TCP connection to the broker.
@@ -25,7 +25,7 @@ pub(super) fn connect(url: &BrokerUrl) -> Option<TcpStream> {
 }
 
 /// Returns whether the server at `url` speaks the URL's protocol.
-fn greets(url: &BrokerUrl) -> bool {
+fn speaks_protocol(url: &BrokerUrl) -> bool {
     let exchange = || {
         let (greeting, mut stream) = (url.setup.greeting?, connect(url)?);
         let mut response = vec![0; greeting.response.len()];
@@ -58,7 +58,7 @@ mod tests {
                     stream.write_all(response).unwrap();
                     stream
                 });
-                assert_eq!(greets(&url), is_found, "{url}");
+                assert_eq!(speaks_protocol(&url), is_found, "{url}");
                 served.join().unwrap();
             }
         }

@@ -1,4 +1,4 @@
-//! The questions of `init`: which brokers to use, and what should go where.
+//! The interactive prompts of `init`, which select the brokers and define the routes.
 //!
 //! Each answer is checked with the normal loader, and each login with the adapter's probe.
 
@@ -8,10 +8,10 @@ use weida_bridge::adapter::setup::{EndSetup, Selection};
 use weida_bridge::config::{Diagnostic, Diagnostics};
 use zeroize::Zeroizing;
 
-use super::{Arguments, Project, detect, split_reads};
+use super::{Arguments, GeneratedConfig, detect, split_selector};
 use crate::cli::check::{connect, guarantee};
 use crate::cli::plan::{
-    ALLOW_PLAINTEXT, Broker, BrokerUrl, Login, Password, Plan, is_incomplete, url_forms,
+    ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Login, Password, is_incomplete, url_forms,
 };
 use crate::cli::{OK, input, terminal};
 use crate::config::{Config, load_text};
@@ -31,37 +31,40 @@ impl<'a> Dialog<'a> {
     }
 
     /// Offers the brokers of the flags or of this machine, and asks for others.
-    pub(super) fn ask_for_brokers(&self, project: &mut Project) -> Result<(), u8> {
+    pub(super) fn ask_for_brokers(&self, generated: &mut GeneratedConfig) -> Result<(), u8> {
         terminal::note("Press Enter to accept a default, or Ctrl-C to cancel.\n");
-        let given = std::mem::take(&mut project.plan.brokers);
+        let given = std::mem::take(&mut generated.draft.brokers);
         let searches =
-            given.is_empty() && !self.arguments.offline && project.own_network().is_none();
-        for (broker, reads) in given.into_iter().zip(std::mem::take(&mut project.reads)) {
+            given.is_empty() && !self.arguments.offline && generated.own_network().is_none();
+        for (broker, selector) in given
+            .into_iter()
+            .zip(std::mem::take(&mut generated.selectors))
+        {
             let login = Login {
                 user: broker.user,
                 password: None,
             };
-            self.add_broker(project, broker.url, login, reads)?;
+            self.add_broker(generated, broker.url, login, selector)?;
         }
         for url in searches.then(detect::local_brokers).unwrap_or_default() {
             if confirm(
                 &format!("Found: {} at {url}. Use it?", url.setup.product),
                 true,
             )? {
-                self.add_broker(project, url, Login::default(), None)?;
+                self.add_broker(generated, url, Login::default(), None)?;
             }
         }
         terminal::note(format!("To add a broker, enter its URL: {}.", url_forms()));
         loop {
             let answer = Zeroizing::new(ask("Broker URL (empty to continue)")?);
-            match (answer.is_empty(), project.plan.brokers.is_empty()) {
+            match (answer.is_empty(), generated.draft.brokers.is_empty()) {
                 (true, false) => return Ok(()),
                 (true, true) => terminal::note("Enter at least one broker."),
                 (false, _) => {
-                    let (address, reads) = split_reads(&answer);
+                    let (address, selector) = split_selector(&answer);
                     match BrokerUrl::parse(address) {
                         Ok((url, login)) => {
-                            self.add_broker(project, url, login, reads.map(str::to_owned))?
+                            self.add_broker(generated, url, login, selector.map(str::to_owned))?
                         }
                         Err(error) => terminal::note(error),
                     }
@@ -73,23 +76,23 @@ impl<'a> Dialog<'a> {
     /// Asks for the login until it works or the user accepts the failure.
     fn add_broker(
         &self,
-        project: &mut Project,
+        generated: &mut GeneratedConfig,
         url: BrokerUrl,
         mut login: Login,
-        reads: Option<String>,
+        selector: Option<String>,
     ) -> Result<(), u8> {
-        if let Some(problem) = project.unreachable_from_container(&url) {
+        if let Some(problem) = generated.unreachable_from_container(&url) {
             terminal::note(problem);
             return Ok(());
         }
-        let mut broker = project.plan.new_broker(url, None);
+        let mut broker = generated.draft.new_broker(url, None);
         while broker.setup().has_login {
-            self.ask_for_login(project, &mut broker, std::mem::take(&mut login))?;
+            self.ask_for_login(generated, &mut broker, std::mem::take(&mut login))?;
             broker.extra.clear();
             if broker.password.is_some() && !broker.url.scheme.tls && !broker.url.is_local() {
                 let question = "This URL has no TLS. Send the password in clear text?";
                 if !confirm(question, false)? {
-                    project.passwords.retain(|(name, _)| *name != broker.name);
+                    generated.passwords.retain(|(name, _)| *name != broker.name);
                     terminal::note(format!(
                         "Skipped {}. Enter it with a TLS scheme.",
                         broker.url
@@ -99,7 +102,7 @@ impl<'a> Dialog<'a> {
                 broker.extra.push(ALLOW_PLAINTEXT.to_owned());
             }
             if self.arguments.offline
-                || probe(project, &broker)
+                || probe(generated, &broker)
                 // Another login does not help if nothing listens there.
                 || detect::connect(&broker.url).is_none()
                 || !confirm("Try another login?", true)?
@@ -107,18 +110,18 @@ impl<'a> Dialog<'a> {
                 break;
             }
         }
-        project.plan.brokers.push(broker);
-        project.reads.push(reads);
+        generated.draft.brokers.push(broker);
+        generated.selectors.push(selector);
         Ok(())
     }
 
     fn ask_for_login(
         &self,
-        project: &mut Project,
+        generated: &mut GeneratedConfig,
         broker: &mut Broker,
         login: Login,
     ) -> Result<(), u8> {
-        project.passwords.retain(|(name, _)| *name != broker.name);
+        generated.passwords.retain(|(name, _)| *name != broker.name);
         let user = match login.user {
             Some(user) => user,
             None => ask(&format!("User name at {} (empty for none)", broker.url))?,
@@ -127,29 +130,29 @@ impl<'a> Dialog<'a> {
         broker.password = broker
             .user
             .as_ref()
-            .and_then(|_| project.given_password(self.arguments));
+            .and_then(|_| generated.given_password(self.arguments));
         if let (Some(user), None) = (&broker.user, &broker.password) {
             let password = login.password.map_or_else(|| ask_for_password(user), Ok)?;
             // The password stays in memory until `init` writes its files.
             broker.password = Some(Password::Variable(variable(&broker.name)));
-            project.passwords.push((broker.name.clone(), password));
+            generated.passwords.push((broker.name.clone(), password));
         }
         Ok(())
     }
 
     /// Asks for routes until there is at least one and the user wants no more.
-    pub(super) fn ask_for_routes(&mut self, project: &mut Project) -> Result<(), u8> {
+    pub(super) fn ask_for_routes(&mut self, generated: &mut GeneratedConfig) -> Result<(), u8> {
         terminal::note("\nBrokers:");
-        for (broker, number) in project.plan.brokers.iter().zip(1..) {
+        for (broker, number) in generated.draft.brokers.iter().zip(1..) {
             terminal::note(format!("  {number}. {} ({})", broker.name, broker.url));
         }
         loop {
-            let brokers = &project.plan.brokers;
+            let brokers = &generated.draft.brokers;
             let source = choose("\nRead from which broker?", brokers, 0)?;
             let setup = brokers[source].setup();
-            let from = match &project.reads[source] {
-                Some(reads) if project.plan.routes.is_empty() => {
-                    Selection(vec![(setup.join.field, reads.clone())])
+            let from = match &generated.selectors[source] {
+                Some(selector) if generated.draft.routes.is_empty() => {
+                    Selection(vec![(setup.join.field, selector.clone())])
                 }
                 _ => select(&setup.source)?,
             };
@@ -159,21 +162,21 @@ impl<'a> Dialog<'a> {
                 (source + 1) % brokers.len(),
             )?;
             let to = select(&brokers[sink].setup().sink)?;
-            let mut plan = project.plan.clone();
-            plan.add_route(brokers[source].source(from), brokers[sink].sink(to));
-            match self.review(project, &plan)? {
-                true => project.plan = plan,
-                false => project.reads[source] = None,
+            let mut draft = generated.draft.clone();
+            draft.add_route(brokers[source].source(from), brokers[sink].sink(to));
+            match self.review(generated, &draft)? {
+                true => generated.draft = draft,
+                false => generated.selectors[source] = None,
             }
-            if !project.plan.routes.is_empty() && !confirm("Add another route?", false)? {
+            if !generated.draft.routes.is_empty() && !confirm("Add another route?", false)? {
                 return Ok(());
             }
         }
     }
 
     /// Shows what the loader reports for the last route of `plan`, and returns whether to keep it.
-    fn review(&mut self, project: &Project, plan: &Plan) -> Result<bool, u8> {
-        let (config, warnings) = match load(project, &plan.without_unused_brokers()) {
+    fn review(&mut self, generated: &GeneratedConfig, draft: &ConfigDraft) -> Result<bool, u8> {
+        let (config, warnings) = match load(generated, &draft.without_unused_brokers()) {
             Ok(loaded) => loaded,
             Err(errors) => {
                 errors.iter().for_each(explain);
@@ -208,22 +211,25 @@ fn variable(broker: &str) -> String {
     format!("PASSWORD_{}", broker.to_uppercase().replace('-', "_"))
 }
 
-fn load(project: &Project, plan: &Plan) -> Result<(Config, Diagnostics), Diagnostics> {
-    let mut input = input(project.path.clone());
-    let passwords = project.passwords.iter();
+fn load(
+    generated: &GeneratedConfig,
+    draft: &ConfigDraft,
+) -> Result<(Config, Diagnostics), Diagnostics> {
+    let mut input = input(generated.path.clone());
+    let passwords = generated.passwords.iter();
     input.environment = passwords
         .map(|(broker, password)| (variable(broker), password.as_str().to_owned()))
         .collect();
-    load_text(&input, plan.to_string())
+    load_text(&input, draft.to_string())
 }
 
 /// Connects to the broker, prints the result, and returns whether it accepted the login.
-fn probe(project: &Project, broker: &Broker) -> bool {
-    let plan = Plan {
+fn probe(generated: &GeneratedConfig, broker: &Broker) -> bool {
+    let draft = ConfigDraft {
         brokers: vec![broker.clone()],
-        ..Plan::default()
+        ..ConfigDraft::default()
     };
-    match load(project, &plan) {
+    match load(generated, &draft) {
         Ok((config, _)) => connect::run(&config) == OK,
         Err(errors) => {
             errors.iter().for_each(explain);
@@ -263,9 +269,9 @@ fn select(setup: &EndSetup) -> Result<Selection, u8> {
 fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, u8> {
     loop {
         let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
-        let is_meant =
+        let matches =
             |index: &usize| brokers[*index].name == answer || answer.parse() == Ok(index + 1);
-        match (0..brokers.len()).find(is_meant) {
+        match (0..brokers.len()).find(matches) {
             Some(index) => return Ok(index),
             None if answer.is_empty() => return Ok(default),
             None => terminal::note(format!(
@@ -308,8 +314,8 @@ fn ask(question: &str) -> Result<String, u8> {
 
 fn read_line(question: &str) -> Result<String, u8> {
     let mut line = String::new();
-    let asked = write!(std::io::stderr(), "{question}: ");
-    match asked.and_then(|()| std::io::stdin().lock().read_line(&mut line)) {
+    let prompted = write!(std::io::stderr(), "{question}: ");
+    match prompted.and_then(|()| std::io::stdin().lock().read_line(&mut line)) {
         Ok(1..) => {
             line.truncate(line.trim_end_matches(['\r', '\n']).len());
             Ok(line)

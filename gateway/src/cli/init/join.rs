@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use weida_bridge::adapter::AnyAdapter;
 use weida_bridge::adapter::setup::{ListenerSetup, Selection, toml_string};
 
-use super::{Arguments, Project, container};
-use crate::cli::plan::{Broker, BrokerUrl, End, Route, entry};
+use super::{Arguments, GeneratedConfig, container};
+use crate::cli::plan::{Broker, BrokerUrl, Route, RouteEndpoint, entry};
 use crate::cli::ports::reachable;
 use crate::cli::terminal;
 
@@ -21,12 +21,12 @@ const DEFAULT_PEERS_PORT: u16 = 7443;
 pub(super) struct Listeners {
     pub(super) peers: Option<SocketAddr>,
     pub(super) clients: Option<SocketAddr>,
-    /// One line for each, which says who can use it without a login.
+    /// One warning per listener, stating who can use it without a login.
     pub(super) warnings: Vec<String>,
 }
 
 /// Returns the adapter whose clients `init` can let the gateway serve.
-fn served() -> Option<(AnyAdapter, &'static ListenerSetup)> {
+fn client_listener() -> Option<(AnyAdapter, &'static ListenerSetup)> {
     crate::registry::adapters().into_iter().find_map(|adapter| {
         let listener = adapter.setup?.listener.as_ref()?;
         Some((adapter, listener))
@@ -34,11 +34,11 @@ fn served() -> Option<(AnyAdapter, &'static ListenerSetup)> {
 }
 
 pub(super) fn listener_flag() -> &'static str {
-    served().map_or("serve", |(_, listener)| listener.flag)
+    client_listener().map_or("serve", |(_, listener)| listener.flag)
 }
 
 pub(super) fn listener_help() -> String {
-    let Some((adapter, listener)) = served() else {
+    let Some((adapter, listener)) = client_listener() else {
         return "Not available in this build".to_owned();
     };
     format!(
@@ -49,63 +49,65 @@ pub(super) fn listener_help() -> String {
 }
 
 /// A broker or listener, with the topic filter, exchange or address that its routes read.
-struct Member {
+struct JoinedBroker {
     broker: Broker,
-    reads: String,
+    selector: String,
 }
 
-impl Member {
-    fn source(&self) -> End {
+impl JoinedBroker {
+    fn source(&self) -> RouteEndpoint {
         let field = self.broker.setup().join.field;
-        let reads = (!self.reads.is_empty()).then(|| (field, self.reads.clone()));
-        self.broker.source(Selection(Vec::from_iter(reads)))
+        let selector = (!self.selector.is_empty()).then(|| (field, self.selector.clone()));
+        self.broker.source(Selection(Vec::from_iter(selector)))
     }
 
     /// Returns the source for the gateway's own subscribers, which keeps no backlog for them.
-    fn live_source(&self) -> End {
+    fn live_source(&self) -> RouteEndpoint {
         let mut end = self.source();
         let keys = self.broker.setup().join.source_keys.iter();
         end.entries.extend(keys.map(ToString::to_string));
         end
     }
 
-    fn sink(&self) -> Option<End> {
-        let keys = self.broker.setup().join.sink_keys?(&self.reads);
+    fn sink(&self) -> Option<RouteEndpoint> {
+        let keys = self.broker.setup().join.sink_keys?(&self.selector);
         let field = self.broker.setup().join.field;
         let mut end = self.sink_with(keys);
         // The test commands subscribe there. A topic is a filter here, and no destination.
         if end.entries.len() > 1 {
-            end.selection.set_default(field, &self.reads);
+            end.selection.set_default(field, &self.selector);
         }
         Some(end)
     }
 
-    fn sink_with(&self, keys: Vec<String>) -> End {
-        End {
+    fn sink_with(&self, keys: Vec<String>) -> RouteEndpoint {
+        RouteEndpoint {
             broker: Some(self.broker.name.clone()),
             selection: Selection::default(),
             entries: [vec![self.broker.reference()], keys].concat(),
         }
     }
 
-    /// Returns whether both write to the same place, so that each would copy the other's messages.
-    fn is_twin(&self, other: &Self) -> bool {
-        let place = |member: &Self| Some(member.broker.setup().join.sink_keys?(&member.reads));
+    /// Returns whether both write to the same destination, so that each would copy the other's
+    /// messages.
+    fn has_same_destination(&self, other: &Self) -> bool {
+        let destination =
+            |member: &Self| Some(member.broker.setup().join.sink_keys?(&member.selector));
         // Different users may have different namespaces.
         self.broker.url.is_same(&other.broker.url)
             && self.broker.user == other.broker.user
-            && place(self).is_some()
-            && place(self) == place(other)
+            && destination(self).is_some()
+            && destination(self) == destination(other)
     }
 }
 
-pub(super) fn add_routes(project: &mut Project, arguments: &Arguments) -> Result<(), u8> {
-    let mut members = brokers(project)?;
+pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments) -> Result<(), u8> {
+    let mut members = brokers(generated)?;
     let has_brokers = !members.is_empty();
     for (index, member) in members.iter().enumerate().filter(|_| !arguments.weida_only) {
         if members[..index]
             .iter()
-            .any(|earlier| earlier.is_twin(member))
+            .any(|earlier| earlier.has_same_destination(member))
         {
             return Err(terminal::usage(format!(
                 "{} is listed twice, which would duplicate messages: list it once and add more \
@@ -115,7 +117,7 @@ pub(super) fn add_routes(project: &mut Project, arguments: &Arguments) -> Result
         }
     }
     members.extend(add_clients(
-        project,
+        generated,
         arguments,
         has_brokers && !arguments.weida_only,
     )?);
@@ -127,12 +129,12 @@ pub(super) fn add_routes(project: &mut Project, arguments: &Arguments) -> Result
         let others = members
             .iter()
             .filter(|member| member.broker.name != source.broker.name);
-        for sink in others.filter_map(Member::sink) {
+        for sink in others.filter_map(JoinedBroker::sink) {
             let from = match sink.broker.as_deref() {
                 Some(CLIENTS) => source.live_source(),
                 _ => source.source(),
             };
-            project.plan.add_route(from, sink);
+            generated.draft.add_route(from, sink);
         }
     }
     if crate::registry::adapters()
@@ -141,7 +143,7 @@ pub(super) fn add_routes(project: &mut Project, arguments: &Arguments) -> Result
     {
         let default = (Ipv4Addr::LOCALHOST, DEFAULT_PEERS_PORT).into();
         add_peers(
-            project,
+            generated,
             &members,
             arguments.weida.unwrap_or(default),
             has_brokers,
@@ -150,13 +152,13 @@ pub(super) fn add_routes(project: &mut Project, arguments: &Arguments) -> Result
     Ok(())
 }
 
-fn brokers(project: &Project) -> Result<Vec<Member>, u8> {
-    let member = |(broker, reads): (&Broker, &Option<String>)| {
+fn brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> {
+    let member = |(broker, selector): (&Broker, &Option<String>)| {
         let setup = broker.setup();
-        match reads.as_deref().or(setup.join.default) {
-            Some(text) if reads.as_deref() != Some("") => Ok(Member {
+        match selector.as_deref().or(setup.join.default) {
+            Some(text) if selector.as_deref() != Some("") => Ok(JoinedBroker {
                 broker: broker.clone(),
-                reads: text.to_owned(),
+                selector: text.to_owned(),
             }),
             _ => Err(terminal::usage(format!(
                 "the URL of the {} at {} needs what to read after `#`, as in `{}#NAME`",
@@ -164,33 +166,33 @@ fn brokers(project: &Project) -> Result<Vec<Member>, u8> {
             ))),
         }
     };
-    project
-        .plan
+    generated
+        .draft
         .brokers
         .iter()
-        .zip(&project.reads)
+        .zip(&generated.selectors)
         .map(member)
         .collect()
 }
 
 /// Adds the listener for clients, if the flags ask for it or a container needs it for a test.
 fn add_clients(
-    project: &mut Project,
+    generated: &mut GeneratedConfig,
     arguments: &Arguments,
     reaches_brokers: bool,
-) -> Result<Option<Member>, u8> {
-    let Some((adapter, listener)) = served() else {
+) -> Result<Option<JoinedBroker>, u8> {
+    let Some((adapter, listener)) = client_listener() else {
         return match arguments.serve {
             Some(_) => Err(terminal::usage("this build has no listener for --serve")),
             None => Ok(None),
         };
     };
-    let is_default = project.container.is_some() && !arguments.weida_only;
+    let is_default = generated.container.is_some() && !arguments.weida_only;
     let default = is_default.then(|| (Ipv4Addr::LOCALHOST, listener.port).into());
     let Some(address) = arguments.serve.or(default) else {
         return Ok(None);
     };
-    let host = match project.own_network() {
+    let host = match generated.own_network() {
         Some(_) => container::NAME.to_owned(),
         None => reachable(address).ip().to_string(),
     };
@@ -198,45 +200,54 @@ fn add_clients(
         return Ok(None);
     };
     let everything = url.setup.join.default.unwrap_or_default();
-    let (protocol, bind, all) = (url.protocol, project.bind(address), toml_string(everything));
-    let warning = warn(project, address, adapter.title, reaches_brokers);
-    project.plan.listeners += &format!(
+    let (protocol, bind, all) = (
+        url.protocol,
+        generated.bind(address),
+        toml_string(everything),
+    );
+    let warning = warn(generated, address, adapter.title, reaches_brokers);
+    generated.draft.listeners += &format!(
         "[[listener]]\nname = \"{CLIENTS}\"\nprotocol = \"{protocol}\"\nbind = \"{bind}\"\n\
          auth = [\"anonymous\"]\n\n# {warning}\n[[acl]]\nprincipals = [\"anonymous\"]\n\
          listener = \"{CLIENTS}\"\npublish = [{all}]\nsubscribe = [{all}]\n"
     );
-    project.listeners.clients = Some(address);
+    generated.listeners.clients = Some(address);
     let broker = Broker {
         name: CLIENTS.to_owned(),
         is_listener: true,
-        ..project.plan.new_broker(url, None)
+        ..generated.draft.new_broker(url, None)
     };
-    project.plan.brokers.push(broker.clone());
-    Ok(Some(Member {
+    generated.draft.brokers.push(broker.clone());
+    Ok(Some(JoinedBroker {
         broker,
-        reads: everything.to_owned(),
+        selector: everything.to_owned(),
     }))
 }
 
 /// Adds the listener for weida peers, who subscribe to `/NAME` and push to `/to-NAME`.
-fn add_peers(project: &mut Project, members: &[Member], address: SocketAddr, has_brokers: bool) {
+fn add_peers(
+    generated: &mut GeneratedConfig,
+    members: &[JoinedBroker],
+    address: SocketAddr,
+    has_brokers: bool,
+) {
     let (mut publish, mut subscribe) = (Vec::new(), Vec::new());
     let peers = |path: String, pattern, allowed: &mut Vec<String>| {
         allowed.push(toml_string(&path));
-        End {
+        RouteEndpoint {
             entries: vec![entry(PEERS, path), entry("pattern", pattern)],
-            ..End::default()
+            ..RouteEndpoint::default()
         }
     };
     for member in members {
         let (name, join) = (&member.broker.name, &member.broker.setup().join);
-        project.plan.routes.push(Route {
+        generated.draft.routes.push(Route {
             name: format!("{name}-in"),
             from: member.live_source(),
             to: peers(format!("/{name}"), "publish", &mut subscribe),
         });
         if join.sink_keys.is_some() {
-            project.plan.routes.push(Route {
+            generated.draft.routes.push(Route {
                 name: format!("{name}-out"),
                 from: peers(format!("/to-{name}"), "pull", &mut publish),
                 to: member.sink_with(join.peer_keys.iter().map(ToString::to_string).collect()),
@@ -244,38 +255,43 @@ fn add_peers(project: &mut Project, members: &[Member], address: SocketAddr, has
         }
     }
     let (bind, publish, subscribe) = (
-        project.bind(address),
+        generated.bind(address),
         publish.join(", "),
         subscribe.join(", "),
     );
-    let warning = warn(project, address, "weida, any key", has_brokers);
-    let separator = if project.plan.listeners.is_empty() {
+    let warning = warn(generated, address, "weida, any key", has_brokers);
+    let separator = if generated.draft.listeners.is_empty() {
         ""
     } else {
         "\n"
     };
-    project.plan.listeners += &format!(
+    generated.draft.listeners += &format!(
         "{separator}[[listener]]\nname = \"{PEERS}\"\nprotocol = \"{PEERS}\"\nbind = \"{bind}\"\n\
          require_client_identity = true\n\n# {warning}\n[[acl]]\nprincipals = [\"peer:*\"]\n\
          listener = \"{PEERS}\"\npublish = [{publish}]\nsubscribe = [{subscribe}]\n"
     );
-    project.listeners.peers = Some(address);
+    generated.listeners.peers = Some(address);
 }
 
 /// Records who can use a listener without a login, and returns a comment for its ACL rule.
-fn warn(project: &mut Project, address: SocketAddr, kind: &str, reaches_brokers: bool) -> String {
+fn warn(
+    generated: &mut GeneratedConfig,
+    address: SocketAddr,
+    kind: &str,
+    reaches_brokers: bool,
+) -> String {
     let access = match reaches_brokers {
         true => "can subscribe and publish on your brokers with the gateway's permissions",
         false => "can subscribe and publish on the gateway",
     };
-    let who = match address.ip().is_loopback() {
+    let clients = match address.ip().is_loopback() {
         true => "anyone on this machine",
         false => "anyone who can reach this machine",
     };
-    let network = project.own_network();
+    let network = generated.own_network();
     let containers = network.map(|network| format!(" and any container on network {network}"));
-    project.listeners.warnings.push(format!(
-        "no login is required at {address} ({kind}): {who}{} {access}",
+    generated.listeners.warnings.push(format!(
+        "no login is required at {address} ({kind}): {clients}{} {access}",
         containers.unwrap_or_default()
     ));
     format!("Any client {access}.")

@@ -1,11 +1,11 @@
-//! What `init` prints last: how to start the gateway, and how to test its routes.
+//! Prints the final output of `init`: how to start the gateway, and how to test its routes.
 
 use std::path::Path;
 
 use weida_bridge::adapter::setup::shell_word;
 
 use super::container::NAME;
-use super::{Project, TOKEN_FILE};
+use super::{GeneratedConfig, TOKEN_FILE};
 use crate::cli::plan::{Broker, Route, TestCommands};
 use crate::cli::ports::{self, reachable};
 use crate::cli::{NO_BROKER, OK, input, terminal};
@@ -13,15 +13,15 @@ use crate::config::{Config, DEFAULT_FILE, load};
 use crate::process::identity;
 
 /// Prints the next steps, given the exit code of `check`.
-pub(super) fn print(project: &Project, code: u8) {
-    let file = project.path.display();
-    if !project.listeners.warnings.is_empty() {
-        let warnings = project.listeners.warnings.join("\n");
+pub(super) fn print(generated: &GeneratedConfig, code: u8) {
+    let file = generated.path.display();
+    if !generated.listeners.warnings.is_empty() {
+        let warnings = generated.listeners.warnings.join("\n");
         terminal::note(format!(
             "{warnings}\nto restrict access, edit each [[acl]] in {file}"
         ));
     }
-    let gateway = match project.path == Path::new(DEFAULT_FILE) {
+    let gateway = match generated.path == Path::new(DEFAULT_FILE) {
         true => "weida-gateway".to_owned(),
         false => format!("weida-gateway --config {}", shell_word(&file.to_string())),
     };
@@ -30,41 +30,41 @@ pub(super) fn print(project: &Project, code: u8) {
             "\nFix the errors above in {file}, then retry with `{gateway} check --connect`."
         ));
     }
-    terminal::note(match &project.container {
+    terminal::note(match &generated.container {
         Some(container) => {
             format!(
                 "\nStart the gateway from this directory:\n\n  {}",
-                container.start_command(project)
+                container.start_command(generated)
             )
         }
         None => format!("\nStart the gateway:\n\n  {gateway} run"),
     });
     // The gateway waits for a broker that is down, so that is no reason to stop here.
-    let loaded = matches!(code, OK | NO_BROKER).then(|| load(&input(project.path.clone())));
+    let loaded = matches!(code, OK | NO_BROKER).then(|| load(&input(generated.path.clone())));
     let Some(Ok((config, _))) = loaded else {
         return;
     };
-    for address in ports::taken(&config) {
+    for address in ports::in_use(&config) {
         terminal::note(format!(
             "\n{address} is already in use: stop the other process, or change `bind` in {file}."
         ));
     }
-    print_tests(project, &config, &gateway);
-    let status = match project.container {
+    print_tests(generated, &config, &gateway);
+    let status = match generated.container {
         Some(_) => format!("docker exec {NAME} weida-gateway status"),
         None => format!("{gateway} status"),
     };
     terminal::note(format!(
         "\n`{status}` shows the routes. The dashboard is at http://{}/, and its token is in {}.",
-        reachable(project.admin),
-        project.path.with_file_name(TOKEN_FILE).display()
+        reachable(generated.admin),
+        generated.path.with_file_name(TOKEN_FILE).display()
     ));
 }
 
-fn print_tests(project: &Project, config: &Config, gateway: &str) {
-    let folder = project.path.parent().unwrap_or_else(|| Path::new(""));
+fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
+    let folder = generated.path.parent().unwrap_or_else(|| Path::new(""));
     let mut tests: Vec<(&Route, TestCommands<'_>)> = Vec::new();
-    for route in &project.plan.routes {
+    for route in &generated.draft.routes {
         let checked = config
             .routes
             .iter()
@@ -72,20 +72,20 @@ fn print_tests(project: &Project, config: &Config, gateway: &str) {
         tests.extend(checked.map(|checked| {
             (
                 route,
-                TestCommands::new(&project.plan, route, &checked.spec, folder),
+                TestCommands::new(&generated.draft, route, &checked.spec, folder),
             )
         }));
     }
-    if project.listeners.peers.is_none() {
+    if generated.listeners.peers.is_none() {
         for (route, commands) in &tests {
-            print_test(project, route, None, commands);
+            print_test(generated, route, None, commands);
         }
         return;
     }
     // Joined brokers have many routes. One test is enough, and a container must be able to run it.
     let is_runnable = |client: &Option<(&Broker, String)>| {
         client.as_ref().is_some_and(|(broker, _)| {
-            project.container.is_none() || broker.setup().listener.is_some()
+            generated.container.is_none() || broker.setup().listener.is_some()
         })
     };
     let runnable = tests
@@ -99,12 +99,12 @@ fn print_tests(project: &Project, config: &Config, gateway: &str) {
         (!is_runnable(&commands.publish), !is_at_listener)
     });
     if let Some((route, commands)) = best.filter(|(route, _)| route.from.broker.is_some()) {
-        print_test(project, route, None, commands);
+        print_test(generated, route, None, commands);
     }
     let to_peers = tests.iter().find(|(route, _)| route.to.broker.is_none());
-    if let (Some((route, commands)), None) = (to_peers, &project.container) {
-        match peer_command(project, config, route) {
-            Some(subscribe) => print_test(project, route, Some(subscribe), commands),
+    if let (Some((route, commands)), None) = (to_peers, &generated.container) {
+        match peer_command(generated, config, route) {
+            Some(subscribe) => print_test(generated, route, Some(subscribe), commands),
             None => terminal::note(format!(
                 "\nOnce it runs, `{gateway} identity show` prints the addresses for weida peers."
             )),
@@ -113,7 +113,12 @@ fn print_tests(project: &Project, config: &Config, gateway: &str) {
 }
 
 /// Prints the commands for one route. `peer` is the subscriber of a route to weida peers.
-fn print_test(project: &Project, route: &Route, peer: Option<String>, commands: &TestCommands<'_>) {
+fn print_test(
+    generated: &GeneratedConfig,
+    route: &Route,
+    peer: Option<String>,
+    commands: &TestCommands<'_>,
+) {
     let mut sources = Vec::from_iter(
         peer.as_ref()
             .map(|_| "`cargo install --path weida/runtime`"),
@@ -121,7 +126,7 @@ fn print_test(project: &Project, route: &Route, peer: Option<String>, commands: 
     let mut lines = Vec::from_iter(peer);
     for (broker, command) in commands.subscribe.iter().chain(&commands.publish) {
         let setup = broker.setup();
-        lines.push(match (&project.container, &setup.listener) {
+        lines.push(match (&generated.container, &setup.listener) {
             (Some(container), Some(listener)) => {
                 container.client_command(listener.client_image, command)
             }
@@ -147,7 +152,7 @@ fn print_test(project: &Project, route: &Route, peer: Option<String>, commands: 
 }
 
 /// Returns the command with which a weida peer subscribes to `route`.
-fn peer_command(project: &Project, config: &Config, route: &Route) -> Option<String> {
+fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> Option<String> {
     let settings = &config.settings.identity;
     // An existing folder may belong to the user who will run the gateway, and so must the key.
     let identity = match settings.key_file.parent()?.exists() {
@@ -156,7 +161,7 @@ fn peer_command(project: &Project, config: &Config, route: &Route) -> Option<Str
     };
     let fingerprint = identity.ok()?.fingerprint().ok()?;
     let (address, name) = (
-        reachable(project.listeners.peers?),
+        reachable(generated.listeners.peers?),
         route.from.broker.as_ref()?,
     );
     Some(format!(

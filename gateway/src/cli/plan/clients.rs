@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use weida_bridge::Space;
+use weida_bridge::TopicSyntax;
 use weida_bridge::adapter::RouteSpec;
 use weida_bridge::adapter::setup::{ClientTarget, EndSetup, Field, shell_word};
 
-use super::{Broker, End, Password, Plan, Route};
+use super::{Broker, ConfigDraft, Password, Route, RouteEndpoint};
 
-/// The commands that test one route. Each comes with the broker that it connects to.
+/// The commands that test one route, each with the broker that it connects to.
 #[derive(Debug)]
 pub(in crate::cli) struct TestCommands<'a> {
     pub(in crate::cli) subscribe: Option<(&'a Broker, String)>,
@@ -18,7 +18,7 @@ pub(in crate::cli) struct TestCommands<'a> {
 impl<'a> TestCommands<'a> {
     /// Creates the commands for `route`. `folder` is the folder of the configuration file.
     pub(in crate::cli) fn new(
-        plan: &'a Plan,
+        draft: &'a ConfigDraft,
         route: &Route,
         spec: &RouteSpec,
         folder: &Path,
@@ -38,8 +38,8 @@ impl<'a> TestCommands<'a> {
             },
             _ => everything(),
         };
-        let command = |end: &End, setup: fn(&Broker) -> &EndSetup, topic: &str| {
-            let broker = plan.broker(end.broker.as_deref()?)?;
+        let command = |end: &RouteEndpoint, setup: fn(&Broker) -> &EndSetup, topic: &str| {
+            let broker = draft.broker(end.broker.as_deref()?)?;
             let user = broker.user.as_deref().map(shell_word);
             let password = password_word(broker, folder);
             let target = ClientTarget {
@@ -75,7 +75,7 @@ fn password_word(broker: &Broker, folder: &Path) -> String {
 }
 
 /// Returns a topic that `filter` matches.
-fn example_topic(syntax: &Space, filter: &str) -> String {
+fn example_topic(syntax: &TopicSyntax, filter: &str) -> String {
     let [one, rest] = syntax.wildcards();
     let example = |level| match Some(level) {
         wildcard if wildcard == one => "7",
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn example_topic_matches_its_filter() {
-        let syntax = Space::new('/').one("+").rest("#");
+        let syntax = TopicSyntax::new('/').single_level("+").multi_level("#");
         for filter in ["#", "plant/#", "plant/+/set", "plant/7"] {
             let topic = example_topic(&syntax, filter);
             assert!(

@@ -28,7 +28,7 @@ pub(in crate::cli) struct Login {
     pub(in crate::cli) password: Option<Zeroizing<String>>,
 }
 
-/// Why a URL is invalid. No message repeats its login.
+/// An invalid broker URL. The messages never include its login.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::cli) enum UrlError {
     #[error("invalid broker URL: expected {}", url_forms())]
@@ -44,7 +44,7 @@ pub(in crate::cli) enum UrlError {
     #[error(
         "this scheme selects a {0}, but the port is the default of another protocol: use `{1}`"
     )]
-    ForeignPort(&'static str, String),
+    OtherProtocolPort(&'static str, String),
 }
 
 impl BrokerUrl {
@@ -91,11 +91,14 @@ impl BrokerUrl {
         let mut schemes = setups.flat_map(|setup| setup.schemes);
         match schemes.find(|other| other.port == Some(port) && other.name == other.written) {
             Some(&other) if scheme.port.is_none() => {
-                let meant = Self {
+                let suggested = Self {
                     scheme: other,
                     ..url
                 };
-                Err(UrlError::ForeignPort(setup.product, meant.to_string()))
+                Err(UrlError::OtherProtocolPort(
+                    setup.product,
+                    suggested.to_string(),
+                ))
             }
             _ => Ok((url, login)),
         }

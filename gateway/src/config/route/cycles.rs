@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use weida_bridge::adapter::GraphNode;
 use weida_bridge::config::Diagnostics;
-use weida_bridge::{Space, report};
+use weida_bridge::{TopicSyntax, report};
 
 use super::RouteConfig;
 
@@ -158,14 +158,14 @@ impl<'a> Edge<'a> {
     }
 }
 
-fn literal(text: &str, syntax: &Space) -> Level {
+fn literal(text: &str, syntax: &TopicSyntax) -> Level {
     let mut decoded = String::new();
     syntax.decode(text, &mut decoded);
     Level::Literal(decoded)
 }
 
 /// Parses a filter. Literal levels are decoded, so that patterns of different syntaxes compare.
-fn parse_filter(filter: &str, syntax: &Space) -> TopicPattern {
+fn parse_filter(filter: &str, syntax: &TopicSyntax) -> TopicPattern {
     let [one, rest] = syntax.wildcards();
     let level = |text| match Some(text) {
         wildcard if wildcard == rest => Level::Rest,
@@ -176,7 +176,7 @@ fn parse_filter(filter: &str, syntax: &Space) -> TopicPattern {
 }
 
 /// Returns a pattern that covers everything that `template` makes of topics that match `read`.
-fn render(template: &str, read: &[Level], syntax: &Space) -> TopicPattern {
+fn render(template: &str, read: &[Level], syntax: &TopicSyntax) -> TopicPattern {
     let mut levels = Vec::new();
     for segment in template.split(syntax.separator()) {
         match segment {
@@ -218,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    const SLASHES: Space = Space::new('/').one("+").rest("#");
+    const SLASHES: TopicSyntax = TopicSyntax::new('/').single_level("+").multi_level("#");
 
     fn pattern(filter: &str) -> TopicPattern {
         parse_filter(filter, &SLASHES)

@@ -9,24 +9,24 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size, legacy};
 use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{Level, Route, RouteId, Space, Template, TopicMapping, WEIDA, report};
+use weida_bridge::{Level, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report};
 
 use super::guarantee::RouteDraft;
 use super::{
-    Buffer, Condition, DEAD_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo, RouteConfig,
-    RouteOptions, Scope, ends,
+    Buffer, Condition, DEAD_LETTER_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo,
+    RouteConfig, RouteOptions, RouteScope, ends,
 };
 use crate::config::names::unique_name;
 
 /// Reads the routes of one configuration.
-pub(super) struct Loader<'a> {
-    scope: Scope<'a>,
+pub(super) struct RouteLoader<'a> {
+    scope: RouteScope<'a>,
     listeners: Vec<ListenerAddresses>,
     names: HashSet<String>,
 }
 
-impl<'a> Loader<'a> {
-    pub(super) fn new(scope: Scope<'a>) -> Self {
+impl<'a> RouteLoader<'a> {
+    pub(super) fn new(scope: RouteScope<'a>) -> Self {
         let instances = scope.instances.iter();
         let listeners = instances.filter(|instance| instance.listener().is_some());
         let listeners = listeners.map(|listener| ListenerAddresses {
@@ -133,7 +133,7 @@ impl<'a> Loader<'a> {
         if route.dead_letter_to != DeadLetterTo::Route {
             return None;
         }
-        let name = format!("{}{DEAD_SUFFIX}", route.route.id);
+        let name = format!("{}{DEAD_LETTER_SUFFIX}", route.route.id);
         let section = route.section.section("dead_letter");
         if !self.names.insert(name.clone()) {
             report!(out, error "E010" at section.key("to"),
@@ -160,7 +160,8 @@ impl<'a> Loader<'a> {
             return None;
         }
         let options = RouteOptions {
-            // A rejected letter stays in this route's store, so that it does not block its source.
+            // A rejected dead letter stays in this route's store, so that it does not block its
+            // source.
             on_unroutable: Some(Unroutable::DeadLetter),
             dead_letter: DeadLetterOptions {
                 to: None,
@@ -227,7 +228,7 @@ impl<'a> Loader<'a> {
                 topic,
                 tenant,
                 topic_mapping: options.topic_mapping,
-                labels: options.add_client_headers,
+                add_client_headers: options.add_client_headers,
                 retain: options.retain,
                 max_message_bytes: options
                     .max_message_bytes
@@ -263,7 +264,7 @@ impl<'a> Loader<'a> {
         };
         Some(RouteConfig {
             spec: Arc::new(spec),
-            delivery_limit: draft.limit(options.idempotent),
+            delivery_limit: draft.at_least_once_limit(options.idempotent),
             dead_letter_bounds: DeadLetterBounds::new(
                 &options.dead_letter,
                 source.dead_letter_overflow,
@@ -331,7 +332,7 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
 
 /// Returns `text` with single braces and, if necessary, the separator of `syntax`, provided that
 /// the result is another valid template.
-fn correct_template(text: &str, syntax: &Space) -> Option<String> {
+fn correct_template(text: &str, syntax: &TopicSyntax) -> Option<String> {
     let single = text.replace("{{ ", "{{").replace(" }}", "}}");
     let single = single.replace("{{", "{").replace("}}", "}");
     let separate = |part: &str| {
@@ -347,7 +348,7 @@ fn correct_template(text: &str, syntax: &Space) -> Option<String> {
 /// Parses a template, and checks that the source provides every placeholder.
 fn parse_template(
     text: &str,
-    syntax: &Space,
+    syntax: &TopicSyntax,
     source: &SourceCaps,
     tenant: Option<&str>,
     location: Location,

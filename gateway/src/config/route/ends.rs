@@ -7,17 +7,17 @@ use weida_bridge::config::{Diagnostics, Section, legacy, nearest};
 use weida_bridge::engine::End;
 use weida_bridge::report;
 
-use super::{EndTarget, Scope};
+use super::{EndTarget, RouteScope};
 use crate::config::instances::are_complete;
 use crate::config::names::names;
 
-const ADD_BROKER: &str = "add a `[[broker]]` with a `name` and this `url`";
+const ADD_BROKER_HELP: &str = "add a `[[broker]]` with a `name` and this `url`";
 const ROLES: [RoleKind; 2] = [RoleKind::Broker, RoleKind::Listener];
 
 /// Reads the table `key` of `route`. Returns `None` without a diagnostic if the broker or listener
 /// that it names has errors of its own.
 pub(super) fn read(
-    scope: Scope<'_>,
+    scope: RouteScope<'_>,
     route: &Section,
     key: &str,
     end: End,
@@ -37,7 +37,7 @@ pub(super) fn read(
         let help = if route.to_json()[key].is_array() {
             format!("write one `[[route]]` per {noun}, each with a single `{key} = {{ ... }}`")
         } else if name.is_none() && text.is_some_and(|text| text.contains("://")) {
-            format!("{ADD_BROKER}, and write `{key} = {{ broker = \"NAME\" }}`")
+            format!("{ADD_BROKER_HELP}, and write `{key} = {{ broker = \"NAME\" }}`")
         } else {
             format!("write `{key} = {{ {} }}`", example(scope, name, end))
         };
@@ -59,7 +59,7 @@ pub(super) fn read(
 }
 
 fn find_adapter(
-    scope: Scope<'_>,
+    scope: RouteScope<'_>,
     section: &Section,
     end: End,
     out: &mut Diagnostics,
@@ -70,9 +70,9 @@ fn find_adapter(
         [key] => key,
         [] => {
             let misspelled = |key| Some((key, nearest(key, ["broker", "listener"])?));
-            if let Some((key, meant)) = section.keys().find_map(misspelled) {
+            if let Some((key, suggestion)) = section.keys().find_map(misspelled) {
                 report!(out, error "E003" at section.key(key),
-                    "unknown key `{key}`"; help: "did you mean `{meant}`?");
+                    "unknown key `{key}`"; help: "did you mean `{suggestion}`?");
             } else {
                 report!(out, error "E031" at section.location(),
                     "this end names no broker or listener";
@@ -97,7 +97,7 @@ fn find_adapter(
         return None;
     };
     let mut named: Vec<&AnyInstance> = scope.instances.iter().collect();
-    named.retain(|instance| *instance.name == *name && fits(key, instance.adapter.role));
+    named.retain(|instance| *instance.name == *name && can_name_role(key, instance.adapter.role));
     // If both roles have the name, the listener's protocol may not be the one with sockets.
     let mut with_sockets = named.iter().filter(|AnyInstance { adapter, .. }| {
         let same_protocol = adapters().filter(|other| other.protocol == adapter.protocol);
@@ -122,7 +122,7 @@ fn find_adapter(
     }
     match roles(scope, name)[..] {
         [] => report_unknown(scope, section, key, name, out),
-        [role] if !fits(key, role) => {
+        [role] if !can_name_role(key, role) => {
             let role = role.as_str();
             report!(out, error "E030" at section.key(key),
                 "`{name}` is a {role}, not a {key}"; help: "write `{role} = {name:?}`");
@@ -133,18 +133,18 @@ fn find_adapter(
 }
 
 /// Returns whether `key` can name a table of this role.
-fn fits(key: &str, role: RoleKind) -> bool {
+fn can_name_role(key: &str, role: RoleKind) -> bool {
     key == "socket" || key == role.as_str()
 }
 
 /// Returns the roles of the tables with this name, including those with errors.
-fn roles(scope: Scope<'_>, name: &str) -> Vec<RoleKind> {
+fn roles(scope: RouteScope<'_>, name: &str) -> Vec<RoleKind> {
     let has_name = |role: &RoleKind| names(scope.root, role.as_str()).contains(&name.to_owned());
     ROLES.into_iter().filter(has_name).collect()
 }
 
 /// Returns the name of the broker that has this URL.
-fn broker_with_url(scope: Scope<'_>, url: &str) -> Option<String> {
+fn broker_with_url(scope: RouteScope<'_>, url: &str) -> Option<String> {
     let brokers = scope.root.sections("broker");
     let broker = brokers
         .iter()
@@ -153,24 +153,24 @@ fn broker_with_url(scope: Scope<'_>, url: &str) -> Option<String> {
 }
 
 fn report_unknown(
-    scope: Scope<'_>,
+    scope: RouteScope<'_>,
     section: &Section,
     key: &str,
     name: &str,
     out: &mut Diagnostics,
 ) {
-    let roles = ROLES.into_iter().filter(|role| fits(key, *role));
+    let roles = ROLES.into_iter().filter(|role| can_name_role(key, *role));
     let known = roles.flat_map(|role| names(scope.root, role.as_str()));
     let known: Vec<String> = known.collect();
     let table = if key == "listener" { key } else { "broker" };
     let add = match name.contains("://") {
-        true => format!("{ADD_BROKER}, and write its name here"),
+        true => format!("{ADD_BROKER_HELP}, and write its name here"),
         false => format!("add a `[[{table}]]` with `name = {name:?}`"),
     };
     let broker = broker_with_url(scope, name);
     let similar = nearest(name, known.iter().map(String::as_str));
     let help = match broker.as_deref().or(similar) {
-        Some(meant) => format!("did you mean `{meant}`?"),
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None if known.is_empty() => add,
         None => format!("use one of `{}`, or {add}", known.join("`, `")),
     };
@@ -180,7 +180,7 @@ fn report_unknown(
 }
 
 /// Returns a key that names an existing table: `name`, or else one that suits the end.
-fn example(scope: Scope<'_>, name: Option<&str>, end: End) -> String {
+fn example(scope: RouteScope<'_>, name: Option<&str>, end: End) -> String {
     let mut candidates = scope.instances.iter().filter(|instance| {
         instance.adapter.end_key.is_none() && name.is_none_or(|name| *instance.name == *name)
     });

@@ -1,5 +1,5 @@
-//! Derives what a route guarantees from the capabilities of its ends, and checks what the file
-//! asks for against them.
+//! Derives a route's guarantees from the capabilities of its source and destination, and validates
+//! the configured options against them.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct RouteDraft {
 
 impl RouteDraft {
     /// Returns why the route cannot be at-least-once with this value of `idempotent`.
-    pub(super) fn limit(&self, idempotent: bool) -> Option<&'static str> {
+    pub(super) fn at_least_once_limit(&self, idempotent: bool) -> Option<&'static str> {
         let may_repeat = self.is_request && !idempotent;
         (self.source.acks.reason())
             .or_else(|| self.sink.reliable.reason())
@@ -36,7 +36,10 @@ impl RouteDraft {
     }
 
     pub(super) fn delivery(&self) -> DeliveryClass {
-        match (self.options.delivery, self.limit(self.options.idempotent)) {
+        match (
+            self.options.delivery,
+            self.at_least_once_limit(self.options.idempotent),
+        ) {
             (Some(configured), _) => configured,
             (None, Some(_)) => DeliveryClass::AtMostOnce,
             (None, None) => DeliveryClass::AtLeastOnce,
@@ -114,7 +117,7 @@ impl RouteDraft {
     pub(super) fn on_unroutable(&self) -> Unroutable {
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,
-            // The requester learns at once that there is no responder.
+            // The requester gets an immediate error if there is no responder.
             _ if self.is_request => Unroutable::DeadLetter,
             _ if self.source.is_queue && !self.source.is_temporary => Unroutable::Retry,
             (None, Unroutable::DeadLetter) if !self.is_reliable() => Unroutable::Filter,
@@ -126,10 +129,10 @@ impl RouteDraft {
         // Such a source deletes what the route acknowledges, even toward an at-most-once sink.
         let source_relies =
             !self.accepts_loss() && (self.source.acks.is_yes() || self.source.is_queue);
-        let is_wanted = self.options.on_unroutable == Some(Unroutable::DeadLetter);
+        let is_configured = self.options.on_unroutable == Some(Unroutable::DeadLetter);
         match self.options.dead_letter.to {
             Some(configured) => configured.0,
-            None if self.is_reliable() || !self.is_request && (source_relies || is_wanted) => {
+            None if self.is_reliable() || !self.is_request && (source_relies || is_configured) => {
                 DeadLetterTo::Store
             }
             None => DeadLetterTo::Discard,
@@ -169,11 +172,12 @@ impl RouteDraft {
         losses
     }
 
-    /// Reports the keys that ask for more than the ends can provide, or that have no effect.
+    /// Reports the keys that require more than the source and destination can provide, or that have
+    /// no effect.
     pub(super) fn check(&self, store_is_durable: bool, out: &mut Diagnostics) {
-        let limit = self.limit(self.options.idempotent);
+        let limit = self.at_least_once_limit(self.options.idempotent);
         if let Some(reason) = limit.filter(|_| self.is_reliable()) {
-            let help = match self.limit(true) {
+            let help = match self.at_least_once_limit(true) {
                 Some(_) => "remove `delivery` to get at-most-once",
                 None => "remove `delivery`, or set `idempotent = true` if that is harmless",
             };

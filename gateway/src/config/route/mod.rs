@@ -20,16 +20,17 @@ use weida_bridge::engine::{
 use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
 
 pub use self::table::{
-    Buffer, CircuitBreaker, Condition, DeadLetterDestination, DeadLetterOptions, DeadLetterTo,
-    Dedup, EndTarget, HeaderChanges, RateLimit, Retry, RouteOptions, WhenFull,
+    Buffer, CircuitBreaker, Condition, DeadLetterDestination, DeadLetterFullPolicy,
+    DeadLetterOptions, DeadLetterTo, Dedup, EndTarget, HeaderChanges, RateLimit, Retry,
+    RouteOptions,
 };
 
 /// The suffix of the route that carries another route's dead letters.
-pub const DEAD_SUFFIX: &str = ".dead";
+pub const DEAD_LETTER_SUFFIX: &str = ".dead";
 
-/// What routes can refer to.
+/// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Scope<'a> {
+pub(super) struct RouteScope<'a> {
     /// The whole document, with current names for its top-level tables.
     pub(super) root: &'a Section,
     pub(super) adapters: &'a [AnyAdapter],
@@ -41,17 +42,17 @@ pub(super) struct Scope<'a> {
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
 /// Routes that carry dead letters come last.
 pub(super) fn load(
-    scope: Scope<'_>,
+    scope: RouteScope<'_>,
     out: &mut Diagnostics,
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
-    let mut loader = derive::Loader::new(scope);
+    let mut loader = derive::RouteLoader::new(scope);
     let sections = scope.root.sections("route");
     let routes = sections.iter().filter_map(|table| loader.route(table, out));
     let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|route| route.options.enabled);
-    let carriers = routes
+    let dead_letter_routes = routes
         .iter()
         .filter_map(|route| loader.dead_letter_route(route, out));
-    routes.extend(carriers.collect::<Vec<_>>());
+    routes.extend(dead_letter_routes.collect::<Vec<_>>());
     for route in &disabled {
         loader.dead_letter_route(route, out);
     }
@@ -73,9 +74,9 @@ pub struct RouteConfig {
     pub to: AnyEnd,
     /// The keys as written, with the defaults that do not depend on the ends.
     pub options: RouteOptions,
-    /// Why the ends cannot provide at-least-once, if they cannot.
+    /// The reason the source and destination cannot provide at-least-once, if any.
     pub delivery_limit: Option<&'static str>,
-    /// Where undeliverable messages go.
+    /// The destination of undeliverable messages.
     pub dead_letter_to: DeadLetterTo,
     /// The limits of the dead-letter queue.
     pub dead_letter_bounds: DeadLetterBounds,
@@ -86,11 +87,11 @@ pub struct RouteConfig {
 /// The limits of one route's dead-letter queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadLetterBounds {
-    /// The most dead letters.
+    /// Maximum number of dead letters.
     pub max_messages: usize,
-    /// Their total payload in bytes.
+    /// Maximum total payload size, in bytes.
     pub max_bytes: u64,
-    /// What happens at either limit.
+    /// The policy when either limit is reached.
     pub on_full: DeadLetterOverflow,
 }
 
@@ -100,8 +101,8 @@ impl DeadLetterBounds {
             max_messages: options.max_messages.get(),
             max_bytes: options.max_bytes.as_u64(),
             on_full: match options.on_full {
-                Some(WhenFull::Block) => DeadLetterOverflow::Block,
-                Some(WhenFull::DropOldest) => DeadLetterOverflow::DropOldest,
+                Some(DeadLetterFullPolicy::Block) => DeadLetterOverflow::Block,
+                Some(DeadLetterFullPolicy::DropOldest) => DeadLetterOverflow::DropOldest,
                 None => on_full,
             },
         }
@@ -137,9 +138,9 @@ impl RouteConfig {
     #[must_use]
     pub fn definition(&self) -> serde_json::Value {
         let mut definition = match &self.dead_letters_of {
-            Some(of) => serde_json::json!({
+            Some(origin) => serde_json::json!({
                 "name": self.route.id.as_str(),
-                "from": { "dead_letters_of": of.as_str() },
+                "from": { "dead_letters_of": origin.as_str() },
             }),
             None => self.section.to_json(),
         };
@@ -195,9 +196,10 @@ impl RouteConfig {
         }
     }
 
-    /// Returns the payload bytes that may wait in memory, including those on their way to disk.
+    /// Returns the most payload bytes that the route buffers in memory, including those being
+    /// written to disk.
     #[must_use]
-    pub fn waiting_bytes(&self) -> u64 {
+    pub fn max_buffered_bytes(&self) -> u64 {
         let copies = 1 + u64::from(self.overflow == Overflow::Spill);
         (self.buffer.1 as u64).saturating_mul(copies)
     }
@@ -212,8 +214,9 @@ impl RouteConfig {
         let limits_attempts =
             attempt_timeout.is_some() || self.sink.limits_attempts && !self.source.slow_peers;
         let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
-        let source_keeps = self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
-        // Such a broker would discard a rejected message, so it stays in its queue instead.
+        let source_retains = self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
+        // Such a broker would discard a rejected message, so apply backpressure and leave it in the
+        // queue.
         let must_block = self.overflow == Overflow::Reject
             && self.source.native_dead_letters != NativeDeadLetters::No
             && !route.is_request;
@@ -227,7 +230,7 @@ impl RouteConfig {
                 attempt_timeout: (idempotent && limits_attempts).then_some(attempt_timeout),
             }),
             at_most_once,
-            keeps_until_sent: !at_most_once || source_keeps && !self.accepts_loss,
+            keeps_until_sent: !at_most_once || source_retains && !self.accepts_loss,
             buffer_messages: self.buffer.0,
             buffer_bytes: self.buffer.1,
             max_in_flight: match route.is_request {

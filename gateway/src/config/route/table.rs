@@ -25,8 +25,8 @@ pub struct RouteOptions {
     /// The delivery guarantee. The default is the strongest that both ends allow, and `check`
     /// prints it.
     pub delivery: Option<DeliveryClass>,
-    /// What happens to a message when the buffer is full. The default is `block`, or `drop-newest`
-    /// for a source that cannot wait.
+    /// The policy for a new message when the buffer is full. The default is `block`, or
+    /// `drop-newest` for a source that cannot wait.
     pub overflow: Option<Overflow>,
     /// The largest payload. The default is `limits.max_message_bytes`.
     pub max_message_bytes: Option<Size<1, GIB>>,
@@ -39,7 +39,7 @@ pub struct RouteOptions {
     pub conditions: Vec<Condition>,
     /// Changes to a message's headers.
     pub headers: HeaderChanges,
-    /// What happens to a message without a subscriber, queue or endpoint at the destination. By
+    /// The policy for a message without a subscriber, queue or endpoint at the destination. By
     /// default it is retried, except from a publish/subscribe source: then it counts as filtered,
     /// or becomes a dead letter if no binding of an exchange matches.
     pub on_unroutable: Option<Unroutable>,
@@ -61,7 +61,7 @@ pub struct RouteOptions {
     /// The most messages at the destination at once.
     #[default(Count::new(256))]
     pub max_in_flight: Count<1, 65_536>,
-    /// What happens to a retained message.
+    /// The handling of retained messages.
     pub retain: RetainPolicy,
     /// Adds the sender's client ID and principal as headers.
     pub add_client_headers: bool,
@@ -176,7 +176,7 @@ pub struct Dedup {
     pub entries: Count<1, 10_000_000>,
 }
 
-/// What happens to a route's undeliverable messages.
+/// The handling of a route's undeliverable messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct DeadLetterOptions {
@@ -189,9 +189,9 @@ pub struct DeadLetterOptions {
     /// Their total size.
     #[default(Size::new(64 * MIB))]
     pub max_bytes: Size<KIB, { 64 * GIB }>,
-    /// What happens at either limit. By default a queue waits, a client has its message rejected,
-    /// and a broker subscription evicts from the topic that uses the most space.
-    pub on_full: Option<WhenFull>,
+    /// The policy at either limit. By default a queue waits, a client has its message rejected, and
+    /// a broker subscription evicts from the topic that uses the most space.
+    pub on_full: Option<DeadLetterFullPolicy>,
     /// The most connection losses that one message may be in flight for. Waiting does not count.
     #[default(Count::new(16))]
     pub max_attempts: Count<1, 1_000_000>,
@@ -202,7 +202,7 @@ pub struct DeadLetterOptions {
 /// The values of `dead_letter.on_full`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum WhenFull {
+pub enum DeadLetterFullPolicy {
     /// The route waits until an operator makes room.
     Block,
     /// The oldest dead letter is removed.

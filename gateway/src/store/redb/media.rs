@@ -1,4 +1,4 @@
-//! What the file of a store is, seen from the engine: so that tests can take its power away.
+//! An abstraction over redb's file, so that tests can simulate power loss.
 
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions, Permissions};
@@ -12,22 +12,22 @@ use ::redb::StorageBackend;
 use ::redb::backends::FileBackend;
 use tracing::error;
 
+use crate::store::create_private_dir;
 use crate::store::engine::free_bytes;
-use crate::store::make_folder;
 
-/// Where a store's bytes are.
+/// The storage that holds a redb file.
 pub(in crate::store) trait Media: Debug + Send + Sync + Sized + 'static {
-    /// Opens what is there, or makes it.
+    /// Opens or creates the file.
     fn open(&self) -> io::Result<Box<dyn StorageBackend>>;
 
-    /// Moves what is there out of the way, and says what it is called now.
+    /// Moves the file aside, and returns it with its new name.
     fn set_aside(&self) -> io::Result<(Self, String)>;
 
-    /// Bytes that the disk has left.
+    /// Returns the free space on the disk, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// A file that only its owner may read, in a folder of the same kind.
+/// A file that, like its directory, only the owner can access.
 #[derive(Debug)]
 pub(in crate::store) struct FileMedia {
     path: PathBuf,
@@ -45,7 +45,7 @@ impl FileMedia {
         }
     }
 
-    /// A name survives a power cut only when its folder was synced.
+    /// Syncs the directory, without which a new file name may not survive a power loss.
     fn sync_folder(&self) -> io::Result<()> {
         File::open(self.folder())?.sync_all()
     }
@@ -53,7 +53,7 @@ impl FileMedia {
 
 impl Media for FileMedia {
     fn open(&self) -> io::Result<Box<dyn StorageBackend>> {
-        make_folder(self.folder())?;
+        create_private_dir(self.folder())?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -73,7 +73,7 @@ impl Media for FileMedia {
             let mut name = self.path.clone().into_os_string();
             name.push(format!(".damaged-{number}"));
             let aside = PathBuf::from(name);
-            // A hard link refuses a name that is taken; a rename would replace what is there.
+            // A hard link fails if the name exists, whereas a rename would overwrite it.
             match std::fs::hard_link(&self.path, &aside) {
                 Ok(()) => {
                     std::fs::remove_file(&self.path)?;
@@ -93,15 +93,15 @@ impl Media for FileMedia {
     }
 }
 
-/// Remembers that a sync failed, and leaves syncs out where the operator said so.
+/// A backend that records sync failures, and skips syncs with `sync = "off"`.
 #[derive(Debug)]
-pub(in crate::store) struct Guarded {
+pub(in crate::store) struct SyncGuard {
     pub(in crate::store) file: Box<dyn StorageBackend>,
     pub(in crate::store) syncs: bool,
     pub(in crate::store) sync_failed: Arc<AtomicBool>,
 }
 
-impl StorageBackend for Guarded {
+impl StorageBackend for SyncGuard {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -135,7 +135,7 @@ impl StorageBackend for Guarded {
         self.file.write(offset, data)
     }
 
-    // The lock on the data folder keeps other processes out; locks of the file itself are not needed.
+    // File locks are unnecessary, because the data directory is locked.
     fn close(&self) -> io::Result<()> {
         self.file.close()
     }

@@ -1,8 +1,8 @@
-//! Reads what a damaged file still gives.
+//! Recovers the readable rows of a damaged redb file.
 //!
-//! A page with a wrong checksum may hold one wrong value and forty right ones, or send the reader anywhere. So rows are
-//! taken from both sides of each damaged place until the reader stumbles; whether a row is what was written says its own
-//! checksum, when somebody uses it.
+//! A page with a bad checksum may still hold many intact values, or may point anywhere. Rows are
+//! therefore read toward each damaged region from both sides until reading fails. Each row's own
+//! checksum is verified later, when the row is used.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -11,45 +11,45 @@ use std::sync::atomic::AtomicBool;
 use ::redb::{Database, ReadOnlyDatabase, ReadableDatabase, StorageBackend};
 use weida_bridge::StoreError;
 
-use super::{COUNTS, Guarded, Media, ROWS, failed};
+use super::{COUNTS, Media, ROWS, SyncGuard, store_error};
 
-/// What was read.
+/// The result of a recovery.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Saved {
-    /// Rows that the new store has.
+pub(super) struct SalvageReport {
+    /// Number of rows copied.
     pub(super) rows: u64,
-    /// Places where the reader stumbled; with none and no rows, nothing could be read.
+    /// Number of damaged regions. If both counts are zero, the file could not be opened.
     pub(super) gaps: u64,
 }
 
-/// Rows of one commit while copying.
-const RUN: usize = 1000;
+/// Rows per commit while copying.
+const BATCH_ROWS: usize = 1000;
 
 /// Copies every row that can be read from the damaged file.
-pub(super) fn copy<M: Media>(damaged: M, into: &Database) -> Result<Saved, StoreError> {
+pub(super) fn copy<M: Media>(damaged: M, into: &Database) -> Result<SalvageReport, StoreError> {
     let file = damaged.open().map_err(StoreError::Io)?;
-    let Some(damaged) = attempt(|| open(file)) else {
-        return Ok(Saved::default());
+    let Some(damaged) = try_read(|| open(file)) else {
+        return Ok(SalvageReport::default());
     };
-    let mut saved = Saved::default();
+    let mut report = SalvageReport::default();
     let mut bytes = 0;
     let mut next = Some(Vec::new());
     while let Some(from) = next.take() {
-        let (rows, end) = forward(&damaged, &from);
+        let (rows, end) = scan_forward(&damaged, &from);
         let last = rows.last().map_or(from, |(key, _)| key.clone());
-        write(into, &rows, &mut saved, &mut bytes)?;
+        write(into, &rows, &mut report, &mut bytes)?;
         next = match end {
-            End::Done => None,
-            End::More => Some(after(&last)),
-            End::Stumbled => {
-                saved.gaps += 1;
+            ScanEnd::Done => None,
+            ScanEnd::More => Some(next_key(&last)),
+            ScanEnd::Damaged => {
+                report.gaps += 1;
                 let beyond = successors(&last).find(|key| readable(&damaged, key));
                 let mut until = beyond.clone();
                 loop {
-                    let (rows, end) = backward(&damaged, &last, until.as_deref());
-                    write(into, &rows, &mut saved, &mut bytes)?;
+                    let (rows, end) = scan_backward(&damaged, &last, until.as_deref());
+                    write(into, &rows, &mut report, &mut bytes)?;
                     match (end, rows.last()) {
-                        (End::More, Some((first, _))) => until = Some(first.clone()),
+                        (ScanEnd::More, Some((first, _))) => until = Some(first.clone()),
                         _ => break,
                     }
                 }
@@ -57,20 +57,20 @@ pub(super) fn copy<M: Media>(damaged: M, into: &Database) -> Result<Saved, Store
             }
         };
     }
-    Ok(saved)
+    Ok(report)
 }
 
 type Row = (Vec<u8>, Vec<u8>);
 
-enum End {
+enum ScanEnd {
     Done,
     More,
-    Stumbled,
+    Damaged,
 }
 
-/// Opened as it is: nothing is written to a file that is kept as evidence.
+/// Opens the damaged file read-only, to preserve it for inspection.
 fn open(file: Box<dyn StorageBackend>) -> Option<ReadOnlyDatabase> {
-    let file = Guarded {
+    let file = SyncGuard {
         file,
         syncs: false,
         sync_failed: Arc::new(AtomicBool::new(false)),
@@ -78,19 +78,19 @@ fn open(file: Box<dyn StorageBackend>) -> Option<ReadOnlyDatabase> {
     Database::builder().open_read_only_with_backend(file).ok()
 }
 
-/// A damaged page may make the engine panic; that is one more way to say no.
-fn attempt<T>(read: impl FnOnce() -> Option<T>) -> Option<T> {
+/// Runs a read, and treats a panic on a damaged page as a failure.
+fn try_read<T>(read: impl FnOnce() -> Option<T>) -> Option<T> {
     catch_unwind(AssertUnwindSafe(read)).ok().flatten()
 }
 
-fn forward(damaged: &ReadOnlyDatabase, from: &[u8]) -> (Vec<Row>, End) {
+fn scan_forward(damaged: &ReadOnlyDatabase, from: &[u8]) -> (Vec<Row>, ScanEnd) {
     let mut rows = Vec::new();
-    let end = attempt(|| {
+    let end = try_read(|| {
         let transaction = damaged.begin_read().ok()?;
         let table = transaction.open_table(ROWS).ok()?;
         for row in table.range::<&[u8]>(from..).ok()? {
             let (key, value) = row.ok()?;
-            // A page that lies about its order would send this in circles.
+            // Keys that are out of order could cause an endless loop.
             if key.value() < from
                 || rows
                     .last()
@@ -99,19 +99,23 @@ fn forward(damaged: &ReadOnlyDatabase, from: &[u8]) -> (Vec<Row>, End) {
                 return None;
             }
             rows.push((key.value().to_vec(), value.value().to_vec()));
-            if rows.len() == RUN {
-                return Some(End::More);
+            if rows.len() == BATCH_ROWS {
+                return Some(ScanEnd::More);
             }
         }
-        Some(End::Done)
+        Some(ScanEnd::Done)
     });
-    (rows, end.unwrap_or(End::Stumbled))
+    (rows, end.unwrap_or(ScanEnd::Damaged))
 }
 
-/// Rows between a damaged place and a key behind it, the last one first.
-fn backward(damaged: &ReadOnlyDatabase, last: &[u8], until: Option<&[u8]>) -> (Vec<Row>, End) {
+/// Reads backward from `until` toward the damaged region after `last`.
+fn scan_backward(
+    damaged: &ReadOnlyDatabase,
+    last: &[u8],
+    until: Option<&[u8]>,
+) -> (Vec<Row>, ScanEnd) {
     let mut rows: Vec<Row> = Vec::new();
-    let end = attempt(|| {
+    let end = try_read(|| {
         let transaction = damaged.begin_read().ok()?;
         let table = transaction.open_table(ROWS).ok()?;
         let range = match until {
@@ -120,22 +124,22 @@ fn backward(damaged: &ReadOnlyDatabase, last: &[u8], until: Option<&[u8]>) -> (V
         };
         for row in range.ok()?.rev() {
             let (key, value) = row.ok()?;
-            let orderly = rows.last().is_none_or(|(next, _)| key.value() < &**next);
-            if key.value() <= last || !orderly {
+            let is_ordered = rows.last().is_none_or(|(next, _)| key.value() < &**next);
+            if key.value() <= last || !is_ordered {
                 return None;
             }
             rows.push((key.value().to_vec(), value.value().to_vec()));
-            if rows.len() == RUN {
-                return Some(End::More);
+            if rows.len() == BATCH_ROWS {
+                return Some(ScanEnd::More);
             }
         }
-        Some(End::Done)
+        Some(ScanEnd::Done)
     });
-    (rows, end.unwrap_or(End::Stumbled))
+    (rows, end.unwrap_or(ScanEnd::Damaged))
 }
 
 fn readable(damaged: &ReadOnlyDatabase, from: &[u8]) -> bool {
-    let found = attempt(|| {
+    let found = try_read(|| {
         let transaction = damaged.begin_read().ok()?;
         let table = transaction.open_table(ROWS).ok()?;
         let row = table.range::<&[u8]>(from..).ok()?.next()?;
@@ -144,14 +148,14 @@ fn readable(damaged: &ReadOnlyDatabase, from: &[u8]) -> bool {
     found.is_some()
 }
 
-/// The first key that can stand after this one.
-fn after(key: &[u8]) -> Vec<u8> {
+/// Returns the smallest key greater than `key`.
+fn next_key(key: &[u8]) -> Vec<u8> {
     let mut next = key.to_vec();
     next.push(0);
     next
 }
 
-/// Keys behind this one, further and further away: each begins with a shorter part of it.
+/// Returns keys greater than `key` at increasing distances, by incrementing ever shorter prefixes.
 fn successors(key: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     (0..key.len()).rev().filter_map(|last| {
         let mut next = key[..=last].to_vec();
@@ -163,23 +167,23 @@ fn successors(key: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
 fn write(
     into: &Database,
     rows: &[Row],
-    saved: &mut Saved,
+    report: &mut SalvageReport,
     bytes: &mut u64,
 ) -> Result<(), StoreError> {
-    let transaction = into.begin_write().map_err(failed)?;
-    let mut table = transaction.open_table(ROWS).map_err(failed)?;
+    let transaction = into.begin_write().map_err(store_error)?;
+    let mut table = transaction.open_table(ROWS).map_err(store_error)?;
     for (key, value) in rows {
-        let before = table.insert(&**key, &**value).map_err(failed)?;
+        let before = table.insert(&**key, &**value).map_err(store_error)?;
         if before.is_none() {
-            saved.rows += 1;
+            report.rows += 1;
             *bytes += (key.len() + value.len()) as u64;
         }
     }
     drop(table);
-    let mut counts = transaction.open_table(COUNTS).map_err(failed)?;
-    for (name, count) in [("entries", saved.rows), ("bytes", *bytes)] {
-        counts.insert(name, count).map_err(failed)?;
+    let mut counts = transaction.open_table(COUNTS).map_err(store_error)?;
+    for (name, count) in [("entries", report.rows), ("bytes", *bytes)] {
+        counts.insert(name, count).map_err(store_error)?;
     }
     drop(counts);
-    transaction.commit().map_err(failed)
+    transaction.commit().map_err(store_error)
 }

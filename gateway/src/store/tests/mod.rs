@@ -1,4 +1,5 @@
-//! Every engine passes the contract of `weida-bridge`; those that outlive the process also lose their power, bits and disk.
+//! Runs the `Store` contract of `weida-bridge` on every engine, and tests the persistent engines
+//! under power loss, corruption and a full disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +12,15 @@ use weida_bridge::{Store, StoreError};
 use super::disk::DiskStore;
 use super::engine::Engine as _;
 use super::redb::{FileMedia, Redb};
-use super::writer::Rules;
-use super::{Engine, Settings, SyncMode, open};
+use super::writer::WriterConfig;
+use super::{Settings, StoreEngine, SyncMode, open};
 
 mod fjall;
-mod power;
 mod redb;
 mod routes;
+mod simulated_disk;
 
-fn settings(engine: Engine, folder: &std::path::Path) -> Settings {
+fn settings(engine: StoreEngine, folder: &std::path::Path) -> Settings {
     Settings {
         engine,
         path: folder.join("kept/store"),
@@ -31,33 +32,33 @@ fn settings(engine: Engine, folder: &std::path::Path) -> Settings {
     }
 }
 
-fn rules() -> Rules {
-    Rules::new(&settings(Engine::Redb, "".as_ref()))
+fn writer_config() -> WriterConfig {
+    WriterConfig::new(&settings(StoreEngine::Redb, "".as_ref()))
 }
 
-/// Each engine as the configuration opens it, on real files.
+/// Opens each engine from its settings, on real files.
 #[tokio::test]
-async fn gateway_12_every_engine_keeps_the_contract() {
-    for engine in [Engine::Memory, Engine::Redb, Engine::Fjall] {
+async fn every_engine_satisfies_the_store_contract() {
+    for engine in [StoreEngine::Memory, StoreEngine::Redb, StoreEngine::Fjall] {
         let folders = tempfile::tempdir().unwrap();
         let mut number = 0;
         contract::check(|| {
             number += 1;
             let folder = folders.path().join(number.to_string());
             let mut settings = settings(engine, &folder);
-            // The memory engine's bound is given by the same key.
+            // `max_bytes` also limits the memory engine.
             settings.max_bytes = 1 << 20;
-            Opened(open(&settings).unwrap())
+            OwnedStore(open(&settings).unwrap())
         })
         .await;
     }
 }
 
-/// The suite wants to own what it drops.
+/// An owned wrapper, because the contract suite drops its stores.
 #[derive(Debug)]
-struct Opened(Arc<dyn Store>);
+struct OwnedStore(Arc<dyn Store>);
 
-impl Store for Opened {
+impl Store for OwnedStore {
     fn get(&self, key: Bytes) -> weida_bridge::BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
         self.0.get(key)
     }
@@ -66,7 +67,7 @@ impl Store for Opened {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> weida_bridge::BoxFuture<'_, Result<weida_bridge::store::Swap, StoreError>> {
+    ) -> weida_bridge::BoxFuture<'_, Result<weida_bridge::store::SwapResult, StoreError>> {
         self.0.compare_and_set(key, expected, new)
     }
     fn scan(
@@ -97,11 +98,11 @@ async fn put(store: &dyn Store, key: &'static str, bytes: usize) -> Result<(), S
     written.await
 }
 
-/// Rows, their number and their size are there after a new start; nobody else may read them.
+/// Rows and statistics survive a restart, and only the owner can access the files.
 #[tokio::test]
-async fn gateway_12_files_outlive_the_store_and_are_their_owners() {
+async fn data_survives_a_restart_and_files_are_private() {
     use std::os::unix::fs::PermissionsExt as _;
-    for engine in [Engine::Redb, Engine::Fjall] {
+    for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(engine, folder.path());
         let store = open(&settings).unwrap();
@@ -121,48 +122,52 @@ async fn gateway_12_files_outlive_the_store_and_are_their_owners() {
     }
 }
 
-/// One past the bound is refused and nothing of it is there; what makes room, or takes none, goes on.
+/// A write that exceeds the limit is rejected entirely. Writes that do not grow the store still
+/// succeed.
 #[tokio::test]
-async fn gateway_12_a_full_store_refuses_what_makes_it_larger() {
-    for engine in [Engine::Redb, Engine::Fjall] {
+async fn full_store_rejects_only_growth() {
+    for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let mut settings = settings(engine, folder.path());
         settings.max_bytes = 1000;
         let store = open(&settings).unwrap();
         put(&*store, "a", 499).await.unwrap();
         put(&*store, "b", 499).await.unwrap();
-        let refused = put(&*store, "c", 0).await.unwrap_err();
+        let error = put(&*store, "c", 0).await.unwrap_err();
         assert!(
             matches!(
-                refused,
+                error,
                 StoreError::Full {
                     needed: 1001,
                     bound: 1000,
                     unit: "bytes"
                 }
             ),
-            "{engine:?}: {refused:?}"
+            "{engine:?}: {error:?}"
         );
         put(&*store, "a", 499).await.unwrap();
         let swap = Batch::new().put("c", vec![7; 499]).delete("a");
         store.batch(swap).await.unwrap().await.unwrap();
         assert_eq!(store.get("a".into()).await.unwrap(), None);
         assert_eq!(store.stats().await.unwrap().bytes, 1000);
-        // What holds others up takes the place of what is there, though it is a little larger and the reserve is used up.
-        let instead = |more: usize| {
+        // A batch with access to the reserve may replace a row with a slightly larger one, even at
+        // the limit.
+        let replacement = |extra: usize| {
             let batch = Batch::new().with_reserve();
-            batch.put("d", vec![7; 499 + more]).delete("b")
+            batch.put("d", vec![7; 499 + extra]).delete("b")
         };
-        assert_eq!(store.batch(instead(2000)).await.unwrap_err().kind(), "full");
-        store.batch(instead(200)).await.unwrap().await.unwrap();
+        assert_eq!(
+            store.batch(replacement(2000)).await.unwrap_err().kind(),
+            "full"
+        );
+        store.batch(replacement(200)).await.unwrap().await.unwrap();
         assert_eq!(store.stats().await.unwrap().bytes, 1200);
     }
 }
 
-/// The last free bytes of a disk are left to others.
 #[tokio::test]
-async fn gateway_12_a_disk_that_is_nearly_full_takes_removals_only() {
-    for engine in [Engine::Redb, Engine::Fjall] {
+async fn nearly_full_disk_rejects_only_growth() {
+    for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let mut settings = settings(engine, folder.path());
         let store = open(&settings).unwrap();
@@ -170,36 +175,33 @@ async fn gateway_12_a_disk_that_is_nearly_full_takes_removals_only() {
         drop(store);
         settings.min_free_disk = u64::MAX;
         let store = open(&settings).unwrap();
-        let refused = put(&*store, "b", 1).await.unwrap_err();
-        assert!(
-            matches!(refused, StoreError::DiskFull { .. }),
-            "{refused:?}"
-        );
-        assert_eq!(refused.kind(), "full");
+        let error = put(&*store, "b", 1).await.unwrap_err();
+        assert!(matches!(error, StoreError::DiskFull { .. }), "{error:?}");
+        assert_eq!(error.kind(), "full");
         put(&*store, "a", 99).await.unwrap();
         store.delete("a".into()).await.unwrap().await.unwrap();
     }
 }
 
-/// Half of what is left free is there for what may use it.
+/// A batch with access to the reserve may use half of `min_free_disk`.
 #[tokio::test]
-async fn gateway_12_the_reserve_is_for_what_holds_others_up() {
+async fn reserve_batch_can_use_reserved_disk_space() {
     let folder = tempfile::tempdir().unwrap();
-    let mut settings = settings(Engine::Redb, folder.path());
+    let mut settings = settings(StoreEngine::Redb, folder.path());
     settings.min_free_disk = super::engine::free_bytes(folder.path()).unwrap() / 2 * 3;
     let store = open(&settings).unwrap();
     assert_eq!(put(&*store, "a", 1).await.unwrap_err().kind(), "full");
-    let rare = Batch::new().with_reserve().put("a", "b");
-    store.batch(rare).await.unwrap().await.unwrap();
+    let reserved = Batch::new().with_reserve().put("a", "b");
+    store.batch(reserved).await.unwrap().await.unwrap();
 }
 
-/// A clock that was set back or forward: files from the future and from long ago open like any other.
+/// Files with modification times in the future or the distant past open normally.
 #[tokio::test]
-async fn gateway_12_a_clock_step_changes_nothing() {
-    fn date(path: &std::path::Path, time: std::time::SystemTime) {
+async fn file_modification_times_are_ignored() {
+    fn set_modified(path: &std::path::Path, time: std::time::SystemTime) {
         if path.is_dir() {
             for file in std::fs::read_dir(path).unwrap() {
-                date(&file.unwrap().path(), time);
+                set_modified(&file.unwrap().path(), time);
             }
         } else {
             let file = std::fs::File::options().append(true).open(path).unwrap();
@@ -208,7 +210,7 @@ async fn gateway_12_a_clock_step_changes_nothing() {
     }
     let year = Duration::from_secs(365 * 24 * 3600);
     let now = std::time::SystemTime::now();
-    for engine in [Engine::Redb, Engine::Fjall] {
+    for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(engine, folder.path());
         for (rows, time) in [(0, now + year), (1, now - year), (2, now)] {
@@ -221,53 +223,52 @@ async fn gateway_12_a_clock_step_changes_nothing() {
                 .await
                 .unwrap();
             drop(store);
-            date(&settings.path, time);
+            set_modified(&settings.path, time);
         }
     }
 }
 
-/// Many writers share syncs; one alone does not wait for company.
+/// Concurrent writes share a sync, and a single write is not delayed.
 #[tokio::test]
-async fn writes_that_wait_share_one_commit() {
+async fn concurrent_writes_share_one_commit() {
     let folder = tempfile::tempdir().unwrap();
-    let media = power::Power::default();
+    let media = simulated_disk::SimulatedDisk::default();
     let syncs = || media.syncs();
     let engine = Redb::open(media.clone(), SyncMode::Group).unwrap();
-    let mut rules = rules();
-    rules.group_max_delay = Duration::from_secs(3600);
-    rules.group_operations = 64;
-    let store = DiskStore::start(engine, rules).unwrap();
+    let mut config = writer_config();
+    config.group_max_delay = Duration::from_secs(3600);
+    config.group_operations = 64;
+    let store = DiskStore::start(engine, config).unwrap();
     let before = syncs();
     put(&store, "alone", 1).await.unwrap();
-    let alone = syncs() - before;
-    assert!(alone >= 1);
-    // The disk is busy with the first until all have come: 64 and 64 wait for it together.
+    let single = syncs() - before;
+    assert!(single >= 1);
+    // Block the disk until all writes are queued, so that they form groups of 64.
     let before = syncs();
-    let busy = media.busy();
+    let blocked = media.block();
     let mut writes: Vec<_> = (0u8..129)
         .map(|number| store.put(vec![number].into(), Bytes::new()))
         .collect();
     for write in &mut writes {
         assert!(write.now_or_never().is_none());
     }
-    drop(busy);
+    drop(blocked);
     for written in futures_util::future::join_all(writes).await {
         written.unwrap().await.unwrap();
     }
     let shared = syncs() - before;
-    assert!(shared <= alone * 4, "{shared} syncs for 129 writes");
+    assert!(shared <= single * 4, "{shared} syncs for 129 writes");
     drop(folder);
 }
 
-/// A store that panics inside is opened again, and whoever waited is told.
 #[tokio::test]
-async fn gateway_14_an_engine_that_panics_is_opened_again() {
+async fn invalidated_engine_is_reopened() {
     let folder = tempfile::tempdir().unwrap();
     let media = FileMedia::new(folder.path().join("store"));
     let engine = Redb::open(media, SyncMode::Group).unwrap();
-    engine.distrust();
+    engine.invalidate();
     assert!(matches!(engine.get(b"a"), Err(StoreError::Io(_))));
-    let store = DiskStore::start(engine, rules()).unwrap();
+    let store = DiskStore::start(engine, writer_config()).unwrap();
     while put(&store, "a", 1).await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -1,122 +1,126 @@
-//! redb on a disk whose power the suite holds.
+//! Fault tests of redb on a simulated disk.
 
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use weida_bridge::store::contract::faults::{self, Bounded, FLIP_ROWS, Medium};
+use weida_bridge::store::contract::faults::{self, BoundedMedium, FLIP_ROWS, Medium};
 use weida_bridge::{Store as _, StoreError};
 
-use super::power::Power;
-use super::{put, rules};
+use super::simulated_disk::SimulatedDisk;
+use super::{put, writer_config};
 use crate::store::SyncMode;
 use crate::store::disk::DiskStore;
 use crate::store::redb::Redb;
 
-struct Machine {
-    power: Power,
+struct RedbMedium {
+    disk: SimulatedDisk,
     sync: SyncMode,
 }
 
-impl Machine {
-    fn new(power: Power) -> Self {
+impl RedbMedium {
+    fn new(disk: SimulatedDisk) -> Self {
         Self {
-            power,
+            disk,
             sync: SyncMode::Group,
         }
     }
 }
 
-impl Medium for Machine {
-    type Store = DiskStore<Redb<Power>>;
+impl Medium for RedbMedium {
+    type Store = DiskStore<Redb<SimulatedDisk>>;
 
     fn open(&mut self) -> Result<Self::Store, StoreError> {
-        DiskStore::start(Redb::open(self.power.clone(), self.sync)?, rules())
+        DiskStore::start(Redb::open(self.disk.clone(), self.sync)?, writer_config())
     }
 
     fn fail_after(&mut self, operations: u32) {
-        self.power.fail_after(operations);
+        self.disk.fail_after(operations);
     }
 
-    fn cut(&mut self, store: Self::Store, dice: &mut StdRng) {
-        self.power.off();
+    fn cut(&mut self, store: Self::Store, rng: &mut StdRng) {
+        self.disk.power_off();
         drop(store);
-        self.power.on(dice);
+        self.disk.power_on(rng);
     }
 
-    fn flip(&mut self, dice: &mut StdRng) {
-        self.power.flip(dice);
-    }
-}
-
-impl Bounded for Machine {
-    fn room(&mut self, bytes: Option<u64>) {
-        self.power.room(bytes);
+    fn flip(&mut self, rng: &mut StdRng) {
+        self.disk.flip(rng);
     }
 }
 
-/// Whatever was told to be safe is there after every cut, and no batch is there by half.
+impl BoundedMedium for RedbMedium {
+    fn set_free_space(&mut self, bytes: Option<u64>) {
+        self.disk.limit_growth(bytes);
+    }
+}
+
+/// Every acknowledged write survives each power loss, and no batch is applied partially.
 #[tokio::test]
-async fn gateway_16_redb_loses_nothing_acknowledged_when_the_power_goes() {
-    faults::power_cuts(&mut Machine::new(Power::default()), 300).await;
+async fn redb_keeps_acknowledged_writes_across_power_loss() {
+    faults::power_cuts(&mut RedbMedium::new(SimulatedDisk::default()), 300).await;
 }
 
-/// The suite is a test: without our sync it is red.
+/// Verifies that the suite detects a missing sync.
 #[tokio::test]
 #[should_panic(expected = "after a power cut")]
-async fn gateway_16_redb_without_its_sync_fails_the_suite() {
-    let mut machine = Machine::new(Power::default());
-    machine.sync = SyncMode::Off;
-    faults::power_cuts(&mut machine, 300).await;
+async fn redb_without_sync_fails_the_power_loss_test() {
+    let mut medium = RedbMedium::new(SimulatedDisk::default());
+    medium.sync = SyncMode::Off;
+    faults::power_cuts(&mut medium, 300).await;
 }
 
-/// And on a disk that says it synced and did not, too: the suite looks at the disk, not at the calls.
+/// Verifies that the suite checks the disk's contents, and not just the sync calls.
 #[tokio::test]
 #[should_panic(expected = "after a power cut")]
-async fn gateway_16_redb_on_a_disk_that_lies_fails_the_suite() {
-    faults::power_cuts(&mut Machine::new(Power::lying()), 300).await;
+async fn disk_that_ignores_syncs_fails_the_power_loss_test() {
+    faults::power_cuts(&mut RedbMedium::new(SimulatedDisk::ignoring_syncs()), 300).await;
 }
 
-/// One flipped bit takes what stood on its page, no more.
+/// A flipped bit loses at most the rows of its page.
 #[tokio::test]
-async fn gateway_12_redb_survives_flipped_bits() {
-    let (mut touched, mut whole) = (0, 0);
+async fn redb_survives_flipped_bits() {
+    let (mut damaged, mut total_losses) = (0, 0);
     for seed in 0..60 {
-        let lost = faults::bit_flip(&mut Machine::new(Power::default()), seed).await;
+        let lost = faults::bit_flip(&mut RedbMedium::new(SimulatedDisk::default()), seed).await;
         let lost = lost.expect("a damaged file is repaired");
-        touched += u32::from(lost > 0);
-        whole += u32::from(lost == FLIP_ROWS);
+        damaged += u32::from(lost > 0);
+        total_losses += u32::from(lost == FLIP_ROWS);
     }
-    assert!(touched > 0, "no bit flip had an effect");
-    // The first page says what the rest is; without it nothing can be read.
-    assert!(whole <= 3, "{whole} of 60 bit flips lost all rows");
+    assert!(damaged > 0, "no bit flip had an effect");
+    // Damage to the header page makes the whole file unreadable.
+    assert!(
+        total_losses <= 3,
+        "{total_losses} of 60 bit flips lost all rows"
+    );
 }
 
 #[tokio::test]
-async fn gateway_12_redb_goes_on_when_a_full_disk_has_room_again() {
-    faults::full_disk(&mut Machine::new(Power::default())).await;
+async fn redb_recovers_when_a_full_disk_has_space_again() {
+    faults::full_disk(&mut RedbMedium::new(SimulatedDisk::default())).await;
 }
 
-/// After a failed sync the system may show what it forgot: that store is over, and the next start reads what is there.
+/// After a failed sync the page cache is unreliable, so the store closes. A restart reads the disk
+/// again.
 #[tokio::test]
-async fn gateway_12_a_failed_sync_ends_the_store() {
-    let power = Power::default();
-    let mut machine = Machine::new(power.clone());
-    let store = machine.open().unwrap();
+async fn failed_sync_closes_the_store() {
+    let disk = SimulatedDisk::default();
+    let mut medium = RedbMedium::new(disk.clone());
+    let store = medium.open().unwrap();
     store
         .put("a".into(), "1".into())
         .await
         .unwrap()
         .await
         .unwrap();
-    power.fail_syncs(true);
+    disk.fail_syncs(true);
     assert!(store.put("a".into(), "2".into()).await.is_err());
-    power.fail_syncs(false);
+    disk.fail_syncs(false);
     for _ in 0..2 {
-        let refused = store.put("a".into(), "3".into()).await;
-        assert!(matches!(refused, Err(StoreError::Closed)), "{refused:?}");
+        let result = store.put("a".into(), "3".into()).await;
+        assert!(matches!(result, Err(StoreError::Closed)), "{result:?}");
     }
     drop(store);
-    let store = machine.open().unwrap();
+    let store = medium.open().unwrap();
     assert_ne!(store.get("a".into()).await.unwrap().unwrap(), "3");
     store
         .put("a".into(), "4".into())
@@ -126,29 +130,28 @@ async fn gateway_12_a_failed_sync_ends_the_store() {
         .unwrap();
 }
 
-/// The spool and the dead letters of routes are what their sources were told they are.
 #[tokio::test]
-async fn gateway_16_redb_keeps_what_routes_promised_when_the_power_goes() {
-    super::routes::power_cuts(&mut Machine::new(Power::default()), 100).await;
+async fn redb_keeps_spool_and_dead_letters_across_power_loss() {
+    super::routes::power_cuts(&mut RedbMedium::new(SimulatedDisk::default()), 100).await;
 }
 
-/// Nothing is promised meanwhile, nothing from before is lost, and nobody has to restart anything.
+/// Writes fail while the disk is read-only, and succeed afterwards without a restart or data loss.
 #[tokio::test]
-async fn scenario_33_a_disk_that_is_read_only_for_a_while() {
-    let (power, rules) = (Power::default(), rules());
-    let meter = std::sync::Arc::clone(&rules.meter);
+async fn store_recovers_from_a_temporarily_read_only_disk() {
+    let (disk, config) = (SimulatedDisk::default(), writer_config());
+    let meter = std::sync::Arc::clone(&config.meter);
     let store =
-        DiskStore::start(Redb::open(power.clone(), SyncMode::Group).unwrap(), rules).unwrap();
+        DiskStore::start(Redb::open(disk.clone(), SyncMode::Group).unwrap(), config).unwrap();
     put(&store, "before", 8).await.unwrap();
-    power.remount(true);
+    disk.remount(true);
     for _ in 0..2 {
-        let refused = put(&store, "meanwhile", 8).await;
-        assert!(matches!(refused, Err(StoreError::Io(_))), "{refused:?}");
-        // Long enough for the file to be opened again, in vain.
+        let result = put(&store, "meanwhile", 8).await;
+        assert!(matches!(result, Err(StoreError::Io(_))), "{result:?}");
+        // Wait long enough for an attempt to reopen the file.
         tokio::time::sleep(Duration::from_millis(600)).await;
     }
     assert_eq!(meter.errors("io").unwrap().get(), 2);
-    power.remount(false);
+    disk.remount(false);
     put(&store, "after", 8).await.unwrap();
     assert!(store.get("before".into()).await.unwrap().is_some());
 }

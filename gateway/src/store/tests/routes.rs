@@ -1,4 +1,5 @@
-//! What routes keep, on every engine: after each power cut everything is there that somebody was told is safe, in its order.
+//! Tests that acknowledged spool rows and dead letters survive power losses in order, on every
+//! engine.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,20 +12,20 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::{DeadLetter, RouteStore, Rows};
 use weida_bridge::store::contract::faults::Medium;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, StoreStats, Swap};
+use weida_bridge::store::{Batch, CommitToken, KeyRange, StoreStats, SwapResult};
 use weida_bridge::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic};
 
-use super::{Engine, open, settings};
-use crate::persistence::{Kept, Letters, RouteStorage};
+use super::{StoreEngine, open, settings};
+use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage};
 
-/// Longest write that is waited for: a store without power says so, or says nothing.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// Timeout for one write. Without power, a store may fail or hang.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A store that its machine wants back.
+/// A shared handle, so that the test can get the store back for the power cut.
 #[derive(Debug)]
-struct Lent<S>(Arc<S>);
+struct SharedStore<S>(Arc<S>);
 
-impl<S: Store> Store for Lent<S> {
+impl<S: Store> Store for SharedStore<S> {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
         self.0.get(key)
     }
@@ -33,7 +34,7 @@ impl<S: Store> Store for Lent<S> {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<Swap, StoreError>> {
+    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
         self.0.compare_and_set(key, expected, new)
     }
     fn scan(
@@ -55,26 +56,31 @@ impl<S: Store> Store for Lent<S> {
 }
 
 /// One route's spool and dead letters.
-struct Route {
+struct TestRoute {
     spool: Arc<RouteStorage>,
-    letters: Arc<Letters>,
+    dead_letters: Arc<DeadLetterQueue>,
 }
 
-impl Route {
-    async fn on(store: Arc<dyn Store>) -> Self {
-        let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
-        let spool = kept.route(&"r".into(), true);
-        let letters = Arc::clone(spool.letters());
-        Self { spool, letters }
+impl TestRoute {
+    async fn open(store: Arc<dyn Store>) -> Self {
+        let persistence = Persistence::load(store, CancellationToken::new())
+            .await
+            .unwrap();
+        let spool = persistence.route(&"r".into(), true);
+        let dead_letters = Arc::clone(spool.dead_letters());
+        Self {
+            spool,
+            dead_letters,
+        }
     }
 
-    /// True when the message is safe.
+    /// Spools a message, and returns whether the write was acknowledged.
     async fn spill(&self, number: u64) -> bool {
         let write = self.spool.append(vec![(number, message(number))]);
-        matches!(timeout(PATIENCE, write).await, Ok(Ok(())))
+        matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
     }
 
-    async fn bury(&self, number: u64) -> bool {
+    async fn dead_letter(&self, number: u64) -> bool {
         let write = self.spool.dead_letter(DeadLetter {
             envelope: message(number),
             cause: DropCause::RefusedByDestination,
@@ -82,23 +88,27 @@ impl Route {
             reason: "no".into(),
             row: None,
         });
-        matches!(timeout(PATIENCE, write).await, Ok(Ok(())))
+        matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
     }
 
-    /// What is there, and takes the first half of the spool out.
+    /// Removes the first half of the spool, and returns the remaining spooled messages and all dead
+    /// letters.
     async fn read(&self) -> (Vec<u64>, BTreeSet<u64>) {
         let all = Rows::Range(self.spool.recovered().range, usize::MAX);
         let rows = self.spool.read(all).await.unwrap().into_iter();
         let numbers = rows.map(|row| number(&row.envelope.expect("the row is intact").payload));
         let mut spooled: Vec<_> = numbers.collect();
-        let letters = self.letters.list(None, usize::MAX).await.unwrap();
-        let letters = letters.iter().map(|it| number(&it.payload)).collect();
-        let done = spooled.len() / 2;
+        let dead_letters = self.dead_letters.list(None, usize::MAX).await.unwrap();
+        let dead_letters = dead_letters
+            .iter()
+            .map(|dead_letter| number(&dead_letter.payload))
+            .collect();
+        let removed = spooled.len() / 2;
         self.spool
-            .remove(spooled.drain(..done).collect())
+            .remove(spooled.drain(..removed).collect())
             .await
             .unwrap();
-        (spooled, letters)
+        (spooled, dead_letters)
     }
 }
 
@@ -111,72 +121,88 @@ fn number(payload: &[u8]) -> u64 {
     u64::from_be_bytes(payload.try_into().unwrap())
 }
 
-/// Cuts the power so many times in the middle of writes, and compares what is there with what was told.
+/// Cuts the power `cuts` times during writes, and checks that every acknowledged write survives.
 pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
-    let (mut safe, mut dead) = (BTreeSet::new(), BTreeSet::new());
-    let (mut next, mut told) = (0, 0);
+    let (mut acknowledged, mut dead) = (BTreeSet::new(), BTreeSet::new());
+    let (mut next, mut total_acknowledged) = (0, 0);
     for seed in 0..=cuts {
-        let mut dice = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let store = Arc::new(medium.open().expect("after a power cut the store opens"));
-        let route = Route::on(Arc::new(Lent(Arc::clone(&store)))).await;
-        let before = route.letters.list(None, usize::MAX).await.unwrap().len();
-        let all = route.spool.recovered().messages;
-        let (spooled, letters) = route.read().await;
+        let route = TestRoute::open(Arc::new(SharedStore(Arc::clone(&store)))).await;
+        let before = route
+            .dead_letters
+            .list(None, usize::MAX)
+            .await
+            .unwrap()
+            .len();
+        let recovered = route.spool.recovered().messages;
+        let (spooled, dead_letters) = route.read().await;
         assert!(spooled.is_sorted(), "cut {seed}: {spooled:?}");
-        assert_eq!(before, letters.len());
-        assert!(all as usize >= safe.len(), "cut {seed}: {all} of {safe:?}");
-        // The first half was taken out; what was safe behind it is there.
+        assert_eq!(before, dead_letters.len());
+        assert!(
+            recovered as usize >= acknowledged.len(),
+            "cut {seed}: {recovered} of {acknowledged:?}"
+        );
+        // `read` removed the first half. Every acknowledged message after it must be present.
         if let Some(first) = spooled.first() {
-            let there: BTreeSet<u64> = spooled.iter().copied().collect();
+            let present: BTreeSet<u64> = spooled.iter().copied().collect();
             assert!(
-                safe.range(first..).all(|it| there.contains(it)),
+                acknowledged
+                    .range(first..)
+                    .all(|number| present.contains(number)),
                 "cut {seed}"
             );
         }
-        assert!(dead.is_subset(&letters), "cut {seed}: {dead:?} {letters:?}");
-        safe = spooled.into_iter().collect();
-        medium.fail_after(dice.random_range(1..60));
-        for _ in 0..dice.random_range(1..8) {
+        assert!(
+            dead.is_subset(&dead_letters),
+            "cut {seed}: {dead:?} {dead_letters:?}"
+        );
+        acknowledged = spooled.into_iter().collect();
+        medium.fail_after(rng.random_range(1..60));
+        for _ in 0..rng.random_range(1..8) {
             let [one, two, three] = [next, next + 1, next + 2];
             next += 3;
-            let (a, b, c) = tokio::join!(route.spill(one), route.spill(two), route.bury(three));
-            safe.extend(
+            let (a, b, c) =
+                tokio::join!(route.spill(one), route.spill(two), route.dead_letter(three));
+            acknowledged.extend(
                 [(one, a), (two, b)]
                     .into_iter()
-                    .filter(|it| it.1)
-                    .map(|it| it.0),
+                    .filter(|write| write.1)
+                    .map(|write| write.0),
             );
             dead.extend(c.then_some(three));
-            told += u64::from(a) + u64::from(b) + u64::from(c);
+            total_acknowledged += u64::from(a) + u64::from(b) + u64::from(c);
             if !(a && b && c) {
                 break;
             }
         }
         drop(route);
         let store = Arc::into_inner(store).expect("the store has no other owner");
-        medium.cut(store, &mut dice);
+        medium.cut(store, &mut rng);
     }
-    assert!(told > cuts, "only {told} messages were acknowledged");
+    assert!(
+        total_acknowledged > cuts,
+        "only {total_acknowledged} messages were acknowledged"
+    );
 }
 
-/// A process that ends without a word, on each engine as the configuration opens it.
 #[tokio::test]
-async fn gateway_12_what_routes_keep_is_there_after_a_restart() {
-    for engine in [Engine::Redb, Engine::Fjall] {
+async fn spool_and_dead_letters_survive_a_restart() {
+    for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(engine, folder.path());
-        for life in 0..3 {
-            let route = Route::on(open(&settings).unwrap()).await;
-            assert_eq!(route.spool.recovered().messages, life * 5, "{engine:?}");
-            assert_eq!(route.letters.held().0 as u64, life, "{engine:?}");
+        for run in 0..3 {
+            let route = TestRoute::open(open(&settings).unwrap()).await;
+            assert_eq!(route.spool.recovered().messages, run * 5, "{engine:?}");
+            assert_eq!(route.dead_letters.size().0 as u64, run, "{engine:?}");
             for number in 0..5 {
-                assert!(route.spill(life * 5 + number).await);
+                assert!(route.spill(run * 5 + number).await);
             }
-            assert!(route.bury(life).await);
+            assert!(route.dead_letter(run).await);
         }
-        let route = Route::on(open(&settings).unwrap()).await;
-        let (spooled, letters) = route.read().await;
+        let route = TestRoute::open(open(&settings).unwrap()).await;
+        let (spooled, dead_letters) = route.read().await;
         assert_eq!(spooled, (7..15).collect::<Vec<_>>(), "{engine:?}");
-        assert_eq!(letters.len(), 3);
+        assert_eq!(dead_letters.len(), 3);
     }
 }

@@ -1,4 +1,5 @@
-//! One line of the log as one flat JSON object: `ts`, `level`, `target`, `msg`, and the fields of the event and of its spans. [gateway 6.1]
+//! Formats a log event as one flat JSON object: `ts`, `level`, `target`, `msg`, and the fields of
+//! the event and its spans.
 
 use std::fmt;
 
@@ -9,32 +10,32 @@ use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::flood;
+use super::rate_limit;
 
-/// Writes the lines of sites that are within their rate.
+/// The JSON formatter, which also applies the rate limit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Json;
+pub(super) struct JsonFormat;
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for JsonFormat {
     fn format_event(
         &self,
         context: &FmtContext<'_, S, JsonFields>,
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let meta = event.metadata();
-        let Some(suppressed) = flood::admit(meta) else {
+        let metadata = event.metadata();
+        let Some(suppressed) = rate_limit::admit(metadata) else {
             return Ok(());
         };
         let mut fields = Map::new();
-        // From the outside in: of two fields of one name the nearer one counts.
+        // Add the outermost span first, so that inner fields override outer ones.
         let mut add = |object: &str| {
             fields.extend(serde_json::from_str::<Map<_, _>>(object).unwrap_or_default());
         };
         for span in context
             .event_scope()
             .into_iter()
-            .flat_map(|it| it.from_root())
+            .flat_map(|scope| scope.from_root())
         {
             if let Some(object) = span.extensions().get::<FormattedFields<JsonFields>>() {
                 add(object);
@@ -46,7 +47,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         if suppressed > 0 {
             fields.insert("suppressed".to_owned(), suppressed.into());
         }
-        let (level, target) = (meta.level(), Value::from(meta.target()));
+        let (level, target) = (metadata.level(), Value::from(metadata.target()));
         let msg = fields.remove("message").unwrap_or_default();
         writer.write_str(r#"{"ts":""#)?;
         SystemTime.format_time(&mut writer)?;

@@ -1,4 +1,4 @@
-//! What is logged, changed while the process runs: by a reload for good, by an operator for a while. [gateway 4, 7.4]
+//! Changes the log filter at run time: permanently on a reload, or temporarily for an operator.
 
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -9,97 +9,100 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config::{FilterError, parse_log_filter};
 
-/// Puts a filter into force; false when logging is over.
-type Put = Box<dyn Fn(EnvFilter) -> bool + Send + Sync>;
+/// Installs a filter. Returns `false` if the subscriber is gone.
+type SetFilter = Box<dyn Fn(EnvFilter) -> bool + Send + Sync>;
 
-static PUT: OnceLock<Put> = OnceLock::new();
-static LEVEL: Mutex<Level> = Mutex::new(Level {
+static SET_FILTER: OnceLock<SetFilter> = OnceLock::new();
+static STATE: Mutex<FilterState> = Mutex::new(FilterState {
     configured: String::new(),
-    fixed: false,
+    is_pinned: false,
     until: None,
 });
 
 #[derive(Debug)]
-struct Level {
-    /// What the configuration or the command line says.
+struct FilterState {
+    /// The filter from the configuration or the command line.
     configured: String,
-    /// The command line says it: no configuration changes it.
-    fixed: bool,
-    /// When it is back.
+    /// Whether the filter is from the command line, which a reload does not override.
+    is_pinned: bool,
+    /// When the temporary filter expires.
     until: Option<Instant>,
 }
 
-/// Why a filter is not put into force.
+/// An error while changing the log filter.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OverrideError {
-    /// It is none.
+    /// The filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// This process did not begin to log.
+    /// Logging has not been started.
     #[error("logging is not initialized")]
-    Silent,
+    NotInitialized,
 }
 
-pub(super) fn begin(configured: String, put: impl Fn(EnvFilter) -> bool + Send + Sync + 'static) {
-    level().configured = configured;
-    // Logging begins once.
-    let _: Result<(), Put> = PUT.set(Box::new(put));
+pub(super) fn init(
+    configured: String,
+    set_filter: impl Fn(EnvFilter) -> bool + Send + Sync + 'static,
+) {
+    lock_state().configured = configured;
+    // Logging is started only once.
+    let _: Result<(), SetFilter> = SET_FILTER.set(Box::new(set_filter));
 }
 
-/// The level that logging began with stands above the one of every configuration.
-pub(crate) fn fix() {
-    level().fixed = true;
+/// Keeps the initial filter, regardless of later configurations.
+pub(crate) fn pin_filter() {
+    lock_state().is_pinned = true;
 }
 
-/// Logs by another filter for so long.
+/// Overrides the filter for the given time.
 ///
 /// # Errors
-/// When the text is no filter.
+/// Fails if the filter is invalid or logging has not been started.
 pub fn override_for(filter: &str, time: Duration) -> Result<(), OverrideError> {
-    put(filter)?;
-    level().until = Some(Instant::now() + time);
+    apply(filter)?;
+    lock_state().until = Some(Instant::now() + time);
     info!(code = "LOG002", filter, ?time, "temporary log filter set");
     Ok(())
 }
 
-/// Takes up the level of another configuration, once a filter for a while is over.
-pub(crate) fn configured(filter: &str) {
-    let mut level = level();
-    if level.fixed || level.configured == filter {
+/// Sets the configured filter. It takes effect when any temporary filter expires.
+pub(crate) fn set_configured_filter(filter: &str) {
+    let mut state = lock_state();
+    if state.is_pinned || state.configured == filter {
         return;
     }
-    filter.clone_into(&mut level.configured);
-    let for_a_while = level.until.is_some();
-    drop(level);
-    if !for_a_while {
-        // The check has read it.
-        let _: Result<(), OverrideError> = put(filter);
+    filter.clone_into(&mut state.configured);
+    let is_overridden = state.until.is_some();
+    drop(state);
+    if !is_overridden {
+        // Configuration validation has already parsed the filter.
+        let _: Result<(), OverrideError> = apply(filter);
     }
 }
 
-/// Puts the configured level back when it is time.
+/// Restores the configured filter once the temporary one has expired.
 pub(crate) fn tick(now: Instant) {
-    let mut level = level();
-    if level.until.take_if(|until| *until <= now).is_some() {
-        let filter = level.configured.clone();
-        drop(level);
-        let _: Result<(), OverrideError> = put(&filter);
+    let mut state = lock_state();
+    if state.until.take_if(|until| *until <= now).is_some() {
+        let filter = state.configured.clone();
+        drop(state);
+        let _: Result<(), OverrideError> = apply(&filter);
         info!(code = "LOG003", filter, "configured log filter restored");
     }
 }
 
-fn put(filter: &str) -> Result<(), OverrideError> {
+fn apply(filter: &str) -> Result<(), OverrideError> {
     let filter = parse_log_filter(filter)?;
-    let put = PUT.get().ok_or(OverrideError::Silent)?;
-    match put(filter) {
+    let set_filter = SET_FILTER.get().ok_or(OverrideError::NotInitialized)?;
+    match set_filter(filter) {
         true => Ok(()),
-        false => Err(OverrideError::Silent),
+        false => Err(OverrideError::NotInitialized),
     }
 }
 
-fn level() -> MutexGuard<'static, Level> {
-    LEVEL.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_state() -> MutexGuard<'static, FilterState> {
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -108,22 +111,21 @@ mod tests {
 
     use super::*;
 
-    /// A reload takes up the level of its file, unless the command line has said one. One test: there is one level.
     #[test]
-    fn gateway_3_the_command_line_stands_above_every_file() {
+    fn command_line_filter_overrides_reloads() {
         if !weida_testkit::in_own_process() {
             return;
         }
-        let put = Arc::new(Mutex::new(Vec::new()));
-        let puts = Arc::clone(&put);
-        begin("info".to_owned(), move |filter| {
-            puts.lock().unwrap().push(filter.to_string());
+        let applied = Arc::new(Mutex::new(Vec::new()));
+        let recorder = Arc::clone(&applied);
+        init("info".to_owned(), move |filter| {
+            recorder.lock().unwrap().push(filter.to_string());
             true
         });
-        configured("info");
-        configured("warn");
-        fix();
-        configured("error");
-        assert_eq!(*put.lock().unwrap(), ["warn"]);
+        set_configured_filter("info");
+        set_configured_filter("warn");
+        pin_filter();
+        set_configured_filter("error");
+        assert_eq!(*applied.lock().unwrap(), ["warn"]);
     }
 }

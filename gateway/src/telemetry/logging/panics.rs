@@ -1,16 +1,17 @@
-//! A panic is a line of the log like any other: a collector can read it, and nobody waits for stderr. [gateway 14]
+//! Logs panics as ordinary log events, so that log collectors can parse them and the panicking
+//! thread does not block on stderr.
 
 use std::backtrace::Backtrace;
 use std::panic::{set_hook, take_hook};
 
 use tracing::{Level, enabled, error};
 
-/// From now on, in every thread. Where errors are not logged, a panic is told as before.
-pub(super) fn log_them() {
-    let before = take_hook();
+/// Installs the panic hook. It falls back to the previous hook if errors are not logged.
+pub(super) fn install_hook() {
+    let previous_hook = take_hook();
     set_hook(Box::new(move |panic| {
         if !enabled!(Level::ERROR) {
-            return before(panic);
+            return previous_hook(panic);
         }
         error!(code = "LIF010", err = %panic, backtrace = %Backtrace::force_capture(), "panic");
     }));
@@ -19,13 +20,13 @@ pub(super) fn log_them() {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn gateway_14_a_panic_is_logged_with_its_place() {
+    fn panic_is_logged_with_its_location() {
         if !weida_testkit::in_own_process() {
             return;
         }
         let file = tempfile::NamedTempFile::new().unwrap();
         let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
-        super::log_them();
+        super::install_hook();
         tracing::subscriber::with_default(log.finish(), || {
             assert!(std::panic::catch_unwind(|| panic!("test panic")).is_err());
         });

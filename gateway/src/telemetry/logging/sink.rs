@@ -1,44 +1,45 @@
-//! Where lines go: to stderr, and while the gateway runs through a thread of their own. Whoever reads the log may stop reading, and no
-//! message waits for that. [gateway 14]
+//! Writes log lines to stderr, on a background thread while the gateway runs, so that a blocked log
+//! reader cannot delay messages.
 //!
 //! # Limits
-//! [`MAX_WAITING_BYTES`] wait, and as many are being written. A line that finds no room is left out and counted.
+//! Up to [`MAX_QUEUED_BYTES`] are queued, in addition to the batch being written. Further lines are
+//! dropped and counted.
 
 use std::io::{self, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-const MAX_WAITING_BYTES: usize = 1 << 20;
-/// How long the end of the process waits for the last lines.
-const LAST_LINES: Duration = Duration::from_millis(500);
+const MAX_QUEUED_BYTES: usize = 1 << 20;
+/// How long process exit waits for the queued lines.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-static LINES: Mutex<Lines> = Mutex::new(Lines {
+static QUEUE: Mutex<LineQueue> = Mutex::new(LineQueue {
     has_thread: false,
     is_writing: false,
-    waiting: Vec::new(),
-    left_out: 0,
+    bytes: Vec::new(),
+    dropped: 0,
 });
 static CHANGED: Condvar = Condvar::new();
 
-struct Lines {
+struct LineQueue {
     has_thread: bool,
     is_writing: bool,
-    waiting: Vec<u8>,
-    left_out: u64,
+    bytes: Vec<u8>,
+    dropped: u64,
 }
 
-/// Takes one whole line with each write.
-pub(super) struct Sink;
+/// The log writer. Each `write` call must be one complete line.
+pub(super) struct LogWriter;
 
-impl Write for Sink {
+impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut lines = lock();
-        if !lines.has_thread {
+        let mut queue = lock();
+        if !queue.has_thread {
             io::stderr().write_all(line)?;
-        } else if lines.waiting.len() + line.len() > MAX_WAITING_BYTES {
-            lines.left_out += 1;
+        } else if queue.bytes.len() + line.len() > MAX_QUEUED_BYTES {
+            queue.dropped += 1;
         } else {
-            lines.waiting.extend_from_slice(line);
+            queue.bytes.extend_from_slice(line);
             CHANGED.notify_all();
         }
         Ok(line.len())
@@ -49,47 +50,48 @@ impl Write for Sink {
     }
 }
 
-/// Nobody who logs waits for stderr. Dropped, it gives the last lines their time.
+/// A guard that moves log output to a background thread. Dropping it waits briefly for the queued
+/// lines.
 #[must_use]
-pub(crate) struct Background(());
+pub(crate) struct BackgroundWriter(());
 
-impl Background {
-    /// Without a thread, lines are written as before.
+impl BackgroundWriter {
+    /// Starts the thread. If that fails, lines are still written synchronously.
     pub(crate) fn start() -> Self {
-        let mut lines = lock();
+        let mut queue = lock();
         let thread = std::thread::Builder::new().name("log".to_owned());
-        // Never joined: it may hang in a write for as long as the process lives.
-        lines.has_thread = lines.has_thread || thread.spawn(write_on).is_ok();
+        // The thread is never joined, because it may block in a write forever.
+        queue.has_thread = queue.has_thread || thread.spawn(write_loop).is_ok();
         Self(())
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundWriter {
     fn drop(&mut self) {
-        let is_behind = |it: &mut Lines| it.is_writing || !it.waiting.is_empty();
-        drop(CHANGED.wait_timeout_while(lock(), LAST_LINES, is_behind));
+        let is_behind = |queue: &mut LineQueue| queue.is_writing || !queue.bytes.is_empty();
+        drop(CHANGED.wait_timeout_while(lock(), FLUSH_TIMEOUT, is_behind));
     }
 }
 
-/// Lines that found no room since the start.
-pub(super) fn left_out() -> u64 {
-    lock().left_out
+/// Returns the number of lines dropped since startup because the queue was full.
+pub(super) fn dropped() -> u64 {
+    lock().dropped
 }
 
-fn write_on() {
+fn write_loop() {
     loop {
-        let lines = CHANGED.wait_while(lock(), |it| it.waiting.is_empty());
-        let mut lines = lines.unwrap_or_else(PoisonError::into_inner);
-        let batch = std::mem::take(&mut lines.waiting);
-        lines.is_writing = true;
-        drop(lines);
-        // Nobody is left to tell when stderr is gone.
+        let queue = CHANGED.wait_while(lock(), |queue| queue.bytes.is_empty());
+        let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
+        let batch = std::mem::take(&mut queue.bytes);
+        queue.is_writing = true;
+        drop(queue);
+        // A failure of stderr cannot be reported.
         let _: io::Result<()> = io::stderr().write_all(&batch);
         lock().is_writing = false;
         CHANGED.notify_all();
     }
 }
 
-fn lock() -> MutexGuard<'static, Lines> {
-    LINES.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock() -> MutexGuard<'static, LineQueue> {
+    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! One connection to a collector, and the one call that OTLP has for traces: over gRPC, or as a POST.
+//! An OTLP client for exporting traces over gRPC or HTTP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,78 +22,83 @@ use weida_bridge::config::ClientTlsConfig;
 
 use crate::config::{Otlp, OtlpProtocol};
 
-/// For one export, the dial included; OTLP's default.
+/// Timeout of one export, including connecting. This is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Of an answer.
-const MAX_ANSWER_BYTES: usize = 64 << 10;
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 const GRPC_METHOD: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 const HTTP_PATH: &str = "/v1/traces";
-/// In front of a message of gRPC: whether it is compressed, and its length.
+/// Length of a gRPC message's prefix: the compression flag and the length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
-type Cause = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why a collector took nothing.
+/// An error while exporting spans.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExportError {
     #[error("connection failed")]
-    Dial(#[source] Cause),
+    Connect(#[source] BoxError),
     #[error("the request was interrupted")]
-    Broken(#[source] Cause),
+    Interrupted(#[source] BoxError),
     #[error("no response within {EXPORT_TIMEOUT:?}")]
-    Silent,
+    Timeout,
     #[error("the collector returned HTTP {0}")]
     Http(StatusCode),
     #[error("the collector returned gRPC status {0}")]
     Grpc(u8),
     #[error("the response is not gRPC")]
-    NoGrpc,
+    NotGrpc,
 }
 
-/// Dials when there is something to say.
+/// A client that connects on first use and reuses its connection.
 #[derive(Default)]
-pub(super) struct Collector(Option<Connection>);
+pub(super) struct OtlpClient(Option<Connection>);
 
-impl Collector {
-    /// Says how many of the spans the collector rejected.
+impl OtlpClient {
+    /// Exports spans, and returns how many of them the collector rejected.
     pub(super) async fn export(
         &mut self,
         config: &Arc<Otlp>,
         spans: &ExportTraceServiceRequest,
     ) -> Result<u64, ExportError> {
-        let mut open = self.0.take().filter(|it| Arc::ptr_eq(&it.config, config));
+        let mut open = self
+            .0
+            .take()
+            .filter(|connection| Arc::ptr_eq(&connection.config, config));
         let exported = async {
             loop {
-                let is_old = open.is_some();
+                let is_reused = open.is_some();
                 let mut connection = match open.take() {
                     Some(connection) => connection,
-                    None => Connection::dial(config).await.map_err(ExportError::Dial)?,
+                    None => Connection::connect(config)
+                        .await
+                        .map_err(ExportError::Connect)?,
                 };
                 match connection.export(spans).await {
-                    // A collector closes what was quiet for long.
-                    Err(ExportError::Broken(_)) if is_old => {}
-                    answer => return answer.inspect(|_| self.0 = Some(connection)),
+                    // The collector may have closed an idle connection, so retry on a new one.
+                    Err(ExportError::Interrupted(_)) if is_reused => {}
+                    result => return result.inspect(|_| self.0 = Some(connection)),
                 }
             }
         };
-        let answer = timeout(EXPORT_TIMEOUT, Box::pin(exported)).await;
-        answer.unwrap_or(Err(ExportError::Silent))
+        let result = timeout(EXPORT_TIMEOUT, Box::pin(exported)).await;
+        result.unwrap_or(Err(ExportError::Timeout))
     }
 }
 
 struct Connection {
     config: Arc<Otlp>,
-    requests: Requests,
+    sender: RequestSender,
     _driver: JoinSet<hyper::Result<()>>,
 }
 
-enum Requests {
+enum RequestSender {
     Grpc(http2::SendRequest<Full<Bytes>>),
     Http(http1::SendRequest<Full<Bytes>>),
 }
 
 impl Connection {
-    async fn dial(config: &Arc<Otlp>) -> Result<Self, Cause> {
+    async fn connect(config: &Arc<Otlp>) -> Result<Self, BoxError> {
         let url = &config.endpoint;
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_tls = url.scheme_str() == Some("https");
@@ -106,57 +111,60 @@ impl Connection {
             Either::Right(socket)
         });
         let mut driver = JoinSet::new();
-        let requests = match config.protocol {
+        let sender = match config.protocol {
             OtlpProtocol::Grpc => {
-                let (requests, driven) = http2::handshake(TokioExecutor::new(), stream).await?;
-                driver.spawn(driven);
-                Requests::Grpc(requests)
+                let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+                driver.spawn(connection);
+                RequestSender::Grpc(sender)
             }
             OtlpProtocol::HttpProtobuf => {
-                let (requests, driven) = http1::handshake(stream).await?;
-                driver.spawn(driven);
-                Requests::Http(requests)
+                let (sender, connection) = http1::handshake(stream).await?;
+                driver.spawn(connection);
+                RequestSender::Http(sender)
             }
         };
         Ok(Self {
             config: Arc::clone(config),
-            requests,
+            sender,
             _driver: driver,
         })
     }
 
     async fn export(&mut self, spans: &ExportTraceServiceRequest) -> Result<u64, ExportError> {
-        let answer = self.ask(spans).await.map_err(ExportError::Broken)?;
-        let (head, body) = answer.into_parts();
+        let response = self.send(spans).await.map_err(ExportError::Interrupted)?;
+        let (head, body) = response.into_parts();
         if !head.status.is_success() {
             return Err(ExportError::Http(head.status));
         }
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
-        let body = body.map_err(ExportError::Broken)?;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(ExportError::Interrupted)?;
         let mut prefix_bytes = 0;
-        if matches!(self.requests, Requests::Grpc(_)) {
-            // A refusal has no body, and its status in the head.
+        if matches!(self.sender, RequestSender::Grpc(_)) {
+            // An error response has no body, and has its status in the headers.
             let status = body.trailers().unwrap_or(&head.headers).get("grpc-status");
-            match status.and_then(|it| it.to_str().ok()?.parse().ok()) {
+            match status.and_then(|value| value.to_str().ok()?.parse().ok()) {
                 Some(0) => prefix_bytes = GRPC_PREFIX_BYTES,
                 Some(code) => return Err(ExportError::Grpc(code)),
-                None => return Err(ExportError::NoGrpc),
+                None => return Err(ExportError::NotGrpc),
             }
         }
         let body = body.to_bytes();
-        let said = ExportTraceServiceResponse::decode(body.get(prefix_bytes..).unwrap_or_default());
-        let partly = said.ok().and_then(|it| it.partial_success);
-        Ok(partly.map_or(0, |it| u64::try_from(it.rejected_spans).unwrap_or(0)))
+        let decoded =
+            ExportTraceServiceResponse::decode(body.get(prefix_bytes..).unwrap_or_default());
+        let partial = decoded.ok().and_then(|response| response.partial_success);
+        Ok(partial.map_or(0, |partial| {
+            u64::try_from(partial.rejected_spans).unwrap_or(0)
+        }))
     }
 
-    async fn ask(
+    async fn send(
         &mut self,
         spans: &ExportTraceServiceRequest,
-    ) -> Result<hyper::Response<hyper::body::Incoming>, Cause> {
+    ) -> Result<hyper::Response<hyper::body::Incoming>, BoxError> {
         let url = &self.config.endpoint;
-        let authority = url.authority().map_or("", |it| it.as_str());
-        Ok(match &mut self.requests {
-            Requests::Grpc(requests) => {
+        let authority = url.authority().map_or("", |authority| authority.as_str());
+        Ok(match &mut self.sender {
+            RequestSender::Grpc(sender) => {
                 let mut body = vec![0];
                 body.put_u32(spans.encoded_len().try_into()?);
                 spans.encode(&mut body)?;
@@ -165,23 +173,23 @@ impl Connection {
                     .header(CONTENT_TYPE, "application/grpc")
                     .header(TE, "trailers")
                     .body(body.into())?;
-                requests.ready().await?;
-                requests.send_request(request).await?
+                sender.ready().await?;
+                sender.send_request(request).await?
             }
-            Requests::Http(requests) => {
+            RequestSender::Http(sender) => {
                 let base = url.path().trim_end_matches('/').trim_end_matches(HTTP_PATH);
                 let request = Request::post(format!("{base}{HTTP_PATH}"))
                     .header(HOST, authority)
                     .header(CONTENT_TYPE, "application/x-protobuf")
                     .body(spans.encode_to_vec().into())?;
-                requests.ready().await?;
-                requests.send_request(request).await?
+                sender.ready().await?;
+                sender.send_request(request).await?
             }
         })
     }
 }
 
-async fn tls(config: &Otlp) -> Result<TlsConnector, Cause> {
+async fn tls(config: &Otlp) -> Result<TlsConnector, BoxError> {
     let files = ClientTlsConfig {
         ca_file: config.ca_file.clone(),
         ..ClientTlsConfig::default()

@@ -1,4 +1,4 @@
-//! The task that takes spans to the collector, one request at a time.
+//! The task that exports queued spans, one request at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,48 +8,49 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::collector::Collector;
+use super::collector::OtlpClient;
 use super::{Tracer, spans};
 use crate::telemetry::logging;
 
-/// How long a span waits for others, and a collector that took nothing is left alone.
-const EVERY: Duration = Duration::from_secs(1);
+/// Interval between exports of a partial batch, and between attempts after a failure.
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Tracer {
-    /// Exports until `stop`, and once more then. `gateway` is the name of this process.
+    /// Exports spans until `stop` is cancelled, and then flushes once more. `gateway` is the
+    /// gateway's name.
     ///
     /// # Cancel safety
-    /// Dropped, the spans of the request on its way are lost.
+    /// Dropping the future loses the spans of the request in flight.
     pub async fn export(self: Arc<Self>, gateway: Arc<str>, stop: CancellationToken) {
-        let mut collector = Collector::default();
-        let (mut fails, mut is_last) = (false, false);
+        let mut collector = OtlpClient::default();
+        let (mut is_failing, mut is_last) = (false, false);
         while !is_last {
             is_last = tokio::select! {
                 biased;
                 () = stop.cancelled() => true,
-                () = self.has_batch.notified(), if !fails => false,
-                () = sleep(EVERY) => false,
+                () = self.has_batch.notified(), if !is_failing => false,
+                () = sleep(EXPORT_INTERVAL) => false,
             };
             let batch = self.take();
-            let all = batch.spans as u64;
+            let total = batch.spans as u64;
             let Some(config) = self.config.load_full() else {
-                collector = Collector::default();
-                self.not_taken.fetch_add(all, Ordering::Relaxed);
+                collector = OtlpClient::default();
+                self.rejected.fetch_add(total, Ordering::Relaxed);
                 continue;
             };
-            if all == 0 {
+            if total == 0 {
                 continue;
             }
-            let answer = collector
+            let result = collector
                 .export(&config, &spans::request(&gateway, &batch))
                 .await;
-            let rejected = answer.as_ref().map_or(all, |some| all.min(*some));
-            self.exported.fetch_add(all - rejected, Ordering::Relaxed);
-            self.not_taken.fetch_add(rejected, Ordering::Relaxed);
+            let rejected = result.as_ref().map_or(total, |count| total.min(*count));
+            self.exported.fetch_add(total - rejected, Ordering::Relaxed);
+            self.rejected.fetch_add(rejected, Ordering::Relaxed);
             let endpoint = &config.endpoint;
-            match (std::mem::replace(&mut fails, answer.is_err()), answer) {
+            match (std::mem::replace(&mut is_failing, result.is_err()), result) {
                 (false, Err(error)) => {
-                    let err = logging::line(&error);
+                    let err = logging::error_chain(&error);
                     warn!(code = "TRC001", %endpoint, err, "span export failed, dropping spans");
                 }
                 (true, Ok(_)) => {

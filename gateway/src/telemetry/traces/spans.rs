@@ -1,4 +1,4 @@
-//! Hops as OTLP writes them, with the names of OpenTelemetry's conventions for messaging.
+//! Converts hops to OTLP spans, following OpenTelemetry's semantic conventions for messaging.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,18 +12,18 @@ use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Sta
 use tokio::time::Instant;
 use weida_bridge::{DropCause, Level, Outcome};
 
-use super::{Batch, Ending, Hop};
+use super::{Hop, HopResult, SpanBatch};
 
 const SERVICE: &str = "weida-gateway";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// One request for all spans of a batch; `gateway` is the name of this process.
-pub(super) fn request(gateway: &str, batch: &Batch) -> ExportTraceServiceRequest {
-    let (now, today) = (Instant::now(), SystemTime::now());
-    let today = today.duration_since(UNIX_EPOCH).unwrap_or_default();
+/// Builds the export request for a batch. `gateway` is the gateway's name.
+pub(super) fn request(gateway: &str, batch: &SpanBatch) -> ExportTraceServiceRequest {
+    let (now, wall) = (Instant::now(), SystemTime::now());
+    let wall = wall.duration_since(UNIX_EPOCH).unwrap_or_default();
     let clock = |at: Instant| {
-        let then = today.saturating_sub(now.saturating_duration_since(at));
-        u64::try_from(then.as_nanos()).unwrap_or(u64::MAX)
+        let since_epoch = wall.saturating_sub(now.saturating_duration_since(at));
+        u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
     };
     let hops = batch.hops.iter();
     let scope = ScopeSpans {
@@ -33,7 +33,7 @@ pub(super) fn request(gateway: &str, batch: &Batch) -> ExportTraceServiceRequest
             ..InstrumentationScope::default()
         }),
         spans: hops
-            .flat_map(|(hop, ending)| spans(hop, ending, clock))
+            .flat_map(|(hop, result)| spans(hop, result, clock))
             .collect(),
         ..ScopeSpans::default()
     };
@@ -54,7 +54,7 @@ pub(super) fn request(gateway: &str, batch: &Batch) -> ExportTraceServiceRequest
     }
 }
 
-fn spans(hop: &Hop, ending: &Ending, clock: impl Fn(Instant) -> u64) -> Vec<Span> {
+fn spans(hop: &Hop, result: &HopResult, clock: impl Fn(Instant) -> u64) -> Vec<Span> {
     let [from, to] = hop.systems;
     let steps = [
         (
@@ -62,27 +62,27 @@ fn spans(hop: &Hop, ending: &Ending, clock: impl Fn(Instant) -> u64) -> Vec<Span
             SpanKind::Client,
             from,
             Some(hop.received_at),
-            hop.taken_at,
+            hop.accepted_at,
         ),
         (
             "process",
             SpanKind::Consumer,
             from,
-            Some(hop.taken_at),
-            ending.at,
+            Some(hop.accepted_at),
+            result.at,
         ),
-        ("send", SpanKind::Producer, to, ending.sent_at, ending.at),
+        ("send", SpanKind::Producer, to, result.sent_at, result.at),
     ];
     let mut parent_id = hop.parent_id;
     let mut spans = Vec::with_capacity(steps.len());
     for ((name, kind, system, start, end), id) in steps.into_iter().zip(hop.span_ids) {
         let Some(start) = start else { break };
         spans.push(Span {
-            trace_id: hop.onward.trace_id.to_vec(),
+            trace_id: hop.outgoing.trace_id.to_vec(),
             span_id: id.to_vec(),
             trace_state: hop.state.clone().unwrap_or_default(),
             parent_span_id: parent_id.replace(id).map(Vec::from).unwrap_or_default(),
-            flags: hop.onward.flags.into(),
+            flags: hop.outgoing.flags.into(),
             name: name.to_owned(),
             kind: kind.into(),
             start_time_unix_nano: clock(start),
@@ -98,17 +98,17 @@ fn spans(hop: &Hop, ending: &Ending, clock: impl Fn(Instant) -> u64) -> Vec<Span
             ..Span::default()
         });
     }
-    // Receiving went well, or there would be no message.
+    // The receive span always succeeds.
     for span in spans.iter_mut().skip(1) {
-        if ending.attempts > 1 {
+        if result.attempts > 1 {
             span.attributes
-                .push(number("weida.attempts", ending.attempts));
+                .push(number("weida.attempts", result.attempts));
         }
-        span.attributes.push(match ending.outcome {
+        span.attributes.push(match result.outcome {
             Ok(level) => text("weida.outcome", level),
             Err(cause) => text("error.type", cause),
         });
-        span.status = ending.outcome.err().map(|cause| Status {
+        span.status = result.outcome.err().map(|cause| Status {
             code: StatusCode::Error.into(),
             message: cause.to_owned(),
         });
@@ -116,11 +116,11 @@ fn spans(hop: &Hop, ending: &Ending, clock: impl Fn(Instant) -> u64) -> Vec<Span
     spans
 }
 
-/// The level that a message reached, or the cause for which it reached none.
+/// Returns the acknowledgement level that a message reached, or the cause of its failure.
 pub(super) fn outcome(outcome: &Outcome) -> Result<&'static str, &'static str> {
     let cause = match outcome {
         Outcome::Filtered
-        | Outcome::Fanned {
+        | Outcome::Published {
             copies: 0,
             dropped: 0,
         } => return Ok("filtered"),
@@ -129,7 +129,7 @@ pub(super) fn outcome(outcome: &Outcome) -> Result<&'static str, &'static str> {
         Outcome::Expired => DropCause::Expired,
         Outcome::Refused(refusal) => refusal.cause(),
         Outcome::Dropped(cause) | Outcome::DeadLettered(cause) => *cause,
-        Outcome::Fanned { copies: 0, .. } => DropCause::QueueFull,
+        Outcome::Published { copies: 0, .. } => DropCause::QueueFull,
         outcome => return Ok(outcome.reached().map_or("sent", Level::as_str)),
     };
     Err(cause.as_str())

@@ -17,22 +17,22 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::GraphNode;
 use weida_bridge::body::Streaming;
-use weida_bridge::engine::{End, Ends, Overflow, RateLimiter, RouteFilter, RouteStore, Span};
+use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span};
 use weida_bridge::metrics::RouteState;
-use weida_bridge::pressure::Level;
+use weida_bridge::pressure::PressureLevel;
 use weida_bridge::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, RouteId,
 };
 
-pub use self::peer::{FanOut, Reports, TopicDrops, Upstream};
+pub use self::peer::{DeliveryReports, FanOut, TopicDrops, Upstream};
 use self::replay::Replay;
-use self::rules::Rules;
+use self::rules::RouteRules;
 use self::stats::RouteStats;
 use crate::config::RouteConfig;
-use crate::persistence::{Kept, Letters, RouteStorage, StorageSettings};
-use crate::telemetry::traces::{Recorder, Tracer};
+use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
+use crate::telemetry::traces::{RouteTracer, Tracer};
 
-/// The most replay commands that wait for an earlier one of the same route.
+/// Maximum number of queued replay commands per route.
 const MAX_REPLAYS: usize = 16;
 
 /// The parts of a route that outlive its configurations.
@@ -41,21 +41,22 @@ pub struct RouteShared {
     engine: Engine,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
-    reports: Reports,
-    ends: ArcSwapOption<Ends>,
+    reports: DeliveryReports,
+    ends: ArcSwapOption<RouteEnds>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
 }
 
 impl RouteShared {
-    pub(crate) fn new(config: &RouteConfig, kept: Option<&Kept>) -> Arc<Self> {
-        let storage = kept.map(|kept| kept.route(&config.route.id, !config.route.is_request));
+    pub(crate) fn new(config: &RouteConfig, persistence: Option<&Persistence>) -> Arc<Self> {
+        let storage = persistence
+            .map(|persistence| persistence.route(&config.route.id, !config.route.is_request));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, received) = mpsc::channel(MAX_REPLAYS);
         Arc::new(Self {
             engine: Engine::new(config.route.id.clone(), store),
             storage,
             stats: Arc::default(),
-            reports: Reports::default(),
+            reports: DeliveryReports::default(),
             ends: ArcSwapOption::empty(),
             replays: (replays, Mutex::new(received)),
         })
@@ -63,17 +64,22 @@ impl RouteShared {
 
     /// Returns the number of spooled messages and dead letters.
     pub(crate) fn stored_messages(&self) -> u64 {
-        let letters = self
+        let dead_letters = self
             .storage
             .as_ref()
-            .map_or(0, |storage| storage.letters().held().0);
-        self.engine.counters().spooled + letters as u64
+            .map_or(0, |storage| storage.dead_letters().size().0);
+        self.engine.counters().spooled + dead_letters as u64
     }
 
-    /// Runs the route's background work until `stop`. The route closes at `cut` or `stop`.
-    pub(crate) async fn run(self: Arc<Self>, cut: CancellationToken, stop: CancellationToken) {
+    /// Runs the route's background work until `stop`. The engine closes when `close_routes` or
+    /// `stop` is cancelled.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        close_routes: CancellationToken,
+        stop: CancellationToken,
+    ) {
         let close = async {
-            let _: Option<()> = stop.run_until_cancelled(cut.cancelled()).await;
+            let _: Option<()> = stop.run_until_cancelled(close_routes.cancelled()).await;
             self.engine.close();
         };
         let maintain = async {
@@ -99,25 +105,25 @@ impl RouteShared {
 pub struct RouteHandle {
     config: RouteConfig,
     shared: Arc<RouteShared>,
-    ends: Ends,
+    ends: RouteEnds,
     fan_out: OnceLock<Weak<dyn FanOut>>,
     upstream: OnceLock<Weak<dyn Upstream>>,
 }
 
 #[derive(Debug)]
-struct Filter {
-    rules: Rules,
-    recorder: Recorder,
+struct RuleFilter {
+    rules: RouteRules,
+    route_tracer: RouteTracer,
 }
 
-impl RouteFilter for Filter {
+impl RouteFilter for RuleFilter {
     fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
         let now = envelope.received_at;
         self.rules.apply(envelope, now)
     }
 
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
-        self.recorder.begin(envelope)
+        self.route_tracer.begin(envelope)
     }
 }
 
@@ -132,8 +138,8 @@ impl RouteHandle {
         let mut settings = config.settings();
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
-        settings.remember = storage.is_some_and(RouteStorage::has_history);
-        settings.streaming = settings.streaming.filter(|_| !settings.remember);
+        settings.keep_history = storage.is_some_and(RouteStorage::has_history);
+        settings.streaming = settings.streaming.filter(|_| !settings.keep_history);
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
             (End::Source, config.source.until_connected),
@@ -154,30 +160,35 @@ impl RouteHandle {
 
     /// Creates an active route that is not connected to any adapter.
     #[must_use]
-    pub fn detached(config: RouteConfig, own: GatewayId, kept: Option<&Kept>) -> Arc<Self> {
-        let shared = RouteShared::new(&config, kept);
+    pub fn detached(
+        config: RouteConfig,
+        gateway_id: GatewayId,
+        persistence: Option<&Persistence>,
+    ) -> Arc<Self> {
+        let shared = RouteShared::new(&config, persistence);
         let route = Self::new(config, shared, None);
-        route.link(&[], own, &Arc::default(), None);
+        route.link(&[], gateway_id, &Arc::default(), None);
         route.ends.activate();
         route
     }
 
-    /// Updates what depends on `all` the routes: loop detection, and the route that carries this
-    /// one's dead letters.
+    /// Updates the state that depends on `all` the routes: loop detection, and the route that
+    /// carries this one's dead letters.
     pub(crate) fn link(
         &self,
         all: &[RouteConfig],
-        own: GatewayId,
+        gateway_id: GatewayId,
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
     ) {
         let (shared, config) = (&self.shared, &self.config);
-        let rules = Rules::new(config, all, own, Arc::clone(&shared.stats));
+        let rules = RouteRules::new(config, all, gateway_id, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
-        let recorder = Recorder::new(tracer, config);
-        shared
-            .engine
-            .set_filter(Arc::new(Filter { rules, recorder }));
+        let route_tracer = RouteTracer::new(tracer, config);
+        shared.engine.set_filter(Arc::new(RuleFilter {
+            rules,
+            route_tracer,
+        }));
         if let Some(storage) = &shared.storage {
             storage.configure(StorageSettings {
                 bounds: config.dead_letter_bounds,
@@ -215,7 +226,7 @@ impl RouteHandle {
 
     /// Returns the source and sink of this configuration.
     #[must_use]
-    pub const fn ends(&self) -> &Ends {
+    pub const fn ends(&self) -> &RouteEnds {
         &self.ends
     }
 
@@ -231,9 +242,9 @@ impl RouteHandle {
         &self.shared
     }
 
-    /// Returns the delivery reports that weida pushers have asked for.
+    /// Returns the delivery reports that weida pushers have requested.
     #[must_use]
-    pub fn reports(&self) -> &Reports {
+    pub fn reports(&self) -> &DeliveryReports {
         &self.shared.reports
     }
 
@@ -244,37 +255,38 @@ impl RouteHandle {
 
     /// Returns the route's dead letters, unless the process has no store.
     #[must_use]
-    pub fn letters(&self) -> Option<&Arc<Letters>> {
-        self.storage().map(RouteStorage::letters)
+    pub fn dead_letters(&self) -> Option<&Arc<DeadLetterQueue>> {
+        self.storage().map(RouteStorage::dead_letters)
     }
 
-    /// Sends dead letters again, and returns how many of `numbers` it found. It skips those whose
-    /// payload was not kept.
+    /// Replays dead letters, and returns how many of `numbers` it found. Dead letters without a
+    /// payload are skipped.
     ///
-    /// A route also keeps what its broker had queued for a filter that no route has any more.
-    /// Such a letter goes through each of `all` routes that now reads its topic, or is skipped.
+    /// A route also dead-letters messages that its broker had queued for a filter that no route has
+    /// any more. Such a message is replayed through each of `all` routes that now reads its topic,
+    /// or is skipped.
     pub(crate) async fn replay(&self, numbers: Vec<u64>, all: &[Arc<Self>]) -> usize {
-        let Some(letters) = self.letters() else {
+        let Some(dead_letters) = self.dead_letters() else {
             return 0;
         };
-        let may_be_foreign = matches!(self.config.source.node, GraphNode::Broker(_));
+        let may_have_other_filter = matches!(self.config.source.node, GraphNode::Broker(_));
         let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
         for number in numbers {
-            if !letters.can_replay(number) {
+            if !dead_letters.can_replay(number) {
                 continue;
             }
             let mut readers = Vec::new();
-            if may_be_foreign {
-                let Ok(Some(letter)) = letters.get(number).await else {
+            if may_have_other_filter {
+                let Ok(Some(dead_letter)) = dead_letters.get(number).await else {
                     continue;
                 };
-                if letter.error.ends_with(REMOVED_FILTER) {
+                if dead_letter.error.ends_with(REMOVED_FILTER) {
                     let source = &self.config.source.node;
                     readers.extend((0..all.len()).filter(|&index| {
                         let route = &all[index];
                         route.config.source.node.is(source)
                             && !route.config.route.is_request
-                            && route.config.reads(&letter.topic)
+                            && route.config.reads(&dead_letter.topic)
                     }));
                     if readers.is_empty() {
                         continue;
@@ -284,10 +296,10 @@ impl RouteHandle {
             by_readers.entry(readers).or_default().push(number);
         }
         let start = |(readers, numbers): (Vec<usize>, Vec<u64>)| {
-            let through = readers.iter().map(|&index| all[index].ends.clone());
+            let targets = readers.iter().map(|&index| all[index].ends.clone());
             self.start_replay(
                 numbers.len(),
-                Replay::DeadLetters(numbers, through.collect()),
+                Replay::DeadLetters(numbers, targets.collect()),
             )
         };
         by_readers.into_iter().map(start).sum()
@@ -307,21 +319,21 @@ impl RouteHandle {
         if is_started { count } else { 0 }
     }
 
-    /// Returns the most messages that the route holds in memory.
-    pub(crate) fn places(&self) -> usize {
+    /// Returns the maximum number of messages that the route holds in memory.
+    pub(crate) fn capacity(&self) -> usize {
         let config = &self.config;
         config.buffer.0.saturating_add(config.max_in_flight)
     }
 
     /// Shrinks the route's buffer while memory is short.
-    pub(crate) fn set_pressure(&self, level: Level) {
+    pub(crate) fn set_pressure(&self, level: PressureLevel) {
         let limit = match (level, self.config.overflow) {
-            (Level::None, _) => None,
+            (PressureLevel::None, _) => None,
             // A lower limit would make `drop-oldest` discard what is already queued.
-            (Level::High, _) | (Level::Full, Overflow::DropOldest) => {
-                Some(self.places().div_ceil(2))
+            (PressureLevel::High, _) | (PressureLevel::Full, Overflow::DropOldest) => {
+                Some(self.capacity().div_ceil(2))
             }
-            (Level::Full, _) => Some(0),
+            (PressureLevel::Full, _) => Some(0),
         };
         self.engine().set_memory_limit(limit);
     }
@@ -344,7 +356,7 @@ impl RouteHandle {
         now.saturating_duration_since(self.engine().oldest().unwrap_or(now))
     }
 
-    /// Returns the route's state, and why it is not delivering.
+    /// Returns the route's state, and the reason it is not delivering.
     #[must_use]
     pub fn state(&self, now: Instant) -> (RouteState, Option<Reason>) {
         let status = self.engine().status(now);

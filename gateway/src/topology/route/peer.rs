@@ -1,4 +1,4 @@
-//! What the weida end of a route reports to the rest of the gateway.
+//! Interfaces through which the weida end of a route exposes its state to the rest of the gateway.
 
 use std::fmt;
 use std::sync::Weak;
@@ -26,7 +26,7 @@ pub trait Upstream: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Fails if the publisher accepts no more subscriptions.
-    fn want(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal>;
+    fn set_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal>;
 }
 
 /// The copies of one topic that were not sent to subscribers.
@@ -34,13 +34,13 @@ pub trait Upstream: Send + Sync + fmt::Debug {
 pub struct TopicDrops {
     /// The topic.
     pub topic: String,
-    /// The subscriber's buffer had no room for the bytes.
+    /// Copies dropped because the subscriber's byte budget was exhausted.
     pub subscriber_budget: u64,
-    /// The subscriber's queue was full.
+    /// Copies dropped because the subscriber's queue was full.
     pub subscriber_queue: u64,
-    /// The subscriber had no open connection.
+    /// Copies dropped because the subscriber had no open connection.
     pub no_parked_connection: u64,
-    /// The ACL denies the subscription.
+    /// Copies dropped because the ACL denies the subscription.
     pub declined: u64,
 }
 
@@ -89,22 +89,22 @@ impl RouteHandle {
         fan_out.map_or_else(Vec::new, |fan_out| fan_out.topic_drops())
     }
 
-    /// See [`Upstream::want`].
-    pub(crate) fn want(&self, filters: &[Filter]) -> Result<(), Refusal> {
+    /// See [`Upstream::set_demand`].
+    pub(crate) fn set_demand(&self, filters: &[Filter]) -> Result<(), Refusal> {
         let upstream = self.upstream.get().and_then(Weak::upgrade);
-        upstream.map_or(Ok(()), |upstream| upstream.want(self.id(), filters))
+        upstream.map_or(Ok(()), |upstream| upstream.set_demand(self.id(), filters))
     }
 }
 
 /// The state of a route's delivery reports that outlives its sources.
 #[derive(Debug, Default)]
-pub struct Reports {
+pub struct DeliveryReports {
     stopped_sources: TaskTracker,
     lost: [AtomicU64; ReportLossCause::ALL.len()],
 }
 
-impl Reports {
-    /// Runs the rest of a stopped source, which has messages to read or report.
+impl DeliveryReports {
+    /// Runs the remaining work of a stopped source, which still has messages to read or report.
     pub fn spawn(&self, source: impl Future<Output = ()> + Send + 'static) {
         self.stopped_sources.spawn(source);
     }

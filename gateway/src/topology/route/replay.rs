@@ -5,19 +5,19 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use tokio::time::Instant;
-use weida_bridge::engine::Ends;
+use weida_bridge::engine::RouteEnds;
 use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
 
-use crate::persistence::{Letters, RouteStorage, Usage};
+use crate::persistence::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 
-/// The most replayed messages that are in the route at once.
+/// Maximum number of replayed messages in the route at once.
 const WINDOW: usize = 64;
 
 /// The stored messages to send again, by number.
 #[derive(Debug)]
 pub(super) enum Replay {
     /// If any routes are listed, the messages enter each of those instead.
-    DeadLetters(Vec<u64>, Vec<Ends>),
+    DeadLetters(Vec<u64>, Vec<RouteEnds>),
     History(Vec<u64>),
 }
 
@@ -26,10 +26,10 @@ impl Replay {
     ///
     /// A dead letter is removed once it is delivered or has become a new dead letter, in every
     /// route that does not filter it out.
-    pub(super) async fn run(self, storage: &RouteStorage, ends: &Ends) {
+    pub(super) async fn run(self, storage: &RouteStorage, ends: &RouteEnds) {
         let sources = match &self {
             Self::DeadLetters(_, routes) if !routes.is_empty() => {
-                let source = |route: &Ends| match route.engine().id() == ends.engine().id() {
+                let source = |route: &RouteEnds| match route.engine().id() == ends.engine().id() {
                     true => route.replay_source(),
                     false => route.source(),
                 };
@@ -37,18 +37,18 @@ impl Replay {
             }
             Self::DeadLetters(..) | Self::History(_) => vec![ends.replay_source()],
         };
-        let mut window = Window {
-            letters: storage.letters(),
+        let mut window = ReplayWindow {
+            dead_letters: storage.dead_letters(),
             sources,
-            taken: HashMap::new(),
+            in_flight: HashMap::new(),
         };
         let (Self::DeadLetters(numbers, _) | Self::History(numbers)) = &self;
         for &number in numbers {
             let envelope = match &self {
-                Self::DeadLetters(..) => window.take_letter(storage, number).await,
-                // A destination that remembers the old ID would drop it as a duplicate.
+                Self::DeadLetters(..) => window.take_dead_letter(storage, number).await,
+                // A destination that deduplicates by ID would drop the message otherwise.
                 Self::History(_) => storage.delivered(number).await.map(|envelope| Envelope {
-                    id: MessageId::anew(),
+                    id: MessageId::next_replay(),
                     ..envelope
                 }),
             };
@@ -66,33 +66,34 @@ impl Replay {
     }
 }
 
-struct Window<'a> {
-    letters: &'a Letters,
+struct ReplayWindow<'a> {
+    dead_letters: &'a DeadLetterQueue,
     sources: Vec<SourceHandle>,
-    /// The dead letters that are in a route. Their rows stay until they have all their outcomes.
-    taken: HashMap<u64, TakenLetter>,
+    /// The dead letters being replayed. Their rows remain until every route has reported an
+    /// outcome.
+    in_flight: HashMap<u64, ReplayedDeadLetter>,
 }
 
-struct TakenLetter {
-    usage: Usage,
+struct ReplayedDeadLetter {
+    usage: DeadLetterUsage,
     /// The number of routes that have not finished with it.
     pending: usize,
     /// Whether a route has delivered it or stored it again.
-    is_taken: bool,
-    /// Whether a route should have done so, and has not.
+    is_handled: bool,
+    /// Whether a route that accepted it has done neither.
     has_failed: bool,
 }
 
-impl Window<'_> {
-    async fn take_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
-        let envelope = storage.letter(number).await?;
-        let letter = TakenLetter {
-            usage: self.letters.free(number)?,
+impl ReplayWindow<'_> {
+    async fn take_dead_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
+        let envelope = storage.read_dead_letter(number).await?;
+        let dead_letter = ReplayedDeadLetter {
+            usage: self.dead_letters.unindex(number)?,
             pending: self.sources.len(),
-            is_taken: false,
+            is_handled: false,
             has_failed: false,
         };
-        self.taken.insert(number, letter);
+        self.in_flight.insert(number, dead_letter);
         Some(envelope)
     }
 
@@ -110,29 +111,30 @@ impl Window<'_> {
                 poll
             })
             .await;
-            let mut done = Vec::new();
+            let mut completed = Vec::new();
             for ack in acks.drain(..) {
-                let Entry::Occupied(mut entry) = self.taken.entry(ack.tag) else {
+                let Entry::Occupied(mut entry) = self.in_flight.entry(ack.tag) else {
                     continue;
                 };
-                let letter = entry.get_mut();
-                let is_new_letter = matches!(ack.outcome, Outcome::DeadLettered(_));
-                let is_taken = ack.outcome.reached().is_some() || is_new_letter;
-                let is_unwanted = ack.outcome == Outcome::Filtered || ack.outcome.reached_nobody();
-                letter.is_taken |= is_taken;
-                letter.has_failed |= !is_taken && !is_unwanted;
-                letter.pending -= 1;
-                if letter.pending > 0 {
+                let dead_letter = entry.get_mut();
+                let is_dead_lettered = matches!(ack.outcome, Outcome::DeadLettered(_));
+                let is_handled = ack.outcome.reached().is_some() || is_dead_lettered;
+                let is_filtered =
+                    ack.outcome == Outcome::Filtered || ack.outcome.had_no_subscribers();
+                dead_letter.is_handled |= is_handled;
+                dead_letter.has_failed |= !is_handled && !is_filtered;
+                dead_letter.pending -= 1;
+                if dead_letter.pending > 0 {
                     continue;
                 }
-                let letter = entry.remove();
-                if letter.has_failed || !letter.is_taken {
-                    self.letters.restore(ack.tag, letter.usage);
+                let dead_letter = entry.remove();
+                if dead_letter.has_failed || !dead_letter.is_handled {
+                    self.dead_letters.restore(ack.tag, dead_letter.usage);
                 } else {
-                    done.push(ack.tag);
+                    completed.push(ack.tag);
                 }
             }
-            self.letters.remove_rows(done).await;
+            self.dead_letters.remove_rows(completed).await;
         }
     }
 }

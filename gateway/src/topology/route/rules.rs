@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, MetaNames, Outcome, Reason, Refusal, ReservedNames, Route,
+    DropCause, Envelope, GatewayId, HeaderNames, Outcome, Reason, Refusal, ReservedNames, Route,
     Template, WEIDA,
 };
 
@@ -19,18 +19,18 @@ use crate::config::{Condition, HeaderChanges, RouteConfig};
 
 /// The loop detection, `where` conditions, limits and header changes of one route.
 #[derive(Debug)]
-pub struct Rules {
+pub struct RouteRules {
     route: Route,
     loops: LoopGuard,
     conditions: Vec<Condition>,
     headers: HeaderChanges,
-    removed_headers: MetaNames,
+    removed_headers: HeaderNames,
     ordering_key: Option<Template>,
     /// Set only if the operator lowered the limit for weida destinations.
     max_topic_bytes: Option<usize>,
 }
 
-impl Rules {
+impl RouteRules {
     /// Builds the rules of `config`, which is one of `all` the routes of gateway `own`.
     ///
     /// Loop detection depends on the other routes, so the rules must be rebuilt when they change.
@@ -38,13 +38,13 @@ impl Rules {
     pub fn new(
         config: &RouteConfig,
         all: &[RouteConfig],
-        own: GatewayId,
+        gateway_id: GatewayId,
         stats: Arc<RouteStats>,
     ) -> Self {
         let headers = &config.options.headers;
         Self {
             route: config.route.clone(),
-            loops: LoopGuard::new(config, all, own, stats),
+            loops: LoopGuard::new(config, all, gateway_id, stats),
             conditions: config.options.conditions.clone(),
             headers: headers.clone(),
             removed_headers: headers.remove.iter().map(String::as_str).collect(),
@@ -52,7 +52,7 @@ impl Rules {
             max_topic_bytes: config
                 .sink
                 .max_topic_bytes
-                .filter(|max| *max < WEIDA.longest()),
+                .filter(|max| *max < WEIDA.max_len()),
         }
     }
 
@@ -61,9 +61,9 @@ impl Rules {
     /// # Errors
     /// The outcome of a message that the route must not deliver, and the reason.
     pub fn apply(&self, envelope: &mut Envelope, now: Instant) -> Result<(), (Outcome, Reason)> {
-        // A message that the route does not want must not become one of its dead letters.
-        let holds = |condition| holds(condition, envelope);
-        if !self.conditions.iter().all(holds) {
+        // Filter first, so that an excluded message cannot become a dead letter.
+        let matches_condition = |condition| matches_condition(condition, envelope);
+        if !self.conditions.iter().all(matches_condition) {
             let reason = "a `where` condition does not match";
             return Err((Outcome::Filtered, reason.into()));
         }
@@ -111,12 +111,12 @@ impl Rules {
             return Ok(());
         }
         envelope
-            .meta
+            .headers
             .retain(|name, _| !self.removed_headers.contains(name) && !set.contains_key(name));
         for (name, value) in set {
-            envelope.meta.push(name, value).map_err(|error| {
+            envelope.headers.push(name, value).map_err(|error| {
                 let reason = format!("cannot set header `{name}`: {error}");
-                (Outcome::Dropped(DropCause::MetaTooLarge), reason.into())
+                (Outcome::Dropped(DropCause::HeadersTooLarge), reason.into())
             })?;
         }
         Ok(())
@@ -137,8 +137,8 @@ impl Rules {
     }
 }
 
-fn holds(condition: &Condition, envelope: &Envelope) -> bool {
-    let has_type = |wanted| envelope.content_type.as_deref() == Some(wanted);
+fn matches_condition(condition: &Condition, envelope: &Envelope) -> bool {
+    let has_type = |expected| envelope.content_type.as_deref() == Some(expected);
     condition.content_type.as_deref().is_none_or(has_type)
         && condition
             .max_payload

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use weida_bridge::metrics::RefusedCause;
 
-/// Why a message counted as a loop: the `how` label of `loop_suppressed_total`.
+/// The reason a message counted as a loop: the `how` label of `loop_suppressed_total`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum LoopKind {
     /// It had already passed this route.
     Via,
     /// It had passed more than `max_hops` routes.
     Hops,
-    /// The route would have sent it back to where it came from.
+    /// The route would have sent it back to its origin.
     Echo,
 }
 
@@ -36,37 +36,37 @@ pub struct RouteStats {
     loops: [AtomicU64; LoopKind::ALL.len()],
     reserved_names: AtomicU64,
     respelled: AtomicU64,
-    refused: [AtomicU64; RefusedCause::ALL.len()],
+    rejections: [AtomicU64; RefusedCause::ALL.len()],
     connects: AtomicU64,
 }
 
 impl RouteStats {
     /// Counts a message that was stopped as a loop.
-    pub fn loop_suppressed(&self, kind: LoopKind) {
+    pub fn record_loop(&self, kind: LoopKind) {
         self.loops[kind as usize].fetch_add(1, Relaxed);
     }
 
     /// Counts headers that were removed because their names are reserved.
-    pub fn reserved_name(&self, count: usize) {
+    pub fn record_reserved_names(&self, count: usize) {
         self.reserved_names.fetch_add(count as u64, Relaxed);
     }
 
-    /// Counts a topic that would not translate back to the same spelling.
-    pub fn respelled(&self) {
+    /// Counts a topic that does not survive a round trip through the destination's syntax.
+    pub fn record_respelled(&self) {
         self.respelled.fetch_add(1, Relaxed);
     }
 
-    /// Counts a refusal of a weida peer at the route's path.
-    pub fn refused(&self, cause: RefusedCause) {
-        self.refused[cause as usize].fetch_add(1, Relaxed);
+    /// Counts a rejected operation of a weida peer at the route's path.
+    pub fn record_rejection(&self, cause: RefusedCause) {
+        self.rejections[cause as usize].fetch_add(1, Relaxed);
     }
 
     /// Counts a connection to the route's weida peer.
-    pub fn reached(&self) {
+    pub fn record_connect(&self) {
         self.connects.fetch_add(1, Relaxed);
     }
 
-    /// Returns the count of [`loop_suppressed`](Self::loop_suppressed).
+    /// Returns the count of [`record_loop`](Self::record_loop).
     #[must_use]
     pub fn loops(&self, kind: LoopKind) -> u64 {
         self.loops[kind as usize].load(Relaxed)
@@ -80,17 +80,17 @@ impl RouteStats {
 
     /// Returns the count of [`refused`](Self::refused).
     #[must_use]
-    pub fn refusals(&self, cause: RefusedCause) -> u64 {
-        self.refused[cause as usize].load(Relaxed)
+    pub fn rejections(&self, cause: RefusedCause) -> u64 {
+        self.rejections[cause as usize].load(Relaxed)
     }
 
     /// Returns the number of connections after the first.
     #[must_use]
-    pub fn redials(&self) -> u64 {
+    pub fn reconnects(&self) -> u64 {
         self.connects.load(Relaxed).saturating_sub(1)
     }
 
-    /// Returns the count of [`reserved_name`](Self::reserved_name).
+    /// Returns the count of [`record_reserved_names`](Self::record_reserved_names).
     #[must_use]
     pub fn reserved_names(&self) -> u64 {
         self.reserved_names.load(Relaxed)

@@ -1,4 +1,4 @@
-//! Spools, dead letters and histories, through a route's handles.
+//! Tests of spools, dead letters and histories, through a route's handles.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use weida_bridge::{
 };
 
 use super::RouteHandle;
-use crate::config::{Input, load_text};
-use crate::persistence::Kept;
-use crate::persistence::tests::Disk;
+use crate::config::{ConfigInput, load_text};
+use crate::persistence::Persistence;
+use crate::persistence::tests::FaultyStore;
 
 const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
@@ -83,24 +83,24 @@ impl Adapter for TestBroker {
 }
 
 /// A route between two brokers, whose destination is not connected at first.
-struct Route {
+struct TestRoute {
     handle: Arc<RouteHandle>,
     source: SourceHandle,
     sink: SinkHandle,
     _task: JoinSet<()>,
 }
 
-async fn open(disk: &Disk) -> Kept {
-    let kept = Kept::load(disk.store(), CancellationToken::new());
-    kept.await.unwrap()
+async fn open(disk: &FaultyStore) -> Persistence {
+    let persistence = Persistence::load(disk.store(), CancellationToken::new());
+    persistence.await.unwrap()
 }
 
-impl Route {
-    fn new(kept: &Kept, name: &str, keys: &str) -> Self {
-        Self::with_filter(kept, name, "*", keys)
+impl TestRoute {
+    fn new(persistence: &Persistence, name: &str, keys: &str) -> Self {
+        Self::with_filter(persistence, name, "*", keys)
     }
 
-    fn with_filter(kept: &Kept, name: &str, filter: &str, keys: &str) -> Self {
+    fn with_filter(persistence: &Persistence, name: &str, filter: &str, keys: &str) -> Self {
         let text = format!(
             r#"
             gateway.data_dir = "data"
@@ -112,13 +112,13 @@ impl Route {
             {keys}
             "#
         );
-        let input = Input {
+        let input = ConfigInput {
             adapters: vec![AnyAdapter::new::<TestBroker>()],
-            ..Input::default()
+            ..ConfigInput::default()
         };
         let loaded = load_text(&input, text);
         let config = loaded.unwrap().0.routes.remove(0);
-        let handle = RouteHandle::detached(config, GatewayId([1; 8]), Some(kept));
+        let handle = RouteHandle::detached(config, GatewayId([1; 8]), Some(persistence));
         let (mut task, never) = (JoinSet::new(), CancellationToken::new());
         task.spawn(Arc::clone(handle.shared()).run(never.clone(), never));
         Self {
@@ -147,8 +147,8 @@ impl Route {
         self.source.outstanding()
     }
 
-    /// Connects, and answers every message with `outcome` until no more arrive.
-    async fn answer(&mut self, outcome: Outcome) -> Vec<u8> {
+    /// Connects the sink, and completes every message with `outcome` until no more arrive.
+    async fn complete_all(&mut self, outcome: Outcome) -> Vec<u8> {
         self.sink.set_state(ConnectionState::Connected);
         let (mut batch, mut all) = (Vec::new(), Vec::new());
         while timeout(SECOND * 5, self.sink.recv_many(&mut batch, 64))
@@ -164,68 +164,72 @@ impl Route {
         all
     }
 
-    async fn letters(&self) -> Vec<u8> {
-        let letters = self.handle.letters().unwrap().list(None, 100).await;
-        letters
+    async fn dead_letters(&self) -> Vec<u8> {
+        let dead_letters = self.handle.dead_letters().unwrap().list(None, 100).await;
+        dead_letters
             .unwrap()
             .iter()
-            .map(|dead| dead.payload[0])
+            .map(|dead_letter| dead_letter.payload[0])
             .collect()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn damaged_row_is_quarantined_and_the_others_are_delivered() {
-    let disk = Disk::new();
-    let mut route = Route::new(&open(&disk).await, "r", SPILL);
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
     assert_eq!(route.send("t", 1..=3).await, 0);
     disk.damage_first(b'P').await;
-    assert_eq!(route.answer(Outcome::Receipt).await, [2, 3]);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [2, 3]);
     let dropped = route.handle.engine().counters().dropped;
     assert_eq!(dropped.of(DropCause::Internal), 1);
     assert_eq!((disk.rows(b'P').await, disk.rows(b'X').await), (0, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_disk_acknowledges_nothing_until_it_has_room() {
-    let disk = Disk::new();
-    let mut route = Route::new(&open(&disk).await, "r", SPILL);
-    disk.full(true);
+async fn full_disk_delays_acknowledgements_until_it_has_space() {
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
+    disk.set_full(true);
     assert_eq!(route.send("t", 1..=3).await, 3);
-    disk.full(false);
+    disk.set_full(false);
     assert_eq!(route.unacknowledged().await, 0);
     drop(route);
 
-    let mut route = Route::new(&open(&disk).await, "r", SPILL);
-    assert_eq!(route.answer(Outcome::Receipt).await, [1, 2, 3]);
+    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2, 3]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_tenant_quota_blocks_only_that_tenant() {
     let tenant: Arc<str> = "small".into();
-    let kept = open(&Disk::new())
+    let persistence = open(&FaultyStore::new())
         .await
-        .shared_by([(Arc::clone(&tenant), 3500)]);
-    let [mut limited, mut other] = ["limited", "other"].map(|name| Route::new(&kept, name, SPILL));
-    kept.belongs(limited.handle.id(), Some(&tenant));
+        .with_quotas([(Arc::clone(&tenant), 3500)]);
+    let [mut limited, mut other] =
+        ["limited", "other"].map(|name| TestRoute::new(&persistence, name, SPILL));
+    persistence.set_tenant(limited.handle.id(), Some(&tenant));
     assert_eq!(limited.send("t", 1..=5).await, 2);
     assert_eq!(other.send("t", 1..=5).await, 0);
-    assert_eq!(limited.answer(Outcome::Receipt).await, [1, 2, 3, 4, 5]);
+    assert_eq!(
+        limited.complete_all(Outcome::Receipt).await,
+        [1, 2, 3, 4, 5]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn replayed_dead_letter_is_removed_or_replaced_once() {
-    let disk = Disk::new();
-    let mut route = Route::new(&open(&disk).await, "r", SPILL);
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
     route.send("t", 1..=2).await;
-    route.answer(REJECTED).await;
+    route.complete_all(REJECTED).await;
     assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 2));
     for (outcome, rows) in [(REJECTED, 2), (Outcome::Receipt, 0)] {
-        let numbers = route.handle.letters().unwrap().numbers();
+        let numbers = route.handle.dead_letters().unwrap().numbers();
         assert_eq!(route.handle.replay(numbers, &[]).await, 2);
-        assert_eq!(route.answer(outcome).await, [1, 2]);
+        assert_eq!(route.complete_all(outcome).await, [1, 2]);
         assert_eq!(
-            (route.letters().await.len(), disk.rows(b'D').await),
+            (route.dead_letters().await.len(), disk.rows(b'D').await),
             (rows, rows)
         );
     }
@@ -233,105 +237,115 @@ async fn replayed_dead_letter_is_removed_or_replaced_once() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_without_its_payload_is_not_replayed() {
-    let mut route = Route::new(&open(&Disk::new()).await, "r", "");
-    let remains = Envelope::new(Topic::default(), Vec::new().into(), Instant::now());
+    let mut route = TestRoute::new(&open(&FaultyStore::new()).await, "r", "");
+    let envelope = Envelope::new(Topic::default(), Vec::new().into(), Instant::now());
     route
         .source
-        .reject(Some(1), remains, DropCause::TooLarge, "not kept");
+        .reject(Some(1), envelope, DropCause::TooLarge, "not kept");
     assert_eq!(route.unacknowledged().await, 0);
-    let letters = route.handle.letters().unwrap();
-    assert_eq!(route.handle.replay(letters.numbers(), &[]).await, 0);
-    assert_eq!(letters.held().0, 1);
+    let dead_letters = route.handle.dead_letters().unwrap();
+    assert_eq!(route.handle.replay(dead_letters.numbers(), &[]).await, 0);
+    assert_eq!(dead_letters.size().0, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn backlog_of_a_removed_filter_is_replayed_to_the_routes_that_read_it() {
-    let disk = Disk::new();
-    let kept = open(&disk).await;
-    let mut keeper = Route::with_filter(&kept, "keeper", "other.#", "");
-    let mut reader = Route::with_filter(&kept, "reader", "plant.#", "");
-    let mut archive = Route::with_filter(&kept, "archive", "#", "");
-    let picky = Route::with_filter(&kept, "picky", "#", "where = [{ max_payload = '1B' }]");
+    let disk = FaultyStore::new();
+    let persistence = open(&disk).await;
+    let mut owner = TestRoute::with_filter(&persistence, "keeper", "other.#", "");
+    let mut reader = TestRoute::with_filter(&persistence, "reader", "plant.#", "");
+    let mut archive = TestRoute::with_filter(&persistence, "archive", "#", "");
+    let filtering = TestRoute::with_filter(
+        &persistence,
+        "picky",
+        "#",
+        "where = [{ max_payload = '1B' }]",
+    );
     let orphan = Envelope::new(
         Topic::new(&WEIDA, "plant.1"),
         vec![7, 0].into(),
         Instant::now(),
     );
-    keeper
+    owner
         .source
         .reject(Some(7), orphan, DropCause::BadName, REMOVED_FILTER);
-    assert_eq!(keeper.unacknowledged().await, 0);
-    let numbers = keeper.handle.letters().unwrap().numbers();
-    let all = [&keeper, &reader, &archive, &picky].map(|route| Arc::clone(&route.handle));
-    assert_eq!(keeper.handle.replay(numbers.clone(), &all[..1]).await, 0);
-    assert_eq!(keeper.handle.replay(numbers, &all).await, 1);
-    assert_eq!(archive.answer(Outcome::Receipt).await, [7]);
+    assert_eq!(owner.unacknowledged().await, 0);
+    let numbers = owner.handle.dead_letters().unwrap().numbers();
+    let all = [&owner, &reader, &archive, &filtering].map(|route| Arc::clone(&route.handle));
+    assert_eq!(owner.handle.replay(numbers.clone(), &all[..1]).await, 0);
+    assert_eq!(owner.handle.replay(numbers, &all).await, 1);
+    assert_eq!(archive.complete_all(Outcome::Receipt).await, [7]);
     assert_eq!(disk.rows(b'D').await, 1);
-    assert_eq!(reader.answer(Outcome::Receipt).await, [7]);
+    assert_eq!(reader.complete_all(Outcome::Receipt).await, [7]);
     assert_eq!(disk.rows(b'D').await, 0);
-    assert_eq!(keeper.handle.engine().counters().received, 1);
-    assert!(keeper.letters().await.is_empty());
+    assert_eq!(owner.handle.engine().counters().received, 1);
+    assert!(owner.dead_letters().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn filter_applies_to_a_message_that_its_adapter_rejects() {
     let keys = "where = [{ max_payload = '1B' }]";
-    let mut route = Route::new(&open(&Disk::new()).await, "r", keys);
+    let mut route = TestRoute::new(&open(&FaultyStore::new()).await, "r", keys);
     for payload in [vec![1], vec![2, 2]] {
-        let remains = Envelope::new(Topic::default(), payload.into(), Instant::now());
+        let envelope = Envelope::new(Topic::default(), payload.into(), Instant::now());
         route
             .source
-            .reject(Some(1), remains, DropCause::MetaTooLarge, "");
+            .reject(Some(1), envelope, DropCause::HeadersTooLarge, "");
     }
     assert_eq!(route.unacknowledged().await, 0);
-    assert_eq!(route.letters().await, [1]);
+    assert_eq!(route.dead_letters().await, [1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_dead_letter_queue_follows_on_full() {
-    for (on_full, letters, waiting) in [
-        // This source's default evicts from the topic with the most letters.
+    for (on_full, dead_letters, unacknowledged) in [
+        // This source's default policy evicts from the topic with the most dead letters.
         ("", [1, 3, 4], 0),
         (", on_full = \"drop-oldest\"", [2, 3, 4], 0),
         (", on_full = \"block\"", [1, 2, 3], 1),
     ] {
         let keys = format!("dead_letter = {{ max_messages = 3{on_full} }}");
-        let mut route = Route::new(&open(&Disk::new()).await, "r", &keys);
+        let mut route = TestRoute::new(&open(&FaultyStore::new()).await, "r", &keys);
         route.send("quiet", [1]).await;
         route.send("noisy", 2..=4).await;
-        route.answer(REJECTED).await;
-        assert_eq!(route.letters().await, letters, "{keys}");
-        assert_eq!(route.unacknowledged().await, waiting, "{keys}");
+        route.complete_all(REJECTED).await;
+        assert_eq!(route.dead_letters().await, dead_letters, "{keys}");
+        assert_eq!(route.unacknowledged().await, unacknowledged, "{keys}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_gives_way_to_a_spool_when_the_store_is_full() {
+async fn history_is_evicted_for_a_spool_when_the_store_is_full() {
     let store = Arc::new(MemoryStore::new(u64::MAX, 10_000));
-    let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
-    let kept = kept.remembering(SECOND * 3600);
-    let mut delivering = Route::new(&kept, "delivering", "");
+    let persistence = Persistence::load(store, CancellationToken::new())
+        .await
+        .unwrap();
+    let persistence = persistence.with_replay_window(SECOND * 3600);
+    let mut delivering = TestRoute::new(&persistence, "delivering", "");
     delivering.send("t", 1..=8).await;
-    delivering.answer(Outcome::Receipt).await;
+    delivering.complete_all(Outcome::Receipt).await;
     let history = delivering.handle.storage().unwrap();
     assert_eq!(history.delivered_within(SECOND * 3600).await.len(), 8);
 
-    let mut spilling = Route::new(&kept, "spilling", SPILL);
+    let mut spilling = TestRoute::new(&persistence, "spilling", SPILL);
     spilling.send("t", 1..=5).await;
     sleep(SECOND * 5).await;
     assert_eq!(spilling.unacknowledged().await, 0);
     assert!(history.delivered_within(SECOND * 3600).await.len() <= 4);
-    assert_eq!(spilling.answer(Outcome::Receipt).await, [1, 2, 3, 4, 5]);
+    assert_eq!(
+        spilling.complete_all(Outcome::Receipt).await,
+        [1, 2, 3, 4, 5]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn delivered_messages_can_be_replayed_within_the_window() {
-    let disk = Disk::new();
-    let mut route = Route::new(&open(&disk).await.remembering(SECOND * 60), "r", "");
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::new(&open(&disk).await.with_replay_window(SECOND * 60), "r", "");
     route.send("t", 1..=2).await;
-    route.answer(Outcome::Receipt).await;
+    route.complete_all(Outcome::Receipt).await;
     assert_eq!(route.handle.replay_since(SECOND * 30).await, 2);
-    assert_eq!(route.answer(Outcome::Receipt).await, [1, 2]);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2]);
     sleep(SECOND * 70).await;
     assert_eq!(disk.rows(b'H').await, 0);
 }

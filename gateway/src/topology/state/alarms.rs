@@ -13,34 +13,34 @@ use utoipa::ToSchema;
 use weida_bridge::RouteId;
 use weida_bridge::adapter::Incident;
 use weida_bridge::metrics::{RefusedCause, RouteState, STORE_ERRORS};
-use weida_bridge::pressure::Level;
+use weida_bridge::pressure::PressureLevel;
 
-use super::State;
+use super::GatewayState;
 use crate::persistence::RouteStorage;
 use crate::telemetry::process_metrics::near_file_limit;
 
 /// How long a route may be stuck, or a broker disconnected, without an alarm.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const ALARM_DELAY: Duration = Duration::from_secs(60);
 /// The smallest jump of the system clock that raises an alarm.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
 /// How long a jump of the system clock remains an alarm.
-const STEP_STANDS: Duration = Duration::from_mins(10);
+const CLOCK_STEP_ALARM_DURATION: Duration = Duration::from_mins(10);
 /// How long an eviction of dead letters remains an alarm.
-const EVICTION_STANDS: Duration = Duration::from_secs(3600);
+const EVICTION_ALARM_DURATION: Duration = Duration::from_secs(3600);
 /// How long a component's incident remains an alarm.
-const INCIDENT_STANDS: Duration = Duration::from_mins(10);
+const INCIDENT_ALARM_DURATION: Duration = Duration::from_mins(10);
 /// The number of past alarms that are kept.
 const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
 /// The days before a certificate's expiry at which its alarm is raised again.
-const STAGES: [(u32, &str); 4] = [
+const EXPIRY_STAGES: [(u32, &str); 4] = [
     (0, "certificate has expired"),
     (1, "certificate expires within a day"),
     (7, "certificate expires within 7 days"),
     (14, "certificate expires within 14 days"),
 ];
-const CERTIFICATE_ENDS: &str = "certificate_ends";
-pub(super) const SESSIONS_NOT_KEPT: &str =
+const CERTIFICATE_EXPIRY_CODE: &str = "certificate_ends";
+pub(super) const SESSIONS_NOT_PERSISTED: &str =
     "the store cannot write; sessions are not being persisted";
 
 /// A condition that needs an operator's attention.
@@ -70,7 +70,7 @@ pub(super) struct Alarms {
     pub(super) active: Vec<Alarm>,
     /// Newest first.
     pub(super) recent: VecDeque<RaisedAlarm>,
-    /// Both clocks at the last look.
+    /// The monotonic and wall-clock times of the last sample.
     clocks: Option<(Instant, SystemTime)>,
     /// When the wall clock last stepped, and how far.
     step: Option<(Instant, Duration)>,
@@ -79,16 +79,22 @@ pub(super) struct Alarms {
 }
 
 impl Alarms {
-    pub(super) fn look(&mut self, state: &State, stuck: &[(RouteId, RouteState)], now: Instant) {
-        let mut found = find(state, stuck, now);
-        // `now` is the scheduled time. A process that was suspended has not seen a jump.
-        found.extend(self.clock_step(Instant::now(), SystemTime::now()));
+    pub(super) fn evaluate(
+        &mut self,
+        state: &GatewayState,
+        stuck: &[(RouteId, RouteState)],
+        now: Instant,
+    ) {
+        let mut current = current_alarms(state, stuck, now);
+        // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
+        // would report a jump.
+        current.extend(self.clock_step(Instant::now(), SystemTime::now()));
         let components = state.components();
         let incidents = components
             .iter()
             .flat_map(|component| component.handle.incidents());
-        found.extend(self.recent_incidents(incidents.collect(), now));
-        self.update(state, found);
+        current.extend(self.recent_incidents(incidents.collect(), now));
+        self.update(state, current);
     }
 
     fn recent_incidents(&mut self, incidents: Vec<Incident>, now: Instant) -> Vec<Alarm> {
@@ -101,7 +107,7 @@ impl Alarms {
                 .filter(|(count, _)| *count == incident.count);
             let changed_at = unchanged.map_or(now, |(_, changed_at)| *changed_at);
             self.incidents.insert(key, (incident.count, changed_at));
-            if now < changed_at + INCIDENT_STANDS {
+            if now < changed_at + INCIDENT_ALARM_DURATION {
                 alarms.push(alarm(
                     incident.code,
                     &incident.subject,
@@ -113,34 +119,36 @@ impl Alarms {
     }
 
     fn clock_step(&mut self, now: Instant, wall: SystemTime) -> Option<Alarm> {
-        let (then, wall_then) = self.clocks.replace((now, wall))?;
-        let off = wall.duration_since(wall_then + (now - then));
-        let off = off.unwrap_or_else(|back| back.duration());
-        if off > CLOCK_STEP {
-            self.step = Some((now, off));
+        let (previous, previous_wall) = self.clocks.replace((now, wall))?;
+        let offset = wall.duration_since(previous_wall + (now - previous));
+        let offset = offset.unwrap_or_else(|back| back.duration());
+        if offset > CLOCK_STEP {
+            self.step = Some((now, offset));
         }
-        let (_, off) = self.step.filter(|(at, _)| now < *at + STEP_STANDS)?;
-        let message = format!("the system clock jumped by {} s", off.as_secs());
+        let (_, offset) = self
+            .step
+            .filter(|(at, _)| now < *at + CLOCK_STEP_ALARM_DURATION)?;
+        let message = format!("the system clock jumped by {} s", offset.as_secs());
         Some(alarm("clock_step", "process", message))
     }
 
     /// Makes `found` the active alarms, and reports the differences.
-    fn update(&mut self, state: &State, found: Vec<Alarm>) {
+    fn update(&mut self, state: &GatewayState, current: Vec<Alarm>) {
         let same = |a: &Alarm, b: &Alarm| a.code == b.code && a.subject == b.subject;
-        let at = || time(SystemTime::now());
+        let timestamp = || format_time(SystemTime::now());
         let mut end = |old: &Alarm| {
             if let Some(raised) = self
                 .recent
                 .iter_mut()
                 .find(|raised| same(&raised.alarm, old))
             {
-                raised.until = Some(at());
+                raised.until = Some(timestamp());
             }
         };
         let mut raised = Vec::new();
-        for new in &found {
+        for new in &current {
             match self.active.iter().find(|old| same(old, new)) {
-                Some(old) if old.code == CERTIFICATE_ENDS && old != new => end(old),
+                Some(old) if old.code == CERTIFICATE_EXPIRY_CODE && old != new => end(old),
                 Some(_) => continue,
                 None => {}
             }
@@ -156,12 +164,12 @@ impl Alarms {
                 .push("alarm", json!({ "alarm": new, "active": true }));
             raised.push(RaisedAlarm {
                 alarm: new.clone(),
-                since: at(),
+                since: timestamp(),
                 until: None,
             });
         }
         for old in &self.active {
-            if !found.iter().any(|new| same(old, new)) {
+            if !current.iter().any(|new| same(old, new)) {
                 info!(
                     code = "ALM002",
                     alarm = old.code,
@@ -178,12 +186,12 @@ impl Alarms {
             self.recent.push_front(new);
         }
         self.recent.truncate(MAX_RECENT);
-        self.active = found;
+        self.active = current;
     }
 }
 
 /// Formats a time for the admin API.
-pub(super) fn time(at: SystemTime) -> String {
+pub(super) fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(at).to_string()
 }
 
@@ -196,112 +204,120 @@ fn alarm(code: &str, subject: &str, message: String) -> Alarm {
 }
 
 /// Returns the alarms that follow from the current state alone.
-fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Alarm> {
-    let mut found: Vec<_> = stuck
+fn current_alarms(
+    state: &GatewayState,
+    stuck: &[(RouteId, RouteState)],
+    now: Instant,
+) -> Vec<Alarm> {
+    let mut current: Vec<_> = stuck
         .iter()
-        .map(|(id, is)| {
-            let message = format!("{} for more than a minute", is.as_str());
+        .map(|(id, route_state)| {
+            let message = format!("{} for more than a minute", route_state.as_str());
             alarm("route_stuck", id.as_str(), message)
         })
         .collect();
     for broker in state.brokers() {
-        if !broker.is_running() && now >= broker.since + PATIENCE {
+        if !broker.is_running() && now >= broker.since + ALARM_DELAY {
             let reason = broker.reason.as_deref().unwrap_or("not connected");
-            found.push(alarm("broker_down", &broker.name, reason.to_owned()));
+            current.push(alarm("broker_down", &broker.name, reason.to_owned()));
         }
     }
     let clock = SystemTime::now();
     for (subject, expiry) in &state.configured.load().certificates {
-        if let Some((_, message)) = STAGES
+        if let Some((_, message)) = EXPIRY_STAGES
             .iter()
             .find(|(days, _)| *expiry <= clock + DAY * *days)
         {
-            found.push(alarm(CERTIFICATE_ENDS, subject, (*message).to_owned()));
+            current.push(alarm(
+                CERTIFICATE_EXPIRY_CODE,
+                subject,
+                (*message).to_owned(),
+            ));
         }
     }
     if !state.reloads().last_succeeded() {
         let message = "the last reload was rejected; the previous configuration remains active";
-        found.push(alarm(
+        current.push(alarm(
             "reload_rejected",
             "configuration",
             message.to_owned(),
         ));
     }
-    if !state.reloads().files_are_good() {
+    if !state.reloads().files_are_valid() {
         let message =
             "a certificate or password file is invalid; the previous version remains active";
-        found.push(alarm("files_rejected", "configuration", message.to_owned()));
+        current.push(alarm("files_rejected", "configuration", message.to_owned()));
     }
-    if !state.keeps_sessions() {
-        found.push(alarm(
+    if !state.is_persisting_sessions() {
+        current.push(alarm(
             "sessions_not_kept",
             "store",
-            SESSIONS_NOT_KEPT.to_owned(),
+            SESSIONS_NOT_PERSISTED.to_owned(),
         ));
     }
     if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
         let message = "the store was damaged; unreadable data was quarantined";
-        found.push(alarm("store_repaired", "store", message.to_owned()));
+        current.push(alarm("store_repaired", "store", message.to_owned()));
     }
     for route in state.routes().iter() {
         let name = route.id().as_str();
         if route.storage().is_some_and(RouteStorage::is_full) {
             let message = "the store is full; new messages wait at the source";
-            found.push(alarm("store_full", name, message.to_owned()));
+            current.push(alarm("store_full", name, message.to_owned()));
         }
-        let evicted = route.letters().and_then(|letters| letters.last_eviction());
-        if evicted.is_some_and(|at| now < at + EVICTION_STANDS) {
+        let evicted = route.dead_letters().and_then(|queue| queue.last_eviction());
+        if evicted.is_some_and(|at| now < at + EVICTION_ALARM_DURATION) {
             let message = "the dead-letter queue is full; older dead letters are being evicted";
-            found.push(alarm("dead_letters_evicted", name, message.to_owned()));
+            current.push(alarm("dead_letters_evicted", name, message.to_owned()));
         }
     }
     for (name, message) in state.orphans() {
-        found.push(alarm("spool_orphaned", &name, message));
+        current.push(alarm("spool_orphaned", &name, message));
     }
-    if state.pressure() != Level::None {
+    if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";
-        found.push(alarm("memory_high", "process", message.to_owned()));
+        current.push(alarm("memory_high", "process", message.to_owned()));
     }
     for listener in state
-        .refusal_log()
-        .lately(RefusedCause::Banned.as_str(), now)
+        .rejection_log()
+        .recent_listeners(RefusedCause::Banned.as_str(), now)
     {
         let message = "clients are temporarily banned after repeated failed logins, protocol violations or client ID takeovers";
-        found.push(alarm("clients_banned", &listener, message.to_owned()));
+        current.push(alarm("clients_banned", &listener, message.to_owned()));
     }
     if let Some(limit) = near_file_limit() {
         let message = format!("close to the limit of {limit} open files");
-        found.push(alarm("open_files", "process", message));
+        current.push(alarm("open_files", "process", message));
     }
-    found
+    current
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::topology::state::configured::Configured;
+    use crate::topology::state::active_config::ActiveConfig;
 
     #[test]
     fn an_expiring_certificate_raises_an_alarm_at_each_stage() {
         let key = weida_core::Fingerprint::of_spki(b"k");
-        let state = State::new("test".into(), key, Default::default());
-        let look = |days: u32| {
-            let mut configured = Configured::default();
+        let state = GatewayState::new("test".into(), key, Default::default());
+        let sample = |days: u32| {
+            let mut configured = ActiveConfig::default();
             configured.certificates = vec![("tls".into(), SystemTime::now() + DAY * days)];
             state.configured.store(Arc::new(configured));
-            state.look(Instant::now());
-            state.pulse().recent_alarms().len()
+            state.sample(Instant::now());
+            state.monitor().recent_alarms().len()
         };
         assert_eq!(
-            [15, 14, 8, 7, 2, 1, 0, 0, 90].map(look),
+            [15, 14, 8, 7, 2, 1, 0, 0, 90].map(sample),
             [0, 1, 1, 2, 2, 3, 4, 4, 4]
         );
-        assert_eq!(state.pulse().alarms(), []);
-        let recent = state.pulse().recent_alarms();
+        assert_eq!(state.monitor().alarms(), []);
+        let recent = state.monitor().recent_alarms();
         assert_eq!(recent[0].alarm.message, "certificate has expired");
         assert!(recent.iter().all(|raised| raised.until.is_some()));
         assert_eq!(
-            (0..300).map(|round| look(round % 2)).max(),
+            (0..300).map(|round| sample(round % 2)).max(),
             Some(MAX_RECENT)
         );
     }
@@ -317,9 +333,9 @@ mod tests {
                 message: "a subscriber missed messages",
                 count,
             };
-            let found =
+            let current =
                 alarms.recent_incidents(vec![incident], start + Duration::from_mins(minutes));
-            assert_eq!(found.len(), expected, "{count} after {minutes} minutes");
+            assert_eq!(current.len(), expected, "{count} after {minutes} minutes");
         }
     }
 
@@ -343,7 +359,10 @@ mod tests {
                     .ends_with("120 s")
             );
             assert_eq!(
-                alarms.clock_step(now + STEP_STANDS, stepped + STEP_STANDS),
+                alarms.clock_step(
+                    now + CLOCK_STEP_ALARM_DURATION,
+                    stepped + CLOCK_STEP_ALARM_DURATION
+                ),
                 None
             );
         }

@@ -11,7 +11,7 @@ use weida_bridge::adapter::{AnyAdapter, AnyComponent, RoleKind};
 use weida_bridge::config::Bind;
 use weida_bridge::status::{BrokerState, BrokerStatus};
 
-use super::State;
+use super::GatewayState;
 
 /// A running component.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl fmt::Debug for ComponentEntry {
 
 /// An address that a listener has bound.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Bound {
+pub struct BoundAddress {
     /// The listener's name.
     pub name: Arc<str>,
     /// Its protocol.
@@ -51,7 +51,7 @@ pub struct Bound {
 
 /// The status of a broker connection at one moment.
 #[derive(Clone, Debug)]
-pub struct BrokerView {
+pub struct BrokerSnapshot {
     /// The broker's name.
     pub name: Arc<str>,
     /// Its protocol.
@@ -60,7 +60,7 @@ pub struct BrokerView {
     pub version: Option<String>,
     /// `connecting`, `running`, `blocked` or `broken`.
     pub state: &'static str,
-    /// Why it is not running.
+    /// The reason it is not running.
     pub reason: Option<Reason>,
     /// When the state last changed.
     pub since: Instant,
@@ -74,7 +74,7 @@ pub struct BrokerView {
     pub missing: bool,
 }
 
-impl BrokerView {
+impl BrokerSnapshot {
     /// Returns whether the connection is open and not blocked.
     #[must_use]
     pub fn is_running(&self) -> bool {
@@ -82,7 +82,7 @@ impl BrokerView {
     }
 }
 
-impl State {
+impl GatewayState {
     /// Replaces the components, once they are open at startup and after a reload.
     pub fn set_components(&self, components: Vec<ComponentEntry>) {
         self.components.store(Some(Arc::new(components)));
@@ -94,11 +94,11 @@ impl State {
 
     /// Returns the bound addresses, with the listeners in file order.
     #[must_use]
-    pub fn bound(&self) -> Vec<Bound> {
+    pub fn bound_addresses(&self) -> Vec<BoundAddress> {
         let mut bound = Vec::new();
         for component in self.components().iter() {
             let addresses = component.handle.local_addresses().into_iter();
-            bound.extend(addresses.map(|(name, address)| Bound {
+            bound.extend(addresses.map(|(name, address)| BoundAddress {
                 name,
                 protocol: component.adapter.protocol,
                 address,
@@ -111,7 +111,7 @@ impl State {
 
     /// Returns the status of each broker, in file order.
     #[must_use]
-    pub fn brokers(&self) -> Vec<BrokerView> {
+    pub fn brokers(&self) -> Vec<BrokerSnapshot> {
         let (components, configured) = (self.components(), self.configured.load());
         let is_required = |name: &str| {
             configured
@@ -121,7 +121,7 @@ impl State {
         };
         let view = |component: &ComponentEntry| {
             let status = component.status.snapshot();
-            BrokerView {
+            BrokerSnapshot {
                 name: Arc::clone(&component.name),
                 protocol: component.adapter.protocol,
                 missing: status.connects == 0 && is_required(&component.name),
@@ -154,7 +154,7 @@ impl State {
 
     /// Returns false while a component cannot write its sessions to the store.
     #[must_use]
-    pub fn keeps_sessions(&self) -> bool {
+    pub fn is_persisting_sessions(&self) -> bool {
         let components = self.components();
         components
             .iter()
@@ -162,7 +162,7 @@ impl State {
     }
 
     /// Returns a broker that `strict_start` is still waiting for.
-    pub(crate) fn unreached(&self) -> Option<BrokerView> {
+    pub(crate) fn pending_broker(&self) -> Option<BrokerSnapshot> {
         if !self.is_started() || !self.awaits_brokers.load(Ordering::Relaxed) {
             return None;
         }
@@ -176,16 +176,16 @@ impl State {
         found
     }
 
-    /// Returns why the brokers keep the gateway from being ready.
+    /// Returns the reason that the brokers keep the gateway from being ready, if any.
     pub(super) fn broker_problem(&self) -> Option<&'static str> {
         let brokers = self.brokers();
-        if brokers.iter().any(|broker| broker.missing) || self.unreached().is_some() {
+        if brokers.iter().any(|broker| broker.missing) || self.pending_broker().is_some() {
             return Some("a required broker has not connected yet");
         }
         let is_strict = self
             .config()
             .is_some_and(|config| config.gateway.strict_readiness());
-        (is_strict && !brokers.iter().all(BrokerView::is_running))
+        (is_strict && !brokers.iter().all(BrokerSnapshot::is_running))
             .then_some("a broker is disconnected")
     }
 }

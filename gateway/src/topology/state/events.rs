@@ -1,4 +1,4 @@
-//! What happened lately, for whoever watches: a ring that a stream can be resumed in. [gateway 4]
+//! A ring buffer of recent events, from which the admin API's event stream can resume.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,28 +7,29 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Events remembered.
+/// Maximum number of buffered events.
 const MAX_EVENTS: usize = 4096;
 
-/// Of them with the rates of all routes: they are large, come every second, and only the newest are worth anything.
+/// Maximum number of buffered `rates` events. They are large, occur every second, and quickly
+/// become stale.
 const MAX_RATES: usize = 64;
 
-/// One thing that happened.
+/// An event for the admin API's event stream.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// Grows by one with each.
+    /// The sequence number, starting at 1.
     pub id: u64,
     /// `state`, `rates`, `reload`, `refusal`, `alarm`.
     pub kind: &'static str,
-    /// What it was.
+    /// The JSON payload.
     pub data: Arc<Value>,
 }
 
-/// The newest events.
+/// The buffer of recent events.
 #[derive(Debug)]
-pub struct Events {
+pub struct EventLog {
     ring: Mutex<Ring>,
-    /// Id of the newest one.
+    /// The ID of the newest event.
     newest: watch::Sender<u64>,
 }
 
@@ -36,11 +37,11 @@ pub struct Events {
 struct Ring {
     next: u64,
     events: VecDeque<Event>,
-    /// Ids of those with rates.
+    /// The IDs of the buffered `rates` events.
     rates: VecDeque<u64>,
 }
 
-impl Default for Events {
+impl Default for EventLog {
     fn default() -> Self {
         Self {
             ring: Mutex::default(),
@@ -49,8 +50,8 @@ impl Default for Events {
     }
 }
 
-impl Events {
-    /// Remembers one, and wakes who watches.
+impl EventLog {
+    /// Adds an event, and wakes the subscribers.
     pub fn push(&self, kind: &'static str, data: impl Serialize) {
         let data = serde_json::to_value(data).unwrap_or_default();
         let mut ring = self.ring();
@@ -63,9 +64,9 @@ impl Events {
             ring.rates.push_back(id);
             if ring.rates.len() > MAX_RATES
                 && let Some(old) = ring.rates.pop_front()
-                && let Ok(at) = ring.events.binary_search_by_key(&old, |it| it.id)
+                && let Ok(index) = ring.events.binary_search_by_key(&old, |event| event.id)
             {
-                ring.events.remove(at);
+                ring.events.remove(index);
             }
         }
         let data = Arc::new(data);
@@ -73,33 +74,33 @@ impl Events {
         self.newest.send_replace(id);
     }
 
-    /// Whether anybody would hear of the next one.
+    /// Returns whether there are any subscribers.
     #[must_use]
-    pub fn is_watched(&self) -> bool {
-        self.readers() > 0
+    pub fn has_subscribers(&self) -> bool {
+        self.subscriber_count() > 0
     }
 
-    /// Who listens now.
+    /// Returns the number of subscribers.
     #[must_use]
-    pub fn readers(&self) -> usize {
+    pub fn subscriber_count(&self) -> usize {
         self.newest.receiver_count()
     }
 
-    /// Hears of new ones by the id of the newest.
+    /// Returns a receiver of the newest event's ID.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
 
-    /// Those after `id` that are still there, at most so many.
+    /// Returns up to `limit` buffered events after `id`.
     #[must_use]
-    pub fn after(&self, id: u64, most: usize) -> Vec<Event> {
+    pub fn after(&self, id: u64, limit: usize) -> Vec<Event> {
         let ring = self.ring();
         let from = ring.events.partition_point(|event| event.id <= id);
-        ring.events.range(from..).take(most).cloned().collect()
+        ring.events.range(from..).take(limit).cloned().collect()
     }
 
-    /// Id of the newest one; 0 when nothing happened yet.
+    /// Returns the ID of the newest event, or 0 before the first one.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.ring().next
@@ -115,8 +116,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_10_the_event_ring_forgets_the_oldest() {
-        let events = Events::default();
+    fn oldest_events_are_evicted() {
+        let events = EventLog::default();
         for number in 0..MAX_EVENTS + 3 {
             events.push("state", number);
         }
@@ -128,17 +129,17 @@ mod tests {
         assert_eq!(*rest[1].data, MAX_EVENTS + 2);
     }
 
-    /// Hours of an open page push nothing out and take no memory.
+    /// A dashboard that stays open for hours must not displace other events.
     #[test]
-    fn gateway_10_old_rates_are_not_kept() {
-        let events = Events::default();
+    fn old_rates_events_are_evicted_first() {
+        let events = EventLog::default();
         events.push("state", "first");
         for number in 0..2 * MAX_EVENTS {
             events.push("rates", number);
         }
-        let left = events.after(0, usize::MAX);
-        assert_eq!(left.len(), 1 + MAX_RATES);
-        assert_eq!(*left[0].data, "first");
-        assert_eq!(*left[1].data, 2 * MAX_EVENTS - MAX_RATES);
+        let remaining = events.after(0, usize::MAX);
+        assert_eq!(remaining.len(), 1 + MAX_RATES);
+        assert_eq!(*remaining[0].data, "first");
+        assert_eq!(*remaining[1].data, 2 * MAX_EVENTS - MAX_RATES);
     }
 }

@@ -1,7 +1,9 @@
-//! How much a route moved: the last quarter of an hour by seconds, the last day by minutes. [gateway 5]
+//! The traffic history of a route: 15 minutes at one point per second, and 24 hours at one point
+//! per minute.
 //!
 //! # Limits
-//! 900 and 1440 points of 20 bytes for each configured route, and for each point at most one line a cause.
+//! Each route has up to 900 and 1440 points of 20 bytes, plus at most one entry per point and drop
+//! cause.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,31 +12,31 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::Counters;
 
-use super::pulse::Rate;
+use super::monitor::TrafficRate;
 
-/// Which part of the past.
+/// The time range of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Past {
-    /// A quarter of an hour by seconds.
+pub enum HistoryRange {
+    /// 15 minutes, at one point per second.
     #[default]
-    Quarter,
-    /// A day by minutes.
+    FifteenMinutes,
+    /// 24 hours, at one point per minute.
     Day,
 }
 
-impl Past {
-    /// Looks between two points; the main loop looks once a second.
+impl HistoryRange {
+    /// Returns the seconds between two points, which is also the number of samples.
     #[must_use]
     pub const fn seconds(self) -> u64 {
         match self {
-            Self::Quarter => 1,
+            Self::FifteenMinutes => 1,
             Self::Day => 60,
         }
     }
 
     const fn points(self) -> usize {
         match self {
-            Self::Quarter => 900,
+            Self::FifteenMinutes => 900,
             Self::Day => 1440,
         }
     }
@@ -42,7 +44,7 @@ impl Past {
 
 /// Messages dropped between two points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Lost {
+pub struct DroppedMessages {
     /// Index of the point, counted back from the newest, which is 0.
     pub ago: usize,
     /// Drop cause.
@@ -53,7 +55,7 @@ pub struct Lost {
 
 /// Traffic of a route as rates per second, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, ToSchema)]
-pub struct Track {
+pub struct TrafficSeries {
     /// Messages received.
     pub received: Vec<f32>,
     /// Messages delivered.
@@ -65,90 +67,94 @@ pub struct Track {
     /// Payload bytes delivered.
     pub delivered_bytes: Vec<f32>,
     /// Dropped messages, by cause.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<DroppedMessages>,
 }
 
-/// The past of one route.
+/// The traffic history of one route.
 #[derive(Debug)]
-pub(super) struct History {
-    looks: u64,
-    quarter: Span,
-    day: Span,
+pub(super) struct TrafficHistory {
+    samples: u64,
+    fine: PointRing,
+    coarse: PointRing,
 }
 
-impl History {
-    pub(super) fn new(row: Counters, now: Instant) -> Self {
+impl TrafficHistory {
+    pub(super) fn new(counters: Counters, now: Instant) -> Self {
         Self {
-            looks: 0,
-            quarter: Span::new(Past::Quarter, row, now),
-            day: Span::new(Past::Day, row, now),
+            samples: 0,
+            fine: PointRing::new(HistoryRange::FifteenMinutes, counters, now),
+            coarse: PointRing::new(HistoryRange::Day, counters, now),
         }
     }
 
-    /// Adds a point where one is due, and says how much moved since the last look; nothing when no time has passed.
-    pub(super) fn look(&mut self, row: Counters, now: Instant) -> Option<Rate> {
-        let rate = self.quarter.add(row, now)?;
-        self.looks += 1;
-        if self.looks.is_multiple_of(Past::Day.seconds()) {
-            self.day.add(row, now);
+    /// Adds a sample, and returns the rates since the previous one. Returns `None` if no time has
+    /// passed.
+    pub(super) fn sample(&mut self, counters: Counters, now: Instant) -> Option<TrafficRate> {
+        let rate = self.fine.add(counters, now)?;
+        self.samples += 1;
+        if self.samples.is_multiple_of(HistoryRange::Day.seconds()) {
+            self.coarse.add(counters, now);
         }
         Some(rate)
     }
 
-    /// Lost between the last two looks, by cause.
-    pub(super) fn newest_lost(&self) -> BTreeMap<&'static str, u64> {
-        let newest = self.quarter.added;
-        let lost = self.quarter.lost.iter().rev();
-        let newest = lost.take_while(|it| it.at == newest);
-        newest.map(|it| (it.cause, it.messages)).collect()
+    /// Returns the messages dropped between the last two samples, by cause.
+    pub(super) fn latest_drops(&self) -> BTreeMap<&'static str, u64> {
+        let newest = self.fine.added;
+        let drops = self.fine.drops.iter().rev();
+        let newest = drops.take_while(|record| record.point == newest);
+        newest
+            .map(|record| (record.cause, record.messages))
+            .collect()
     }
 
-    /// Lost in the last `seconds`, of 900 at most.
-    pub(super) fn lost_within(&self, seconds: u64) -> u64 {
-        let since = self.quarter.added.saturating_sub(seconds);
-        let lost = self.quarter.lost.iter().rev();
-        lost.take_while(|it| it.at > since)
-            .map(|it| it.messages)
+    /// Returns the number of messages dropped in the last `seconds`, which can be at most 900.
+    pub(super) fn dropped_within(&self, seconds: u64) -> u64 {
+        let since = self.fine.added.saturating_sub(seconds);
+        let drops = self.fine.drops.iter().rev();
+        drops
+            .take_while(|record| record.point > since)
+            .map(|record| record.messages)
             .sum()
     }
 
-    pub(super) fn track(&self, past: Past) -> Track {
-        match past {
-            Past::Quarter => self.quarter.track(),
-            Past::Day => self.day.track(),
+    pub(super) fn series(&self, range: HistoryRange) -> TrafficSeries {
+        match range {
+            HistoryRange::FifteenMinutes => self.fine.series(),
+            HistoryRange::Day => self.coarse.series(),
         }
     }
 }
 
-/// One scale of the past.
+/// The points of one time range.
 #[derive(Debug)]
-struct Span {
-    past: Past,
+struct PointRing {
+    range: HistoryRange,
     before: Counters,
     at: Instant,
-    /// Points so far, forgotten ones too.
+    /// Number of points ever added, including evicted ones.
     added: u64,
     points: VecDeque<[f32; 5]>,
-    lost: VecDeque<LostThen>,
+    drops: VecDeque<DropRecord>,
 }
 
 #[derive(Debug)]
-struct LostThen {
-    /// The number of its point.
-    at: u64,
+struct DropRecord {
+    /// The sequence number of the point.
+    point: u64,
     cause: &'static str,
     messages: u64,
 }
 
-impl Span {
-    const fn new(past: Past, before: Counters, at: Instant) -> Self {
+impl PointRing {
+    const fn new(range: HistoryRange, before: Counters, at: Instant) -> Self {
         Self {
-            past,
+            range,
             before,
             at,
             added: 0,
             points: VecDeque::new(),
-            lost: VecDeque::new(),
+            drops: VecDeque::new(),
         }
     }
 
@@ -157,27 +163,31 @@ impl Span {
         clippy::cast_possible_truncation,
         reason = "rates are only for display"
     )]
-    fn add(&mut self, row: Counters, now: Instant) -> Option<Rate> {
-        let passed = now.saturating_duration_since(self.at).as_secs_f64();
-        if passed <= 0.0 {
+    fn add(&mut self, counters: Counters, now: Instant) -> Option<TrafficRate> {
+        let elapsed = now.saturating_duration_since(self.at).as_secs_f64();
+        if elapsed <= 0.0 {
             return None;
         }
         let per_second = |count: fn(&Counters) -> u64| {
-            count(&row).saturating_sub(count(&self.before)) as f64 / passed
+            count(&counters).saturating_sub(count(&self.before)) as f64 / elapsed
         };
-        let rate = Rate {
-            received: per_second(|row| row.received),
-            delivered: per_second(|row| row.delivered),
-            dropped: per_second(|row| row.dropped.total()),
-            received_bytes: per_second(|row| row.received_bytes),
-            delivered_bytes: per_second(|row| row.delivered_bytes),
+        let rate = TrafficRate {
+            received: per_second(|counters| counters.received),
+            delivered: per_second(|counters| counters.delivered),
+            dropped: per_second(|counters| counters.dropped.total()),
+            received_bytes: per_second(|counters| counters.received_bytes),
+            delivered_bytes: per_second(|counters| counters.delivered_bytes),
         };
         self.added += 1;
-        if self.points.len() == self.past.points() {
+        if self.points.len() == self.range.points() {
             self.points.pop_front();
-            let oldest = self.added - self.past.points() as u64;
-            while self.lost.front().is_some_and(|it| it.at <= oldest) {
-                self.lost.pop_front();
+            let oldest = self.added - self.range.points() as u64;
+            while self
+                .drops
+                .front()
+                .is_some_and(|record| record.point <= oldest)
+            {
+                self.drops.pop_front();
             }
         }
         self.points.push_back([
@@ -187,39 +197,40 @@ impl Span {
             rate.received_bytes as f32,
             rate.delivered_bytes as f32,
         ]);
-        let causes = row.dropped.iter().zip(self.before.dropped.iter());
+        let causes = counters.dropped.iter().zip(self.before.dropped.iter());
         for ((cause, count), (_, before)) in causes {
             if count > before {
-                self.lost.push_back(LostThen {
-                    at: self.added,
+                self.drops.push_back(DropRecord {
+                    point: self.added,
                     cause: cause.as_str(),
                     messages: count - before,
                 });
             }
         }
-        (self.before, self.at) = (row, now);
+        (self.before, self.at) = (counters, now);
         Some(rate)
     }
 
-    fn track(&self) -> Track {
-        // Three decimals are more than a picture shows, and half of the text.
-        let column = |at: usize| {
-            let each = self.points.iter();
-            each.map(|point| (point[at] * 1000.0).round() / 1000.0)
+    fn series(&self) -> TrafficSeries {
+        // Three decimals are enough for a chart, and halve the size of the JSON.
+        let column = |index: usize| {
+            let points = self.points.iter();
+            points
+                .map(|point| (point[index] * 1000.0).round() / 1000.0)
                 .collect()
         };
-        let lost = self.lost.iter().map(|it| Lost {
-            ago: usize::try_from(self.added - it.at).unwrap_or(usize::MAX),
-            cause: it.cause.to_owned(),
-            messages: it.messages,
+        let drops = self.drops.iter().map(|record| DroppedMessages {
+            ago: usize::try_from(self.added - record.point).unwrap_or(usize::MAX),
+            cause: record.cause.to_owned(),
+            messages: record.messages,
         });
-        Track {
+        TrafficSeries {
             received: column(0),
             delivered: column(1),
             dropped: column(2),
             received_bytes: column(3),
             delivered_bytes: column(4),
-            lost: lost.collect(),
+            lost: drops.collect(),
         }
     }
 }
@@ -234,37 +245,41 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// One message a second is lost: each scale keeps its own number of points, and forgets what was lost with them.
+    /// With one drop per second, each range keeps its own number of points, and evicts drops along
+    /// with them.
     #[tokio::test(start_paused = true)]
-    async fn gateway_5_the_past_has_two_scales_and_two_bounds() {
-        let (engine, begun) = (Engine::new("up".into(), None), Instant::now());
-        let mut history = History::new(engine.counters(), begun);
-        let mut now = begun;
+    async fn each_range_keeps_a_bounded_number_of_points() {
+        let (engine, start) = (Engine::new("up".into(), None), Instant::now());
+        let mut history = TrafficHistory::new(engine.counters(), start);
+        let mut now = start;
         for _ in 0..1000 {
             now += SECOND;
             engine.discard(7, &Outcome::Dropped(DropCause::QueueFull));
-            let rate = history.look(engine.counters(), now).unwrap();
+            let rate = history.sample(engine.counters(), now).unwrap();
             assert!((rate.dropped - 1.0).abs() < 0.01 && (rate.received_bytes - 7.0).abs() < 0.1);
         }
-        assert_eq!(history.look(engine.counters(), now), None);
-        let seconds = history.track(Past::Quarter);
+        assert_eq!(history.sample(engine.counters(), now), None);
+        let seconds = history.series(HistoryRange::FifteenMinutes);
         assert_eq!((seconds.received.len(), seconds.lost.len()), (900, 900));
         assert_eq!((seconds.lost[0].ago, seconds.lost[899].ago), (899, 0));
-        let minutes = history.track(Past::Day);
+        let minutes = history.series(HistoryRange::Day);
         assert_eq!((minutes.received.len(), minutes.lost[0].messages), (16, 60));
-        assert_eq!(history.lost_within(60), 60);
-        assert_eq!(history.newest_lost(), BTreeMap::from([("queue_full", 1)]));
+        assert_eq!(history.dropped_within(60), 60);
+        assert_eq!(history.latest_drops(), BTreeMap::from([("queue_full", 1)]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn gateway_5_a_quiet_second_has_lost_nothing() {
+    async fn sample_without_drops_reports_none() {
         let engine = Engine::new("up".into(), None);
-        let mut history = History::new(engine.counters(), Instant::now());
+        let mut history = TrafficHistory::new(engine.counters(), Instant::now());
         engine.discard(1, &Outcome::Dropped(DropCause::Loop));
         let now = Instant::now() + SECOND;
-        assert!(history.look(engine.counters(), now).is_some());
-        assert!(history.look(engine.counters(), now + SECOND).is_some());
-        assert!(history.newest_lost().is_empty());
-        assert_eq!((history.lost_within(1), history.lost_within(2)), (0, 1));
+        assert!(history.sample(engine.counters(), now).is_some());
+        assert!(history.sample(engine.counters(), now + SECOND).is_some());
+        assert!(history.latest_drops().is_empty());
+        assert_eq!(
+            (history.dropped_within(1), history.dropped_within(2)),
+            (0, 1)
+        );
     }
 }

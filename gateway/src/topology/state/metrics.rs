@@ -8,12 +8,12 @@ use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::counter::ConstCounter;
 use weida_bridge::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
 
-use super::State;
+use super::GatewayState;
 use super::route_metrics::RouteMetrics;
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::ProcessMetrics;
 
-impl State {
+impl GatewayState {
     /// Returns the root scope of the process's metrics.
     #[must_use]
     pub const fn metrics(&self) -> &MetricsScope {
@@ -52,7 +52,7 @@ impl State {
 }
 
 #[derive(Debug)]
-struct StateMetrics(Weak<State>);
+struct StateMetrics(Weak<GatewayState>);
 
 impl Collector for StateMetrics {
     #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]

@@ -7,21 +7,21 @@ use std::time::SystemTime;
 use arc_swap::ArcSwapOption;
 use weida_bridge::metrics::{Counter, MetricsScope, RELOADS};
 
-use crate::config::Loaded;
+use crate::config::ConfigSource;
 
 /// The active configuration, and the results of reloads.
 #[derive(Debug)]
-pub struct Reloads {
+pub struct ReloadStatus {
     applied: Counter,
     rejected: Counter,
     unchanged: Counter,
     /// The time of the last reload, and whether it succeeded.
     last: ArcSwapOption<(SystemTime, bool)>,
     files_failed: AtomicBool,
-    loaded: ArcSwapOption<Loaded>,
+    loaded: ArcSwapOption<ConfigSource>,
 }
 
-impl Reloads {
+impl ReloadStatus {
     pub(super) fn new(metrics: &MetricsScope) -> Self {
         let counter = |result| metrics.with_label("result", result).counter(&RELOADS);
         Self {
@@ -57,17 +57,17 @@ impl Reloads {
 
     /// Returns the active configuration as it was written.
     #[must_use]
-    pub fn loaded(&self) -> Arc<Loaded> {
+    pub fn loaded(&self) -> Arc<ConfigSource> {
         self.loaded.load_full().unwrap_or_default()
     }
 
     /// Sets the first configuration.
-    pub fn begin(&self, loaded: Arc<Loaded>) {
+    pub fn begin(&self, loaded: Arc<ConfigSource>) {
         self.loaded.store(Some(loaded));
     }
 
     /// Records a reload that activated `loaded`.
-    pub fn applied(&self, loaded: Arc<Loaded>) {
+    pub fn applied(&self, loaded: Arc<ConfigSource>) {
         self.loaded.store(Some(loaded));
         self.record(&self.applied, true);
     }
@@ -84,13 +84,13 @@ impl Reloads {
 
     /// Records whether the changed certificate and password files are valid. Returns whether the
     /// previous result was the same.
-    pub fn looked(&self, are_valid: bool) -> bool {
+    pub fn record_file_check(&self, are_valid: bool) -> bool {
         self.files_failed.swap(!are_valid, Ordering::Relaxed) != are_valid
     }
 
     /// Returns false while a changed certificate or password file is invalid.
     #[must_use]
-    pub fn files_are_good(&self) -> bool {
+    pub fn files_are_valid(&self) -> bool {
         !self.files_failed.load(Ordering::Relaxed)
     }
 

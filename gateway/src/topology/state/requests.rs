@@ -2,7 +2,7 @@
 
 use weida_bridge::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
 
-/// The values of the label `handler`. The last one stands for all other paths.
+/// The values of the label `handler`. The last one is used for all other paths.
 const HANDLERS: [&str; 21] = [
     "livez",
     "readyz",
@@ -28,7 +28,7 @@ const HANDLERS: [&str; 21] = [
 ];
 /// The `handler` of connections that were rejected before their request was read.
 const REJECTED: &str = "door";
-/// The values of the label `code`. The last one stands for all other codes.
+/// The values of the label `code`. The last one is used for all other codes.
 const CODES: [&str; 11] = [
     "200", "202", "400", "401", "403", "404", "405", "409", "429", "503", "other",
 ];
@@ -37,12 +37,12 @@ type ByCode = [Counter; CODES.len()];
 
 /// The requests to the admin API, by handler and status code.
 #[derive(Debug)]
-pub struct Requests {
+pub struct RequestMetrics {
     handled: [ByCode; HANDLERS.len()],
     rejected: ByCode,
 }
 
-impl Requests {
+impl RequestMetrics {
     pub(super) fn new(metrics: &MetricsScope) -> Self {
         let counters = |handler: &str| {
             let scope = metrics.with_label("handler", handler);

@@ -13,13 +13,13 @@ use weida_bridge::metrics::{
     ReportLossCause, RetryCause, RouteState,
 };
 
-use super::State;
+use super::GatewayState;
 use crate::topology::route::RouteHandle;
 use crate::topology::route::stats::LoopKind;
 
 /// The collector for all routes of a process.
 #[derive(Debug)]
-pub(super) struct RouteMetrics(pub(super) Weak<State>);
+pub(super) struct RouteMetrics(pub(super) Weak<GatewayState>);
 
 impl Collector for RouteMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -30,7 +30,7 @@ impl Collector for RouteMetrics {
         // One copy of the counters per route, so that they balance within a scrape.
         let with_counters =
             |route: &Arc<RouteHandle>| (Arc::clone(route), route.engine().counters());
-        let mut writer = Writer {
+        let mut writer = RouteEncoder {
             encoder,
             routes: routes.iter().map(with_counters).collect(),
         };
@@ -44,16 +44,16 @@ impl Collector for RouteMetrics {
     }
 }
 
-type Reader = fn(&RouteHandle, &Counters) -> u64;
+type ReadCounter = fn(&RouteHandle, &Counters) -> u64;
 
-struct Writer<'a> {
+struct RouteEncoder<'a> {
     encoder: DescriptorEncoder<'a>,
     routes: Vec<(Arc<RouteHandle>, Counters)>,
 }
 
-impl Writer<'_> {
+impl RouteEncoder<'_> {
     fn totals(&mut self) -> fmt::Result {
-        let totals: [(Metric, Reader); 13] = [
+        let totals: [(Metric, ReadCounter); 13] = [
             (metrics::ROUTE_RECEIVED, |_, counters| counters.received),
             (metrics::ROUTE_RECEIVED_BYTES, |_, counters| {
                 counters.received_bytes
@@ -77,9 +77,11 @@ impl Writer<'_> {
             (metrics::NAMES_RESPELLED, |route, _| {
                 route.stats().names_respelled()
             }),
-            (metrics::ROUTE_REDIALS, |route, _| route.stats().redials()),
+            (metrics::ROUTE_REDIALS, |route, _| {
+                route.stats().reconnects()
+            }),
             (metrics::ROUTE_DEAD_LETTERS_REMOVED, |route, _| {
-                route.letters().map_or(0, |letters| letters.overwritten())
+                route.dead_letters().map_or(0, |queue| queue.evicted())
             }),
         ];
         totals.iter().try_for_each(|(metric, read)| {
@@ -108,7 +110,8 @@ impl Writer<'_> {
             RetryCause::ALL.iter().map(read).collect()
         })?;
         self.labelled(&metrics::ROUTE_REFUSED, |route, _| {
-            let read = |cause: &RefusedCause| count(cause.as_str(), route.stats().refusals(*cause));
+            let read =
+                |cause: &RefusedCause| count(cause.as_str(), route.stats().rejections(*cause));
             RefusedCause::ALL.iter().map(read).collect()
         })?;
         self.labelled(&metrics::LOOP_SUPPRESSED, |route, _| {
@@ -132,7 +135,7 @@ impl Writer<'_> {
 
     #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
     fn gauges(&mut self, now: Instant) -> fmt::Result {
-        let levels: [(Metric, Reader); 5] = [
+        let levels: [(Metric, ReadCounter); 5] = [
             (metrics::ROUTE_IN_FLIGHT, |_, counters| counters.in_flight),
             (metrics::ROUTE_QUEUED, |_, counters| counters.queued),
             (metrics::ROUTE_QUEUED_BYTES, |_, counters| {
@@ -142,7 +145,9 @@ impl Writer<'_> {
                 counters.spooled_bytes
             }),
             (metrics::ROUTE_DEAD_LETTERS, |route, _| {
-                route.letters().map_or(0, |letters| letters.held().0 as u64)
+                route
+                    .dead_letters()
+                    .map_or(0, |queue| queue.size().0 as u64)
             }),
         ];
         for (metric, read) in levels {

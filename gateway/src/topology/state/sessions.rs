@@ -1,21 +1,22 @@
 //! The client sessions of all listeners, under numbers that are unique in the process.
 //!
 //! Each adapter numbers its own sessions below 2^40, and the bits above identify the adapter.
-//! Clients in the [`Roster`] come after all of those.
+//! Clients in the [`ClientRegistry`] have numbers above all of those.
 
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::Principal;
 use weida_bridge::adapter::{AnyAdapter, ClientSession, RoleKind};
-use weida_bridge::roster::{Client, Roster};
+use weida_bridge::clients::{Client, ClientRegistry};
 
-use super::State;
+use super::GatewayState;
 
 /// The number of bits in an adapter's own session numbers.
 const SESSION_BITS: u32 = 40;
-/// The lowest number of a client in the roster. It leaves room for 256 adapters.
-const ROSTER_BASE: u64 = 1 << (SESSION_BITS + 8);
+/// The lowest number of a client in the client registry. The numbers below it suffice for 256
+/// adapters.
+const REGISTRY_BASE: u64 = 1 << (SESSION_BITS + 8);
 
 /// A client session on a listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
@@ -72,27 +73,31 @@ impl SessionInfo {
     }
 }
 
-fn roster_session(number: u64, client: &dyn Client) -> ClientSession {
-    let shown = client.shown();
-    let principal = shown.principal.clone().unwrap_or_else(Principal::anonymous);
+fn registered_session(number: u64, client: &dyn Client) -> ClientSession {
+    let session = client.session_ref();
+    let principal = session
+        .principal
+        .clone()
+        .unwrap_or_else(Principal::anonymous);
     ClientSession {
         number,
-        listener: Some(shown.listener.to_string()),
-        client_id: shown.foreign.to_string(),
+        listener: Some(session.listener.to_string()),
+        client_id: session.client_id.to_string(),
         principal: principal.to_string(),
-        address: shown.address.clone(),
+        address: session.address.clone(),
         connected: true,
         ages: Some(client.activity().ages(Instant::now())),
         load: client.load(),
     }
 }
 
-impl State {
-    /// Adds the roster's clients to the sessions. Later calls have no effect.
-    pub fn set_roster(&self, roster: Roster) {
-        // The roster counts from 0. A number from before a restart must not end another client.
-        let base = ROSTER_BASE + u64::from(rand::random::<u32>());
-        self.roster.get_or_init(|| (roster, base));
+impl GatewayState {
+    /// Adds the registry's clients to the sessions. Later calls have no effect.
+    pub fn set_client_registry(&self, registry: ClientRegistry) {
+        // The registry counts from 0. A random base keeps a number from before a restart from
+        // ending another client's session.
+        let base = REGISTRY_BASE + u64::from(rand::random::<u32>());
+        self.client_registry.get_or_init(|| (registry, base));
     }
 
     /// Returns all sessions, ordered by number.
@@ -107,12 +112,12 @@ impl State {
             let own = component.handle.sessions().into_iter();
             sessions.extend(own.map(|session| SessionInfo::new(base, protocol, session)));
         }
-        if let Some((roster, base)) = self.roster.get() {
-            sessions.extend(roster.clients().into_iter().map(|(number, client)| {
+        if let Some((registry, base)) = self.client_registry.get() {
+            sessions.extend(registry.clients().into_iter().map(|(number, client)| {
                 SessionInfo::new(
                     *base,
-                    client.shown().adapter,
-                    roster_session(number, &*client),
+                    client.session_ref().adapter,
+                    registered_session(number, &*client),
                 )
             }));
         }
@@ -138,13 +143,13 @@ impl State {
     /// Disconnects a session, and with `purge` also deletes it. Returns whether that had an effect.
     #[must_use]
     pub fn end_session(&self, number: u64, purge: bool) -> bool {
-        if let Some((roster, base)) = self.roster.get()
+        if let Some((registry, base)) = self.client_registry.get()
             && let Some(number) = number.checked_sub(*base)
         {
-            return roster
+            return registry
                 .clients()
                 .get(&number)
-                .inspect(|client| client.end())
+                .inspect(|client| client.disconnect())
                 .is_some();
         }
         let own_number = number % (1 << SESSION_BITS);

@@ -1,8 +1,8 @@
 //! Pushes a route's messages to one weida peer.
 //!
 //! Messages are written one after the other, each on its own stream, and confirmed concurrently by
-//! the transport's receipt or the peer's report. Neither wait has a timeout: a message is sent
-//! again only after the peer has refused it or the connection has ended.
+//! the transport's receipt or the peer's report. Neither wait has a timeout: a message is resent
+//! only after the peer has rejected it or the connection has ended.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -20,27 +20,28 @@ use weida_bridge::{
     AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
 };
 
-use super::super::dial::Link;
-use super::super::errors::Failure;
-use super::super::extension::{Encoded, Encoder, Sequence, needs_gateway};
+use super::super::dial::LinkState;
+use super::super::errors::SendFailure;
+use super::super::extension::{EncodedMetadata, MetadataEncoder, Sequence, needs_gateway};
 use super::super::streamed;
 use super::{BATCH, write_payload};
 use crate::topology::route::RouteHandle;
 
-/// How long a peer that is not a gateway may send no report before the route's state says so.
-const SILENCE: Duration = Duration::from_secs(3);
+/// How long a peer that is not a gateway may send no report before the route is marked as failed.
+const REPORT_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// How long a resent message waits for its next attempt, after a peer that is not a current gateway
 /// has ended its report without a result. That peer may have delivered every copy.
 const RESEND_DELAY: Duration = Duration::from_secs(10);
-/// How long a peer that is not a current gateway has to refuse a path, besides two round trips.
-const PATH_CHECK: Duration = Duration::from_millis(200);
+/// How long a peer that is not a current gateway has to reject a path, in addition to two round
+/// trips.
+const PATH_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// Pushes a route's messages to one address.
 pub(in crate::weida) struct PushSink {
     pub(in crate::weida) route: Arc<RouteHandle>,
     pub(in crate::weida) pusher: Arc<Pusher>,
     pub(in crate::weida) url: Arc<str>,
-    pub(in crate::weida) link: Link,
+    pub(in crate::weida) link: LinkState,
     pub(in crate::weida) sink: SinkHandle,
 }
 
@@ -48,23 +49,25 @@ impl PushSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
     pub(in crate::weida) async fn run(mut self, stop: CancellationToken) {
         let config = self.route.config();
-        let mut encoder = Encoder::new(config);
+        let mut encoder = MetadataEncoder::new(config);
         let mut state = PushState::new(&self, config.sink_route().ack_on);
         let mut link_states = self.link.subscribe();
         let mut stopped = pin!(stop.cancelled());
-        let mut silence = pin!(sleep(SILENCE));
+        let mut silence = pin!(sleep(REPORT_WARNING_DELAY));
         let mut writing = pin!(Fuse::terminated());
         let mut unconfirmed = FuturesUnordered::new();
         let mut batch = Vec::new();
         let (pusher, link) = (&*self.pusher, &self.link);
-        let confirm = |written: Written| Either::Left(written.confirm());
+        let confirm = |written: WrittenTransfer| Either::Left(written.confirm());
         loop {
             if writing.is_terminated() && unconfirmed.is_empty() {
                 if state.is_closed {
                     return;
                 }
                 if state.expects_first_report() && !state.unsent.is_empty() {
-                    silence.as_mut().reset(Instant::now() + SILENCE);
+                    silence
+                        .as_mut()
+                        .reset(Instant::now() + REPORT_WARNING_DELAY);
                 }
             }
             while writing.is_terminated()
@@ -85,8 +88,8 @@ impl PushSink {
             let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
             let may_be_silent =
                 is_busy && state.expects_first_report() && (state.is_closed || !state.is_silent);
-            let room = if writing.is_terminated() {
-                state.room()
+            let capacity = if writing.is_terminated() {
+                state.capacity()
             } else {
                 0
             };
@@ -110,7 +113,7 @@ impl PushSink {
                     true => return,
                     false => state.report_silence(),
                 },
-                taken = self.sink.recv_many(&mut batch, room), if !state.is_closed => {
+                taken = self.sink.recv_many(&mut batch, capacity), if !state.is_closed => {
                     state.unsent.extend(batch.drain(..));
                     if taken.is_none() {
                         state.is_closed = true;
@@ -127,7 +130,7 @@ impl PushSink {
 struct PushState {
     sink: Completer,
     url: Arc<str>,
-    link: Link,
+    link: LinkState,
     ack_on: AckOn,
     unsent: VecDeque<Delivery>,
     delivered: Vec<(DeliveryId, Outcome)>,
@@ -137,11 +140,12 @@ struct PushState {
     sender: u64,
     is_connected: bool,
     is_gateway: bool,
-    /// The peer has had time to refuse the path since it connected or last turned a message back.
+    /// Whether the peer has had time to reject the path since it connected or last rejected a
+    /// message.
     is_path_checked: bool,
-    /// The peer has reported a message on this connection.
+    /// Whether the peer has reported a message on this connection.
     has_reported: bool,
-    /// The route's state says that the peer sends no reports.
+    /// Whether the route is marked as failed because the peer sends no reports.
     is_silent: bool,
     is_closed: bool,
 }
@@ -151,7 +155,8 @@ struct PushState {
 struct KeyTransfers {
     unconfirmed: usize,
     next_number: u64,
-    /// A streamed body is among the transfers or in `waiting`. It is sent alone to keep its place.
+    /// Whether a streamed body is in flight or in `waiting`. It is sent alone, to preserve the
+    /// order.
     has_body: bool,
     /// Messages that wait until all transfers are confirmed.
     waiting: Vec<Delivery>,
@@ -177,7 +182,7 @@ impl PushState {
         }
     }
 
-    const fn room(&self) -> usize {
+    const fn capacity(&self) -> usize {
         match self.is_connected {
             true => BATCH,
             false => 0,
@@ -191,7 +196,7 @@ impl PushState {
             && !self.has_reported
     }
 
-    const fn note_written(&mut self, written: &Written) {
+    const fn note_written(&mut self, written: &WrittenTransfer) {
         // Only writing a payload reveals that the peer has stopped the stream.
         self.is_path_checked |= written.receipt.is_ok() && written.bytes > 0;
     }
@@ -219,7 +224,7 @@ impl PushState {
     }
 
     /// Encodes the next unsent message, and rejects those that cannot be encoded.
-    fn next_push(&mut self, encoder: &mut Encoder<'_>) -> Option<Push> {
+    fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
         loop {
             let delivery = self.unsent.pop_front()?;
             let is_streamed = delivery.envelope.body.is_some();
@@ -260,7 +265,7 @@ impl PushState {
             }
             key.unconfirmed += 1;
             let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
-            return Some(Push {
+            return Some(EncodedPush {
                 delivery,
                 encoded,
                 ack_on: self.ack_on,
@@ -275,7 +280,7 @@ impl PushState {
             match result {
                 Ok(outcome) => self.delivered.push((id, outcome)),
                 Err(failure) => {
-                    self.turn_back(key, &failure);
+                    self.requeue_successors(key, &failure);
                     failure.complete(&self.sink, id, &self.url);
                 }
             }
@@ -297,15 +302,16 @@ impl PushState {
         }
     }
 
-    /// Returns the unsent messages that would overtake the resend of a failed message of `key`.
-    fn turn_back(&mut self, key: u64, failure: &Failure) {
+    /// Returns to the route the unsent messages that would overtake the resend of a failed message
+    /// of `key`.
+    fn requeue_successors(&mut self, key: u64, failure: &SendFailure) {
         match failure {
-            Failure::Draining => {
+            SendFailure::Draining => {
                 self.link.set_draining(&self.url);
                 self.return_unsent();
             }
-            Failure::Lost => self.return_unsent(),
-            Failure::Unavailable(_) | Failure::Final(Outcome::Indeterminate, _) => {
+            SendFailure::Lost => self.return_unsent(),
+            SendFailure::Unavailable(_) | SendFailure::Final(Outcome::Indeterminate, _) => {
                 self.is_path_checked = false;
                 let transfers = self.keys.get_mut(&key).into_iter();
                 let waiting = transfers.flat_map(|transfers| transfers.waiting.drain(..));
@@ -317,7 +323,7 @@ impl PushState {
                 self.sink
                     .complete(ids.into_iter().map(|id| (id, Outcome::Unavailable)));
             }
-            Failure::Final(..) => {}
+            SendFailure::Final(..) => {}
         }
     }
 
@@ -329,7 +335,7 @@ impl PushState {
     }
 }
 
-/// Returns the level to order a report for, or `None` if the transport confirms the message.
+/// Returns the level to request a report for, or `None` if the transport confirms the message.
 const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
     match ack_on {
         AckOn::Sent | AckOn::Receipt | AckOn::Reply => None,
@@ -340,19 +346,19 @@ const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
 }
 
 /// A message that is ready to be written.
-struct Push {
+struct EncodedPush {
     delivery: Delivery,
-    encoded: Encoded,
+    encoded: EncodedMetadata,
     ack_on: AckOn,
     to_gateway: bool,
-    /// Whether to pause between header and payload. A peer refuses a path by stopping the stream,
-    /// which its sender does not see once the transport has acknowledged the whole transfer.
+    /// Whether to pause between header and payload. A peer rejects a path by stopping the stream,
+    /// which the sender cannot detect once the transport has acknowledged the whole transfer.
     checks_path: bool,
 }
 
-impl Push {
-    async fn write(self, pusher: &Pusher, link: &Link) -> Written {
-        let Encoded { meta, prefix } = self.encoded;
+impl EncodedPush {
+    async fn write(self, pusher: &Pusher, link: &LinkState) -> WrittenTransfer {
+        let EncodedMetadata { meta, prefix } = self.encoded;
         let envelope = &self.delivery.envelope;
         let mut bytes = prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len();
         let mut cursors = None;
@@ -363,40 +369,43 @@ impl Push {
                 Err(Error::Unsupported) if needs_capability => return Err(needs_gateway(envelope)),
                 // Gateways accept every header that the encoder produces.
                 Err(Error::LimitExceeded(None))
-                    if !self.to_gateway && !envelope.meta.is_empty() =>
+                    if !self.to_gateway && !envelope.headers.is_empty() =>
                 {
                     let reason = "the frame header exceeds the peer's limit";
-                    return Err(Failure::dropped(DropCause::MetaTooLarge, reason));
+                    return Err(SendFailure::dropped(DropCause::HeadersTooLarge, reason));
                 }
-                Err(error) => return Err(Failure::of_error(&error, None)),
+                Err(error) => return Err(SendFailure::from_error(&error, None)),
             };
             cursors = transfer.cursors();
             if self.checks_path {
                 let connections = pusher.connection_stats();
                 let transports = connections.iter().filter_map(|stats| stats.transport);
                 let rtt = transports.map(|transport| transport.path.rtt).max();
-                Box::pin(sleep(PATH_CHECK + 2 * rtt.unwrap_or_default())).await;
+                Box::pin(sleep(PATH_CHECK_DELAY + 2 * rtt.unwrap_or_default())).await;
             }
             let mut written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
             if let (Ok(()), Some(body)) = (&written, &envelope.body) {
                 let streamed = Box::pin(streamed::write(body, &mut transfer)).await;
-                let broke_off = |cause| match cause {
-                    DropCause::Expired => Failure::Unavailable("the streamed body stalled".into()),
-                    cause => Failure::dropped(cause, "the streamed body broke off"),
+                let body_failure = |cause| match cause {
+                    DropCause::Expired => {
+                        SendFailure::Unavailable("the streamed body stalled".into())
+                    }
+                    cause => SendFailure::dropped(cause, "the streamed body broke off"),
                 };
-                written = streamed.map_err(broke_off)?;
-                bytes += body.passed_bytes();
+                written = streamed.map_err(body_failure)?;
+                bytes += body.bytes_read();
             }
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
             let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;
             finished.map_err(|error| match error {
-                // The peer cannot have the message, but may have closed the connection over it.
-                Error::ConnectionLost(_) if may_be_poison && stop.is_none() => Failure::Lost,
-                error => Failure::of_error(&error, stop),
+                // The peer cannot have received the whole message, but the message may have made it
+                // close the connection.
+                Error::ConnectionLost(_) if may_be_poison && stop.is_none() => SendFailure::Lost,
+                error => SendFailure::from_error(&error, stop),
             })
         };
-        Written {
+        WrittenTransfer {
             receipt: receipt.await,
             cursors,
             bytes: bytes as u64,
@@ -410,8 +419,8 @@ impl Push {
 }
 
 /// A transfer whose writing has ended.
-struct Written {
-    receipt: Result<weida::Delivery, Failure>,
+struct WrittenTransfer {
+    receipt: Result<weida::Delivery, SendFailure>,
     cursors: Option<Cursors>,
     bytes: u64,
     id: DeliveryId,
@@ -425,24 +434,24 @@ struct Written {
 struct Confirmation {
     id: DeliveryId,
     key: u64,
-    result: Result<Outcome, Failure>,
+    result: Result<Outcome, SendFailure>,
 }
 
-impl Written {
-    /// Waits until the peer has taken the message, or never will on this connection.
+impl WrittenTransfer {
+    /// Waits until the peer has accepted the message, or can no longer do so on this connection.
     async fn confirm(self) -> Confirmation {
         let receipt = async {
             let receipt = self.receipt?;
             if self.ack_on == AckOn::Sent {
                 let (copies, dropped) = (1, 0);
-                return Ok(Outcome::Fanned { copies, dropped });
+                return Ok(Outcome::Published { copies, dropped });
             }
             receipt.settled().await?;
             Ok(Outcome::Receipt)
         };
         let result = match self.cursors.zip(report_level(self.ack_on)) {
             Some((cursors, level)) => {
-                let report = Report {
+                let report = PendingReport {
                     cursors,
                     level,
                     bytes: self.bytes,
@@ -456,8 +465,8 @@ impl Written {
         let result = result.map_err(|failure| match failure {
             // A gateway holds messages while its own destination is down, and never closes a
             // connection because of one. An unstable link must not make them poison messages.
-            Failure::Lost if self.to_gateway && self.is_resend => {
-                Failure::Unavailable("the connection was lost".into())
+            SendFailure::Lost if self.to_gateway && self.is_resend => {
+                SendFailure::Unavailable("the connection was lost".into())
             }
             other => other,
         });
@@ -466,8 +475,8 @@ impl Written {
     }
 }
 
-/// The report that a transfer ordered.
-struct Report {
+/// The delivery report that a transfer requested.
+struct PendingReport {
     cursors: Cursors,
     level: Acknowledgement,
     bytes: u64,
@@ -475,11 +484,11 @@ struct Report {
     is_resend: bool,
 }
 
-impl Report {
+impl PendingReport {
     async fn result(
         mut self,
-        receipt: impl Future<Output = Result<Outcome, Failure>>,
-    ) -> Result<Outcome, Failure> {
+        receipt: impl Future<Output = Result<Outcome, SendFailure>>,
+    ) -> Result<Outcome, SendFailure> {
         let mut receipt = pin!(receipt.fuse());
         while !self.has_reached(self.level) {
             tokio::select! {
@@ -488,9 +497,10 @@ impl Report {
                     return self.result_at_end(receipt).await;
                 },
                 received = &mut receipt => match received {
-                    // A gateway stops a stream with this code for any reason, and reports which.
-                    Err(Failure::Final(Outcome::Refused(_), _)) if self.from_gateway => {}
-                    Err(Failure::Lost) | Ok(_) => {}
+                    // A gateway uses this stop code for every rejection, and sends the reason in
+                    // its report.
+                    Err(SendFailure::Final(Outcome::Refused(_), _)) if self.from_gateway => {}
+                    Err(SendFailure::Lost) | Ok(_) => {}
                     Err(failure) => return Err(failure),
                 },
             }
@@ -502,18 +512,18 @@ impl Report {
         })
     }
 
-    /// Interprets a report that has ended below the ordered level.
+    /// Interprets a report that has ended below the requested level.
     async fn result_at_end(
         &self,
-        receipt: impl Future<Output = Result<Outcome, Failure>>,
-    ) -> Result<Outcome, Failure> {
+        receipt: impl Future<Output = Result<Outcome, SendFailure>>,
+    ) -> Result<Outcome, SendFailure> {
         let is_accepted = self.has_reached(Acknowledgement::Accepted);
         if self.from_gateway && is_accepted {
             // Its route has released the message at the highest level that its destination has.
             return Ok(Outcome::Accepted);
         }
         if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
-            return Err(Failure::of_code(code));
+            return Err(SendFailure::from_code(code));
         }
         let delay = match (is_accepted, self.is_resend) {
             // The peer has the message, so this connection gets no second copy.
@@ -525,7 +535,7 @@ impl Report {
             tokio::select! {
                 biased;
                 Err(failure) = receipt => failure,
-                () = self.cursors.connection_lost() => Failure::Lost,
+                () = self.cursors.connection_lost() => SendFailure::Lost,
             }
         };
         // Boxed because it is rare, and many reports are awaited at once.
@@ -538,8 +548,8 @@ impl Report {
             self.level
         );
         Err(match self.is_resend {
-            true => Failure::Unavailable(reason),
-            false => Failure::Final(Outcome::Indeterminate, reason),
+            true => SendFailure::Unavailable(reason),
+            false => SendFailure::Final(Outcome::Indeterminate, reason),
         })
     }
 

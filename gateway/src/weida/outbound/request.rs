@@ -14,29 +14,31 @@ use weida_bridge::{
     SinkHandle,
 };
 
-use super::super::dial::Link;
-use super::super::errors::Failure;
-use super::super::extension::{Decoded, Encoded, Encoder, max_prefix_bytes, needs_gateway};
+use super::super::dial::LinkState;
+use super::super::errors::SendFailure;
+use super::super::extension::{
+    DecodedMessage, EncodedMetadata, MetadataEncoder, max_prefix_bytes, needs_gateway,
+};
 use super::{BATCH, write_payload};
 use crate::topology::route::RouteHandle;
 
-/// How often an unanswered request checks whether its requester still waits.
-const CANCEL_CHECK: Duration = Duration::from_millis(500);
+/// Interval at which a pending request checks whether its requester is still waiting.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends a route's requests to one address.
 pub(in crate::weida) struct RequestSink {
     pub(in crate::weida) route: Arc<RouteHandle>,
     pub(in crate::weida) requester: Arc<Requester>,
     pub(in crate::weida) url: Arc<str>,
-    pub(in crate::weida) link: Link,
+    pub(in crate::weida) link: LinkState,
     pub(in crate::weida) sink: SinkHandle,
 }
 
 impl RequestSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
     pub(in crate::weida) async fn run(mut self, stop: CancellationToken) {
-        let mut encoder = Encoder::new(self.route.config());
-        let context = Exchanges {
+        let mut encoder = MetadataEncoder::new(self.route.config());
+        let context = ExchangeContext {
             requester: &self.requester,
             link: &self.link,
             url: &self.url,
@@ -47,7 +49,7 @@ impl RequestSink {
         let mut stopped = pin!(stop.cancelled());
         let mut exchanges = FuturesUnordered::new();
         let mut batch = Vec::new();
-        let (mut room, mut is_closed) = (0, false);
+        let (mut capacity, mut is_closed) = (0, false);
         while !is_closed || !exchanges.is_empty() {
             tokio::select! {
                 biased;
@@ -55,10 +57,10 @@ impl RequestSink {
                 Some(()) = exchanges.next() => {}
                 Ok(()) = link_states.changed() => {
                     let state = link_states.borrow_and_update().clone();
-                    room = if matches!(state, ConnectionState::Connected) { BATCH } else { 0 };
+                    capacity = if matches!(state, ConnectionState::Connected) { BATCH } else { 0 };
                     self.sink.set_state(state);
                 }
-                taken = self.sink.recv_many(&mut batch, room), if !is_closed => {
+                taken = self.sink.recv_many(&mut batch, capacity), if !is_closed => {
                     is_closed = taken.is_none();
                     for delivery in batch.drain(..) {
                         match encoder.encode(&delivery.envelope) {
@@ -72,25 +74,25 @@ impl RequestSink {
     }
 }
 
-/// What the exchanges of one sink share.
-struct Exchanges<'a> {
+/// The state that the exchanges of one sink share.
+struct ExchangeContext<'a> {
     requester: &'a Requester,
-    link: &'a Link,
+    link: &'a LinkState,
     url: &'a str,
     sink: Completer,
     max_reply_bytes: usize,
 }
 
-impl Exchanges<'_> {
+impl ExchangeContext<'_> {
     /// Completes one delivery. Dropping the exchange cancels the request at the replier.
-    async fn run(&self, delivery: Delivery, encoded: Encoded) {
+    async fn run(&self, delivery: Delivery, encoded: EncodedMetadata) {
         let abandoned = async {
             loop {
                 match delivery.deadline {
-                    Some(at) if at <= Instant::now() + CANCEL_CHECK => {
+                    Some(at) if at <= Instant::now() + CANCEL_CHECK_INTERVAL => {
                         return sleep_until(at).await;
                     }
-                    Some(_) | None => sleep(CANCEL_CHECK).await,
+                    Some(_) | None => sleep(CANCEL_CHECK_INTERVAL).await,
                 }
                 if !self.sink.is_pending(delivery.id) {
                     return;
@@ -105,7 +107,7 @@ impl Exchanges<'_> {
         match result {
             Ok(reply) => self.sink.complete([(delivery.id, Outcome::Reply(reply))]),
             Err(failure) => {
-                if failure == Failure::Draining {
+                if failure == SendFailure::Draining {
                     self.link.set_draining(self.url);
                 }
                 failure.complete(&self.sink, delivery.id, self.url);
@@ -113,8 +115,12 @@ impl Exchanges<'_> {
         }
     }
 
-    async fn exchange(&self, envelope: &Envelope, encoded: Encoded) -> Result<Box<Reply>, Failure> {
-        let Encoded { meta, prefix } = encoded;
+    async fn exchange(
+        &self,
+        envelope: &Envelope,
+        encoded: EncodedMetadata,
+    ) -> Result<Box<Reply>, SendFailure> {
+        let EncodedMetadata { meta, prefix } = encoded;
         let (mut transfer, reply) = match self.link.while_connected(self.requester.open(meta)).await
         {
             Ok(exchange) => exchange,
@@ -127,20 +133,22 @@ impl Exchanges<'_> {
             let finished = written.and_then(|()| transfer.finish());
             finished.map(drop).map_err(|error| failure(&error, stop))
         };
-        // A replier may answer or refuse before it has read the whole request.
-        let (sent, reply) = tokio::join!(send, reply.answer());
+        // A replier may reply or reject before it has read the whole request.
+        let (sent, reply) = tokio::join!(send, reply.recv_detailed());
         match reply {
             Ok(reply) => self.read(reply).await,
             Err(error) => Err(match (failure(error.error(), error.stop_reason()), sent) {
                 // A request that was not written completely was not executed.
-                (Failure::Lost, Err(unsent)) | (_, Err(unsent @ Failure::Draining)) => unsent,
-                (unanswered, _) => unanswered,
+                (SendFailure::Lost, Err(unsent)) | (_, Err(unsent @ SendFailure::Draining)) => {
+                    unsent
+                }
+                (failed, _) => failed,
             }),
         }
     }
 
-    async fn read(&self, mut reply: IncomingTransfer) -> Result<Box<Reply>, Failure> {
-        let too_large = || Failure::refused(Refusal::TooLarge, "the reply is too large");
+    async fn read(&self, mut reply: IncomingTransfer) -> Result<Box<Reply>, SendFailure> {
+        let too_large = || SendFailure::refused(Refusal::TooLarge, "the reply is too large");
         let max_bytes = self.max_reply_bytes + max_prefix_bytes(reply.meta());
         let bytes = reply
             .read_capped(max_bytes)
@@ -149,10 +157,10 @@ impl Exchanges<'_> {
                 Error::LimitExceeded(None) => too_large(),
                 other => no_reply(format!("the reply broke off: {other}")),
             })?;
-        let mut decoded = Decoded::new(reply.meta(), Instant::now());
+        let mut decoded = DecodedMessage::new(reply.meta(), Instant::now());
         decoded
             .set_payload(reply.meta(), bytes.into())
-            .ok_or_else(|| Failure::dropped(DropCause::BadPayload, "the reply is malformed"))?;
+            .ok_or_else(|| SendFailure::dropped(DropCause::BadPayload, "the reply is malformed"))?;
         let envelope = decoded.envelope;
         if envelope.payload.len() > self.max_reply_bytes {
             return Err(too_large());
@@ -160,7 +168,7 @@ impl Exchanges<'_> {
         Ok(Box::new(Reply {
             payload: envelope.payload,
             content_type: envelope.content_type,
-            meta: envelope.meta,
+            headers: envelope.headers,
             achieved: reply.meta().achieved.map(level),
             peer: envelope.peer,
         }))
@@ -169,22 +177,22 @@ impl Exchanges<'_> {
 
 /// Classifies the error of an exchange. Unlike a message, a request does not wait for an endpoint
 /// to appear.
-fn failure(error: &Error, stop: Option<StopReason>) -> Failure {
-    let refused = |refusal| Failure::refused(refusal, error.to_string());
+fn failure(error: &Error, stop: Option<StopReason>) -> SendFailure {
+    let refused = |refusal| SendFailure::refused(refusal, error.to_string());
     match error {
         Error::UnknownEndpoint => refused(Refusal::UnknownEndpoint),
         Error::Unsupported => refused(Refusal::Unsupported),
         Error::LimitExceeded(None) if stop.is_none() => refused(Refusal::TooLarge),
-        Error::Indeterminate => Failure::Lost,
+        Error::Indeterminate => SendFailure::Lost,
         // The replier may have read the request before it reset the reply.
         Error::Canceled if stop != Some(StopReason::ShuttingDown) => no_reply(error.to_string()),
-        _ if error.is_definite_failure() => Failure::of_error(error, stop),
+        _ if error.is_definite_failure() => SendFailure::from_error(error, stop),
         _ => no_reply(error.to_string()),
     }
 }
 
-fn no_reply(reason: impl Into<String>) -> Failure {
-    Failure::Final(Outcome::Indeterminate, reason.into())
+fn no_reply(reason: impl Into<String>) -> SendFailure {
+    SendFailure::Final(Outcome::Indeterminate, reason.into())
 }
 
 const fn level(achieved: Acknowledgement) -> Level {

@@ -1,20 +1,20 @@
-//! Addresses of the transports that stay on one machine.
+//! Addresses of the local transports: in-process, Unix socket and named pipe.
 
 use std::{fmt, str::FromStr};
 
 use super::{SCHEME_INPROC, SCHEME_PIPE, SCHEME_UNIX, has_control, invalid, split_local};
 use crate::{error::Error, identity::hex_digit};
 
-/// Longest in-process bus name, in bytes.
+/// Maximum length of an in-process bus name, in bytes.
 pub const MAX_BUS_BYTES: usize = 256;
-/// Longest pipe name, in bytes, without the namespace.
+/// Maximum length of a pipe name without the namespace, in bytes.
 pub const MAX_PIPE_NAME_BYTES: usize = 256;
-/// Longest socket path after decoding, in bytes: `sun_path` without its terminating NUL.
+/// Maximum length of a decoded socket path, in bytes: `sun_path` without its terminating NUL.
 pub const MAX_SOCKET_PATH_BYTES: usize = if cfg!(target_os = "macos") { 103 } else { 107 };
-/// The namespace every pipe lives in; an address never names another machine.
+/// Namespace of local pipes. An address cannot refer to a pipe on another machine.
 pub const PIPE_NAMESPACE: &str = r"\\.\pipe\";
 
-/// `weida+inproc://bus/path`.
+/// An in-process address: `weida+inproc://bus/path`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InprocAddr {
     /// Bus name, unique in the process, 1 to [`MAX_BUS_BYTES`] bytes.
@@ -23,7 +23,7 @@ pub struct InprocAddr {
     pub path: String,
 }
 
-/// `weida+unix://percent-encoded-socket/path`.
+/// A Unix socket address: `weida+unix://percent-encoded-socket/path`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct UnixAddr {
     /// Socket path, decoded, 1 to [`MAX_SOCKET_PATH_BYTES`] bytes; may be relative.
@@ -32,7 +32,7 @@ pub struct UnixAddr {
     pub path: String,
 }
 
-/// `weida+pipe://name/path`.
+/// A Windows named-pipe address: `weida+pipe://name/path`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PipeAddr {
     /// Pipe name without [`PIPE_NAMESPACE`], 1 to [`MAX_PIPE_NAME_BYTES`] bytes.
@@ -78,7 +78,7 @@ impl fmt::Display for InprocAddr {
 // === impl UnixAddr ===
 
 impl UnixAddr {
-    /// Parses `weida+unix://percent-encoded-socket/path`; the cap holds after decoding.
+    /// Parses `weida+unix://percent-encoded-socket/path`; the length limit applies after decoding.
     ///
     /// # Errors
     ///
@@ -140,7 +140,7 @@ impl PipeAddr {
         })
     }
 
-    /// The operating system's name of the pipe.
+    /// Returns the pipe's full name, including the namespace.
     pub fn os_path(&self) -> String {
         format!("{PIPE_NAMESPACE}{}", self.name)
     }
@@ -160,7 +160,7 @@ impl fmt::Display for PipeAddr {
     }
 }
 
-/// `None` for a broken escape or bytes that are not UTF-8.
+/// Decodes `%XX` escapes. Returns `None` if an escape is malformed or the result is not UTF-8.
 fn percent_decode(text: &str) -> Option<String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();

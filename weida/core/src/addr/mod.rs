@@ -1,7 +1,8 @@
-//! Endpoint addresses: where to dial, over what, and optionally whom to accept. [wire 4]
+//! Endpoint addresses: transport, location, endpoint path and an optional pinned peer key.
 //!
-//! The transport is part of the address; nothing falls back from one to another. The endpoint path
-//! is opaque: no hierarchy, no wildcards, no query, compared byte for byte.
+//! The scheme selects the transport; there is no fallback between transports. The endpoint path is
+//! opaque and compared byte for byte: it has no hierarchy, wildcards or query. See
+//! `docs/wire-protocol.md#addresses`.
 
 mod local;
 mod quic;
@@ -16,7 +17,7 @@ pub use quic::{DEFAULT_PORT, EndpointAddr};
 
 use crate::error::Error;
 
-/// Longest endpoint path, in bytes; also the cap of DATA key 0.
+/// Maximum length of an endpoint path, in bytes. Also limits DATA key 0.
 pub const MAX_PATH_BYTES: usize = 512;
 /// Scheme of the QUIC transport.
 pub const SCHEME: &str = "weida";
@@ -43,11 +44,13 @@ pub const SCHEME_UNIX: &str = "weida+unix";
 pub enum Address {
     /// `weida://[fingerprint@]host[:port]/path`.
     Quic(EndpointAddr),
-    /// `weida+inproc://bus/path`: inside one process, no identity.
+    /// `weida+inproc://bus/path`: within one process; peers have no identity.
     Inproc(InprocAddr),
-    /// `weida+unix://percent-encoded-socket/path`: the kernel proves the peer.
+    /// `weida+unix://percent-encoded-socket/path`: peers are identified by their kernel
+    /// credentials.
     Unix(UnixAddr),
-    /// `weida+pipe://name/path`: parsed everywhere, usable on no platform of this build.
+    /// `weida+pipe://name/path`: can be parsed, but this crate's runtime has no named-pipe
+    /// transport.
     Pipe(PipeAddr),
 }
 
@@ -70,7 +73,7 @@ impl Address {
         }
     }
 
-    /// The endpoint path, whatever the transport.
+    /// Returns the endpoint path.
     pub fn path(&self) -> &str {
         match self {
             Self::Quic(addr) => &addr.path,
@@ -100,8 +103,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Checks an endpoint path: `/` first, 1 to [`MAX_PATH_BYTES`] bytes, no byte below 0x20.
-/// [weida AD-1]
+/// Validates an endpoint path: starts with `/`, 1 to [`MAX_PATH_BYTES`] bytes, no byte below 0x20.
 ///
 /// # Errors
 ///
@@ -115,7 +117,7 @@ pub fn validate_endpoint_path(path: &str) -> Result<(), Error> {
     }
 }
 
-/// Cuts `scheme://authority/path` into authority and checked path.
+/// Splits `scheme://authority/path` into the authority and the validated path.
 fn split<'a>(input: &'a str, scheme: &str) -> Result<(&'a str, &'a str), Error> {
     let rest = input
         .strip_prefix(scheme)
@@ -129,7 +131,7 @@ fn split<'a>(input: &'a str, scheme: &str) -> Result<(&'a str, &'a str), Error> 
     Ok((authority, path))
 }
 
-/// As [`split`], for schemes that have no key to pin. [weida AD-6]
+/// Like [`split`], but rejects a fingerprint, which local transports cannot verify.
 fn split_local<'a>(input: &'a str, scheme: &str) -> Result<(&'a str, &'a str), Error> {
     let (authority, path) = split(input, scheme)?;
     if authority.contains('@') {
@@ -145,10 +147,10 @@ fn has_control(text: &str) -> bool {
     text.bytes().any(|byte| byte < 0x20)
 }
 
-fn invalid(why: &str, input: &str) -> Error {
-    // Escaped and cut: the text may come from anywhere and ends up in a log line.
-    let shown: String = input.chars().take(200).collect();
-    Error::InvalidAddress(format!("{why}: {shown:?}"))
+fn invalid(reason: &str, input: &str) -> Error {
+    // The input is untrusted and ends up in logs, so truncate and escape it.
+    let truncated: String = input.chars().take(200).collect();
+    Error::InvalidAddress(format!("{reason}: {truncated:?}"))
 }
 
 #[cfg(test)]

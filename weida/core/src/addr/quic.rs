@@ -1,23 +1,23 @@
-//! `weida://[fingerprint@]host[:port]/path`.
+//! QUIC addresses: `weida://[fingerprint@]host[:port]/path`.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
 use super::{SCHEME, has_control, invalid, split};
 use crate::{error::Error, identity::Fingerprint};
 
-/// Port of every node of the set that a portless address names.
+/// Port used for every resolved node when an address has no port.
 pub const DEFAULT_PORT: u16 = 7443;
 
-/// Where to dial over QUIC, and optionally the only key to accept there.
+/// A QUIC endpoint address with an optional pinned server key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct EndpointAddr {
     /// DNS name or IP literal as written, IPv6 without its brackets.
     pub host: String,
-    /// Port as written. `None` says that the host names a set of equivalent nodes.
+    /// Explicit port. `None` means that the host name resolves to a set of equivalent nodes.
     pub port: Option<u16>,
     /// Opaque endpoint path, starting with `/`.
     pub path: String,
-    /// The only key accepted for this address, whatever else is trusted.
+    /// Pinned key. If set, no other key is accepted, regardless of the trust configuration.
     pub peer: Option<Fingerprint>,
 }
 
@@ -78,7 +78,7 @@ impl fmt::Display for EndpointAddr {
     }
 }
 
-/// Host and port text. A bare IPv6 literal is refused rather than cut at its last colon.
+/// Splits an authority into host and port. Rejects an IPv6 literal without brackets.
 fn split_host(authority: &str) -> Option<(&str, Option<&str>)> {
     if let Some(rest) = authority.strip_prefix('[') {
         let (literal, after) = rest.split_once(']')?;
@@ -92,11 +92,11 @@ fn split_host(authority: &str) -> Option<(&str, Option<&str>)> {
         Some((host, port)) => (host, Some(port)),
         None => (authority, None),
     };
-    let plain = !host.is_empty() && !has_control(host) && !host.contains(['[', ']']);
-    plain.then_some((host, port))
+    let valid = !host.is_empty() && !has_control(host) && !host.contains(['[', ']']);
+    valid.then_some((host, port))
 }
 
-/// Decimal 1..=65535 without sign or leading zero.
+/// Parses a decimal port in 1..=65535 without sign or leading zero.
 fn parse_port(text: &str) -> Option<u16> {
     let digits = text.bytes().all(|byte| byte.is_ascii_digit());
     (digits && !text.starts_with('0'))

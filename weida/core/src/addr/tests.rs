@@ -1,11 +1,11 @@
-//! Address rules: boundary tables and the round-trip law.
+//! Tests of address parsing and formatting.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::identity::Fingerprint;
 
-fn refused(input: &str) -> bool {
+fn is_rejected(input: &str) -> bool {
     matches!(Address::parse(input), Err(Error::InvalidAddress(_)))
 }
 
@@ -17,7 +17,7 @@ fn quic(input: &str) -> EndpointAddr {
 }
 
 #[test]
-fn ad_1_path_boundaries() {
+fn endpoint_path_is_validated_and_opaque() {
     let path = |len: usize| format!("/{}", "x".repeat(len - 1));
     assert!(validate_endpoint_path("/").is_ok());
     assert!(validate_endpoint_path(&path(512)).is_ok());
@@ -26,15 +26,15 @@ fn ad_1_path_boundaries() {
         assert_eq!(quic(&format!("weida://h{opaque}")).path, opaque);
     }
     for bad in ["", "x", "jobs", "/a\x1f", "/\n", &path(513)] {
-        let got = validate_endpoint_path(bad);
-        assert!(matches!(got, Err(Error::InvalidEndpointPath)), "{bad:?}");
+        let result = validate_endpoint_path(bad);
+        assert!(matches!(result, Err(Error::InvalidEndpointPath)), "{bad:?}");
     }
     let long = Address::parse(&format!("weida://h:1{}", path(513)));
     assert!(matches!(long, Err(Error::InvalidEndpointPath)));
 }
 
 #[test]
-fn ad_4_a_bad_fingerprint_in_an_address_is_an_invalid_address() {
+fn malformed_fingerprint_is_an_invalid_address() {
     let key = Fingerprint::of_spki(b"test");
     assert_eq!(quic(&format!("weida://{key}@host:1/p")).peer, Some(key));
     let upper = key.to_string().to_uppercase().replace("SHA256", "sha256");
@@ -46,37 +46,40 @@ fn ad_4_a_bad_fingerprint_in_an_address_is_an_invalid_address() {
         "SHA256:00@h",
         "a@sha256:00@h",
     ] {
-        assert!(refused(&format!("weida://{bad}/p")), "{bad:?}");
+        assert!(is_rejected(&format!("weida://{bad}/p")), "{bad:?}");
     }
 }
 
 #[test]
-fn ad_6_local_schemes_pin_no_key() {
+fn local_addresses_reject_fingerprints() {
     let key = Fingerprint::of_spki(b"test");
     for scheme in [SCHEME_UNIX, SCHEME_INPROC, SCHEME_PIPE] {
         assert!(Address::parse(&format!("{scheme}://name/p")).is_ok());
-        assert!(refused(&format!("{scheme}://{key}@name/p")), "{scheme}");
-        assert!(refused(&format!("{scheme}://@name/p")), "{scheme}");
+        assert!(is_rejected(&format!("{scheme}://{key}@name/p")), "{scheme}");
+        assert!(is_rejected(&format!("{scheme}://@name/p")), "{scheme}");
     }
 }
 
 #[test]
-fn ad_7_the_socket_budget_holds_after_decoding() {
+fn socket_path_limit_applies_after_decoding() {
     let max = MAX_SOCKET_PATH_BYTES;
     let Ok(Address::Unix(addr)) = Address::parse(&format!("weida+unix://{}/p", "%2F".repeat(max)))
     else {
         panic!("107 decoded bytes fit");
     };
     assert_eq!(addr.socket, "/".repeat(max));
-    assert!(refused(&format!(
+    assert!(is_rejected(&format!(
         "weida+unix://{}/p",
         "%2F".repeat(max + 1)
     )));
-    assert!(refused(&format!("weida+unix://{}/p", "x".repeat(max + 1))));
+    assert!(is_rejected(&format!(
+        "weida+unix://{}/p",
+        "x".repeat(max + 1)
+    )));
 }
 
 #[test]
-fn wire_4_quic_authorities() {
+fn parses_quic_authorities() {
     let addr = quic("weida://[2001:db8::1]:7443/p");
     assert_eq!((addr.host.as_str(), addr.port), ("2001:db8::1", Some(7443)));
     assert_eq!(addr.to_string(), "weida://[2001:db8::1]:7443/p");
@@ -113,12 +116,12 @@ fn wire_4_quic_authorities() {
         "",
         "h:1/p",
     ] {
-        assert!(refused(bad), "{bad:?}");
+        assert!(is_rejected(bad), "{bad:?}");
     }
 }
 
 #[test]
-fn wire_4_local_authorities() {
+fn parses_local_authorities() {
     let Ok(Address::Unix(addr)) = Address::parse("weida+unix://%2frun%2Fw.sock/jobs") else {
         panic!("either case of hex digit decodes");
     };
@@ -138,18 +141,18 @@ fn wire_4_local_authorities() {
     let (fits, over) = ("b".repeat(256), "b".repeat(257));
     for scheme in [SCHEME_INPROC, SCHEME_PIPE] {
         assert!(Address::parse(&format!("{scheme}://{fits}/p")).is_ok());
-        assert!(refused(&format!("{scheme}://{over}/p")));
-        assert!(refused(&format!("{scheme}://\x02/p")));
-        assert!(refused(&format!("{scheme}:///p")));
+        assert!(is_rejected(&format!("{scheme}://{over}/p")));
+        assert!(is_rejected(&format!("{scheme}://\x02/p")));
+        assert!(is_rejected(&format!("{scheme}:///p")));
     }
     for bad in ["%", "%2", "%2G", "%+F", "%00", "%FF", ""] {
-        assert!(refused(&format!("weida+unix://{bad}/p")), "{bad:?}");
+        assert!(is_rejected(&format!("weida+unix://{bad}/p")), "{bad:?}");
     }
-    assert!(refused(r"weida+pipe://\\host\x/p"));
+    assert!(is_rejected(r"weida+pipe://\\host\x/p"));
 }
 
 #[test]
-fn a_hostile_text_is_printed_escaped_and_cut() {
+fn error_escapes_and_truncates_the_input() {
     let error = Address::parse(&format!("weida://\n\x1b{}", "x".repeat(9000))).unwrap_err();
     let text = error.to_string();
     assert!(
@@ -189,15 +192,13 @@ fn any_address() -> impl Strategy<Value = Address> {
 }
 
 proptest! {
-    /// Printing loses nothing that parsing reads.
     #[test]
     fn print_then_parse_is_identity(address in any_address()) {
         prop_assert_eq!(Address::parse(&address.to_string()).unwrap(), address);
     }
 
-    /// Whatever parses prints to a text that parses to the same; nothing panics.
     #[test]
-    fn parse_is_total_and_stable(
+    fn parse_never_panics_and_round_trips(
         input in "(weida(\\+unix|\\+pipe|\\+inproc)?://)?[@:/%a-f0-9\\[\\].]{0,40}",
     ) {
         if let Ok(address) = Address::parse(&input) {

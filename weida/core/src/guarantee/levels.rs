@@ -1,6 +1,6 @@
-//! The levels of each dimension, in wire order. [wire 9.1]
+//! Guarantee levels of each dimension, ordered by wire value.
 
-/// An enum whose variants are wire values, ordered by them.
+/// Defines an enum whose variants map to wire values and are ordered by them.
 macro_rules! wire_levels {
     ($(#[$meta:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $value:literal,)* }
      default $default:ident) => {
@@ -9,19 +9,19 @@ macro_rules! wire_levels {
         pub enum $name { $($(#[$doc])* $variant,)* }
 
         impl $name {
-            /// The wire value.
+            /// Returns the wire value.
             pub const fn to_wire(self) -> u64 {
                 match self { $(Self::$variant => $value,)* }
             }
 
-            /// The level of a wire value, if this version defines one.
+            /// Converts a wire value. Returns `None` if it is not defined.
             pub const fn from_wire(value: u64) -> Option<Self> {
                 match value { $($value => Some(Self::$variant),)* _ => None }
             }
         }
 
         impl Default for $name {
-            /// The core level.
+            /// Returns the level of the core set.
             fn default() -> Self {
                 Self::$default
             }
@@ -31,95 +31,95 @@ macro_rules! wire_levels {
 pub(crate) use wire_levels;
 
 wire_levels! {
-    /// How often a message may arrive. A ladder.
+    /// Delivery guarantee, ordered from weakest to strongest.
     DeliveryLevel {
         /// No retries; losses are reported.
         BestEffort = 0,
-        /// Never twice.
+        /// A message is never delivered twice.
         AtMostOnce = 1,
-        /// Again until it is acknowledged.
+        /// A message is redelivered until it is acknowledged.
         AtLeastOnce = 2,
     } default BestEffort
 }
 
 wire_levels! {
-    /// What the sender hears about completion. A ladder.
+    /// Completion level reported to the sender, ordered from weakest to strongest.
     Acknowledgement {
-        /// Nothing.
+        /// No acknowledgement.
         None = 0,
-        /// The peer's transport holds every byte.
+        /// The peer's transport has received every byte.
         TransportReceipt = 1,
-        /// A hop took responsibility in memory.
+        /// The receiver has accepted the message in memory.
         Accepted = 2,
-        /// A hop stored it.
+        /// The receiver has stored the message.
         Stored = 3,
-        /// Several nodes stored it.
+        /// Several nodes have stored the message.
         Replicated = 4,
-        /// The consumer is done with it.
+        /// The consumer has processed the message.
         Processed = 5,
     } default TransportReceipt
 }
 
 wire_levels! {
-    /// What a stored message survives.
+    /// Durability of a stored message.
     Durability {
-        /// The end of the process.
+        /// Survives a process crash.
         Written = 0,
-        /// The loss of power.
+        /// Survives a power failure.
         Flushed = 1,
     } default Written
 }
 
 wire_levels! {
-    /// What is kept in order. A ladder.
+    /// Ordering guarantee, ordered from weakest to strongest.
     OrderingMode {
-        /// Nothing.
+        /// No ordering.
         None = 0,
-        /// Gaps are reported, arrivals delivered as they come.
+        /// Messages are delivered in arrival order, and gaps are reported.
         PerProducerDetect = 1,
-        /// Later arrivals are held, up to a bound.
+        /// Out-of-order messages are buffered, up to a limit, and delivered in sequence.
         PerProducerReassemble = 2,
-        /// Per key.
+        /// Ordered per key.
         PerKey = 3,
-        /// All of it.
+        /// Total order.
         Total = 4,
     } default None
 }
 
 wire_levels! {
-    /// How repeats are suppressed. A ladder.
+    /// Duplicate suppression, ordered from weakest to strongest.
     Deduplication {
-        /// They are not.
+        /// No deduplication.
         None = 0,
-        /// Within a time window.
+        /// Duplicates are suppressed within a time window.
         Bounded = 1,
-        /// For good.
+        /// Duplicates are suppressed permanently.
         Durable = 2,
     } default None
 }
 
 wire_levels! {
-    /// What a full queue does. Behaviours, not strengths.
+    /// Behaviour when a queue is full. No variant is stronger than another.
     Backpressure {
         /// The sender waits.
         Block = 0,
-        /// The sender is refused.
+        /// The message is rejected.
         Reject = 1,
         /// The message is dropped and counted.
         Drop = 2,
-        /// The message goes to a store.
+        /// The message is written to a store.
         Spill = 3,
-        /// The newer replaces the older.
+        /// The new message replaces an older one.
         Coalesce = 4,
     } default Block
 }
 
 wire_levels! {
-    /// How the producer of a numbered transfer is named. Not a ladder.
+    /// How the producer of a sequenced transfer is identified. No variant is stronger than another.
     ProducerNaming {
-        /// By the key its connection proved.
+        /// By the fingerprint of the connection's authenticated key.
         Fingerprint = 0,
-        /// By a name of its own in DATA key 7.
+        /// By an explicit producer ID in DATA key 7.
         Stable = 1,
     } default Fingerprint
 }

@@ -1,4 +1,6 @@
-//! Guarantee sets: what a hop offers and requires, one level per dimension. [wire 9]
+//! Guarantee sets: the levels that a peer offers or requires, one per dimension.
+//!
+//! See `docs/wire-protocol.md#guarantee-sets`.
 
 mod levels;
 
@@ -10,41 +12,41 @@ pub use levels::{
 
 use crate::error::Error;
 
-/// One level per dimension, as HELLO keys 5 and 6 declare them.
+/// One guarantee level per dimension, as declared in HELLO keys 5 and 6.
 ///
-/// [`GuaranteeSet::CORE`] is the default and is written as nothing at all.
+/// The default, [`GuaranteeSet::CORE`], is omitted on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GuaranteeSet {
-    /// Delivery. A ladder.
+    /// Delivery guarantee. Ordered from weakest to strongest.
     pub delivery: DeliveryLevel,
-    /// Completion reported to the sender. A ladder.
+    /// Completion level reported to the sender. Ordered from weakest to strongest.
     pub acknowledgement: Acknowledgement,
-    /// Persistence behind `Stored` and `Replicated`; legal with those only.
+    /// Durability of stored messages. Valid only with `Stored` or `Replicated`.
     pub durability: Option<Durability>,
-    /// Copies behind `Replicated`, at least 2; legal with it only.
+    /// Number of replicas, at least 2. Valid only with `Replicated`.
     pub replicas: Option<u64>,
-    /// Ordering. A ladder.
+    /// Ordering guarantee. Ordered from weakest to strongest.
     pub ordering: OrderingMode,
-    /// Deduplication. A ladder.
+    /// Deduplication guarantee. Ordered from weakest to strongest.
     pub deduplication: Deduplication,
     /// Window in milliseconds; required with `Bounded`, forbidden otherwise.
     pub dedup_window_ms: Option<u64>,
-    /// What a full queue does. Not a ladder: both sides say the same or fail.
+    /// Behaviour when a queue is full. Both peers must declare the same value.
     pub backpressure: Backpressure,
-    /// How a producer is named. Not a ladder: both sides say the same or fail.
+    /// How producers are identified. Both peers must declare the same value.
     pub producer_naming: ProducerNaming,
-    /// Whether control traffic is kept apart from bulk. `true` is stronger.
+    /// Whether control traffic is isolated from bulk traffic. `true` is stronger.
     pub control_isolated: bool,
 }
 
-/// Why a set is not usable.
+/// Error returned for an invalid or incompatible guarantee set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GuaranteeError {
-    /// Two sides declare a dimension that has no weaker of two differently.
+    /// The peers differ in a dimension whose values are not ordered.
     #[error("the two peers have different {dimension} settings")]
     Incomparable {
-        /// The dimension.
+        /// Name of the dimension.
         dimension: &'static str,
     },
     /// Durability without `Stored` or `Replicated`.
@@ -56,7 +58,7 @@ pub enum GuaranteeError {
     /// A replica count below 2.
     #[error("replica count must be at least 2, got {replicas}")]
     TooFewReplicas {
-        /// The count.
+        /// Declared replica count.
         replicas: u64,
     },
     /// Bounded deduplication without a window.
@@ -65,13 +67,13 @@ pub enum GuaranteeError {
     /// A window without bounded deduplication.
     #[error("a deduplication window needs bounded deduplication")]
     WindowWithoutBound,
-    /// Coalescing would drop what reassembly waits for.
+    /// Coalescing would drop messages that reassembly is waiting for.
     #[error("`coalesce` backpressure cannot be combined with `reassemble` ordering")]
     CoalesceWithReassemble,
-    /// Weaker than [`GuaranteeSet::CORE`], which every hop gives.
+    /// Weaker than [`GuaranteeSet::CORE`], which every peer provides.
     #[error("{dimension} is weaker than the core guarantee set")]
     BelowCore {
-        /// The dimension.
+        /// Name of the dimension.
         dimension: &'static str,
     },
     /// A level this build does not implement.
@@ -83,7 +85,7 @@ pub enum GuaranteeError {
 }
 
 impl GuaranteeSet {
-    /// What every hop offers and requires when nothing is declared.
+    /// The default set, offered and required when a peer declares none.
     pub const CORE: Self = Self {
         delivery: DeliveryLevel::BestEffort,
         acknowledgement: Acknowledgement::TransportReceipt,
@@ -97,16 +99,16 @@ impl GuaranteeSet {
         control_isolated: false,
     };
 
-    /// Whether this is the default set, which is never written.
+    /// Returns `true` for the default set, which is omitted on the wire.
     pub fn is_core(&self) -> bool {
         *self == Self::CORE
     }
 
-    /// Checks the combinations the wire forbids. [wire 9.1]
+    /// Checks for combinations that the wire protocol forbids.
     ///
     /// # Errors
     ///
-    /// The first broken rule.
+    /// Returns the first violation found.
     pub const fn check_wire(&self) -> Result<(), GuaranteeError> {
         use Acknowledgement::{Replicated, Stored};
         if self.durability.is_some() && !matches!(self.acknowledgement, Stored | Replicated) {
@@ -129,12 +131,12 @@ impl GuaranteeSet {
         }
     }
 
-    /// Checks a set that is configured here: the wire's rules and what makes sense at all.
-    /// [weida GS-3, GS-10]
+    /// Validates a locally configured set. Stricter than [`Self::check_wire`]: it also rejects
+    /// contradictory levels and levels below the core set.
     ///
     /// # Errors
     ///
-    /// The first broken rule.
+    /// Returns the first violation found.
     pub const fn validate(&self) -> Result<(), GuaranteeError> {
         if let Err(error) = self.check_wire() {
             return Err(error);
@@ -152,11 +154,11 @@ impl GuaranteeSet {
         Ok(())
     }
 
-    /// Checks that every level is one the runtime implements. [weida GS-9]
+    /// Checks that the runtime implements every level in the set.
     ///
     /// # Errors
     ///
-    /// [`GuaranteeError::NotImplemented`] with the first level it cannot honour.
+    /// Returns [`GuaranteeError::NotImplemented`] with the first unsupported level.
     pub const fn check_implemented(&self) -> Result<(), GuaranteeError> {
         let level = match self {
             Self {
@@ -224,11 +226,11 @@ impl GuaranteeSet {
         Err(GuaranteeError::NotImplemented { level })
     }
 
-    /// The weaker of two offers, dimension by dimension. [wire 9.3]
+    /// Returns the weaker level of the two sets in each dimension.
     ///
     /// # Errors
     ///
-    /// [`GuaranteeError::Incomparable`] when a dimension without a weaker of two differs.
+    /// Returns [`GuaranteeError::Incomparable`] if the sets differ in an unordered dimension.
     pub fn intersect(&self, other: &Self) -> Result<Self, GuaranteeError> {
         let acknowledgement = self.acknowledgement.min(other.acknowledgement);
         let stored = matches!(
@@ -239,20 +241,20 @@ impl GuaranteeSet {
         let deduplication = self.deduplication.min(other.deduplication);
         let window = match (self.dedup_window_ms, other.dedup_window_ms) {
             (Some(ours), Some(theirs)) => Some(ours.min(theirs)),
-            (stated, None) | (None, stated) => stated,
+            (window, None) | (None, window) => window,
         };
         Ok(Self {
             delivery: self.delivery.min(other.delivery),
             acknowledgement,
-            durability: equal_if_both(self.durability, other.durability, "durability")?
+            durability: require_equal_if_set(self.durability, other.durability, "durability")?
                 .filter(|_| stored),
-            replicas: equal_if_both(self.replicas, other.replicas, "replicas")?
+            replicas: require_equal_if_set(self.replicas, other.replicas, "replicas")?
                 .filter(|_| replicated),
             ordering: self.ordering.min(other.ordering),
             deduplication,
             dedup_window_ms: window.filter(|_| deduplication == Deduplication::Bounded),
-            backpressure: equal(self.backpressure, other.backpressure, "backpressure")?,
-            producer_naming: equal(
+            backpressure: require_equal(self.backpressure, other.backpressure, "backpressure")?,
+            producer_naming: require_equal(
                 self.producer_naming,
                 other.producer_naming,
                 "producer_naming",
@@ -261,7 +263,7 @@ impl GuaranteeSet {
         })
     }
 
-    /// Whether this set is at least `required` in every dimension. [wire 9.3]
+    /// Returns `true` if this set is at least as strong as `required` in every dimension.
     pub fn reaches(&self, required: &Self) -> bool {
         self.delivery >= required.delivery
             && self.acknowledgement >= required.acknowledgement
@@ -270,7 +272,7 @@ impl GuaranteeSet {
             && self.backpressure == required.backpressure
             && self.producer_naming == required.producer_naming
             && self.control_isolated >= required.control_isolated
-            // `None` is smaller than any stated value, so an unstated one never reaches.
+            // `None` is less than any `Some`, so an unset value never satisfies a set one.
             && self.durability >= required.durability
             && self.replicas >= required.replicas
             && self.dedup_window_ms >= required.dedup_window_ms
@@ -283,7 +285,11 @@ impl From<GuaranteeError> for Error {
     }
 }
 
-fn equal<T: PartialEq>(ours: T, theirs: T, dimension: &'static str) -> Result<T, GuaranteeError> {
+fn require_equal<T: PartialEq>(
+    ours: T,
+    theirs: T,
+    dimension: &'static str,
+) -> Result<T, GuaranteeError> {
     if ours == theirs {
         Ok(ours)
     } else {
@@ -291,14 +297,14 @@ fn equal<T: PartialEq>(ours: T, theirs: T, dimension: &'static str) -> Result<T,
     }
 }
 
-/// Both state it: equal or an error. One states it: it does not survive.
-fn equal_if_both<T: PartialEq>(
+/// Returns the common value if both are set, and `None` if either is unset. Fails if they differ.
+fn require_equal_if_set<T: PartialEq>(
     ours: Option<T>,
     theirs: Option<T>,
     dimension: &'static str,
 ) -> Result<Option<T>, GuaranteeError> {
     match (ours, theirs) {
-        (Some(ours), Some(theirs)) => equal(ours, theirs, dimension).map(Some),
+        (Some(ours), Some(theirs)) => require_equal(ours, theirs, dimension).map(Some),
         _ => Ok(None),
     }
 }

@@ -1,4 +1,4 @@
-//! Guarantee rules: unit tables and laws.
+//! Tests of guarantee set validation and intersection.
 
 use proptest::prelude::*;
 
@@ -17,7 +17,7 @@ fn default_is_core() {
 }
 
 #[test]
-fn gs_1_the_weaker_offer_wins_and_must_reach_the_requirement() {
+fn intersection_selects_the_weaker_level() {
     let reassemble = GuaranteeSet {
         ordering: OrderingMode::PerProducerReassemble,
         ..GuaranteeSet::CORE
@@ -36,7 +36,7 @@ fn gs_1_the_weaker_offer_wins_and_must_reach_the_requirement() {
 }
 
 #[test]
-fn gs_1_a_dedup_window_is_the_shorter_one() {
+fn intersection_selects_the_shorter_dedup_window() {
     let bounded = |ms| GuaranteeSet {
         deduplication: Deduplication::Bounded,
         dedup_window_ms: Some(ms),
@@ -58,14 +58,14 @@ fn gs_1_a_dedup_window_is_the_shorter_one() {
 }
 
 #[test]
-fn gs_2_backpressure_and_naming_are_equal_or_fail() {
+fn backpressure_and_producer_naming_must_be_equal() {
     let all = (0..5).map(|value| Backpressure::from_wire(value).unwrap());
     for (ours, theirs) in all.clone().flat_map(|a| all.clone().map(move |b| (a, b))) {
         let set = |backpressure| GuaranteeSet {
             backpressure,
             ..GuaranteeSet::CORE
         };
-        let got = set(ours).intersect(&set(theirs));
+        let result = set(ours).intersect(&set(theirs));
         let expected = if ours == theirs {
             Ok(set(ours))
         } else {
@@ -73,7 +73,7 @@ fn gs_2_backpressure_and_naming_are_equal_or_fail() {
                 dimension: "backpressure",
             })
         };
-        assert_eq!(got, expected);
+        assert_eq!(result, expected);
         assert_eq!(set(ours).reaches(&set(theirs)), ours == theirs);
     }
     let stable = GuaranteeSet {
@@ -88,30 +88,30 @@ fn gs_2_backpressure_and_naming_are_equal_or_fail() {
 }
 
 #[test]
-fn gs_3_only_supersets_of_core_are_configurable() {
+fn levels_below_core_are_not_configurable() {
     assert_eq!(GuaranteeSet::CORE.validate(), Ok(()));
-    let silent = GuaranteeSet {
+    let unacknowledged = GuaranteeSet {
         acknowledgement: Acknowledgement::None,
         ..GuaranteeSet::CORE
     };
     let below = Err(GuaranteeError::BelowCore {
         dimension: "acknowledgement",
     });
-    assert_eq!(silent.validate(), below);
+    assert_eq!(unacknowledged.validate(), below);
     assert_eq!(
-        silent.check_wire(),
+        unacknowledged.check_wire(),
         Ok(()),
         "the set is still valid on the wire"
     );
 }
 
 #[test]
-fn gs_9_levels_without_an_implementation_are_named() {
-    for fine in [GuaranteeSet::CORE, DETECT] {
-        assert_eq!(fine.check_implemented(), Ok(()));
+fn unimplemented_levels_are_rejected() {
+    for supported in [GuaranteeSet::CORE, DETECT] {
+        assert_eq!(supported.check_implemented(), Ok(()));
     }
     let core = GuaranteeSet::CORE;
-    let rows = [
+    let cases = [
         GuaranteeSet {
             delivery: DeliveryLevel::AtMostOnce,
             ..core
@@ -173,17 +173,17 @@ fn gs_9_levels_without_an_implementation_are_named() {
             ..core
         },
     ];
-    for set in rows {
-        let got = set.check_implemented();
+    for set in cases {
+        let result = set.check_implemented();
         assert!(
-            matches!(got, Err(GuaranteeError::NotImplemented { .. })),
+            matches!(result, Err(GuaranteeError::NotImplemented { .. })),
             "{set:?}"
         );
     }
 }
 
 #[test]
-fn gs_10_invalid_combinations() {
+fn invalid_combinations_are_rejected() {
     let core = GuaranteeSet::CORE;
     let stored = GuaranteeSet {
         acknowledgement: Acknowledgement::Stored,
@@ -211,7 +211,7 @@ fn gs_10_invalid_combinations() {
         .validate(),
         Ok(())
     );
-    let rows = [
+    let cases = [
         (
             GuaranteeSet {
                 durability: flushed,
@@ -256,8 +256,8 @@ fn gs_10_invalid_combinations() {
             GuaranteeError::CoalesceWithReassemble,
         ),
     ];
-    for (set, rule) in rows {
-        assert_eq!(set.validate(), Err(rule));
+    for (set, error) in cases {
+        assert_eq!(set.validate(), Err(error));
     }
 }
 
@@ -274,7 +274,17 @@ fn any_set() -> impl Strategy<Value = GuaranteeSet> {
         any::<bool>(),
     )
         .prop_map(
-            |(delivery, ack, flushed, replicas, ordering, dedup, window, pressure, isolated)| {
+            |(
+                delivery,
+                ack,
+                flushed,
+                replicas,
+                ordering,
+                dedup,
+                window,
+                backpressure,
+                isolated,
+            )| {
                 let acknowledgement = Acknowledgement::from_wire(ack).unwrap();
                 let deduplication = Deduplication::from_wire(dedup).unwrap();
                 GuaranteeSet {
@@ -291,7 +301,7 @@ fn any_set() -> impl Strategy<Value = GuaranteeSet> {
                     ordering: OrderingMode::from_wire(ordering).unwrap(),
                     deduplication,
                     dedup_window_ms: Some(window).filter(|_| dedup == 1),
-                    backpressure: Backpressure::from_wire(pressure).unwrap(),
+                    backpressure: Backpressure::from_wire(backpressure).unwrap(),
                     producer_naming: ProducerNaming::Fingerprint,
                     control_isolated: isolated,
                 }
@@ -300,7 +310,7 @@ fn any_set() -> impl Strategy<Value = GuaranteeSet> {
 }
 
 proptest! {
-    /// What two sides compute alone must be the same set.
+    /// Each peer computes the intersection independently, so both must get the same result.
     #[test]
     fn intersection_is_commutative(a in any_set(), b in any_set()) {
         prop_assert_eq!(a.intersect(&b), b.intersect(&a));
@@ -312,9 +322,8 @@ proptest! {
         prop_assert!(a.reaches(&a));
     }
 
-    /// The result is a legal set, and no ladder of it is above either offer.
     #[test]
-    fn intersection_is_legal_and_never_stronger(a in any_set(), b in any_set()) {
+    fn intersection_is_valid_and_never_stronger(a in any_set(), b in any_set()) {
         if let Ok(weaker) = a.intersect(&b) {
             prop_assert_eq!(weaker.check_wire(), Ok(()));
             for offer in [&a, &b] {

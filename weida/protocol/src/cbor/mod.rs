@@ -1,4 +1,4 @@
-//! Strict CBOR on ciborium's pull decoder: the rules of [wire 7], nothing of any frame.
+//! The strict CBOR subset used by frame headers. See `docs/wire-protocol.md#cbor`.
 
 mod read;
 mod write;

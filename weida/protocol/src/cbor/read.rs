@@ -1,7 +1,7 @@
-//! Reading one header: ordered uint keys, capped values, bounded skipping.
+//! CBOR reader that enforces ascending unsigned keys, length limits and a nesting limit.
 //!
-//! Each item's raw initial byte is looked at first, because the pull decoder forgets widths: a half
-//! float and a double are both `Float`, `F4` and `F8 14` both `Simple(20)`. [wire 7.2]
+//! Skipping inspects each item's initial byte because ciborium's decoder discards the encoded
+//! width: half and double floats both decode as `Float`, and `F4` and `F8 14` both as `Simple(20)`.
 
 use std::str;
 
@@ -9,15 +9,15 @@ use ciborium_ll::{Decoder, Error as PullError, Header};
 
 use crate::{caps, error::DecodeError};
 
-/// Position in one header. Holds no copy of anything.
+/// A zero-copy reader over one encoded header.
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
 }
 
-/// Keys of one map: counts them down and keeps them ascending.
-pub(crate) struct Keys {
-    left: usize,
+/// State of a map being read: the number of remaining entries and the previous key.
+pub(crate) struct MapState {
+    remaining: usize,
     last: Option<u64>,
 }
 
@@ -26,38 +26,44 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// Everything not read yet.
+    /// Returns the unread bytes.
     pub(crate) const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Opens the one map a header is.
-    pub(crate) fn header_map(&mut self) -> Result<Keys, DecodeError> {
+    /// Starts reading the top-level map.
+    pub(crate) fn header_map(&mut self) -> Result<MapState, DecodeError> {
         if self.rest.is_empty() {
             return Err(DecodeError::NotAMap);
         }
         match self.pull()? {
-            Header::Map(Some(left)) => Ok(Keys { left, last: None }),
+            Header::Map(Some(remaining)) => Ok(MapState {
+                remaining,
+                last: None,
+            }),
             Header::Map(None) => Err(DecodeError::Indefinite),
             _ => Err(DecodeError::NotAMap),
         }
     }
 
-    /// Opens a map that is the value of `key`.
-    pub(crate) fn value_map(&mut self, key: u64) -> Result<Keys, DecodeError> {
+    /// Starts reading a map that is the value of `key`.
+    pub(crate) fn value_map(&mut self, key: u64) -> Result<MapState, DecodeError> {
         match self.pull()? {
-            Header::Map(Some(left)) => Ok(Keys { left, last: None }),
+            Header::Map(Some(remaining)) => Ok(MapState {
+                remaining,
+                last: None,
+            }),
             Header::Map(None) => Err(DecodeError::Indefinite),
             _ => Err(DecodeError::WrongType { key }),
         }
     }
 
-    /// The next key of a map, or `None` after its last value.
-    pub(crate) fn key(&mut self, keys: &mut Keys) -> Result<Option<u64>, DecodeError> {
-        let Some(left) = keys.left.checked_sub(1) else {
+    /// Reads the next key of a map. Returns `None` after the last entry.
+    pub(crate) fn key(&mut self, keys: &mut MapState) -> Result<Option<u64>, DecodeError> {
+        let Some(remaining) = keys.remaining.checked_sub(1) else {
             return Ok(None);
         };
-        keys.left = left;
+        keys.remaining = remaining;
         let Header::Positive(key) = self.pull()? else {
             return Err(DecodeError::NonUintKey);
         };
@@ -69,7 +75,7 @@ impl<'a> Reader<'a> {
         Ok(Some(key))
     }
 
-    /// Refuses whatever follows the map.
+    /// Fails if any bytes remain.
     pub(crate) const fn end(&self) -> Result<(), DecodeError> {
         match self.rest.len() {
             0 => Ok(()),
@@ -77,15 +83,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The unsigned value of `key`.
+    /// Reads the value of `key` as an unsigned integer.
     pub(crate) fn uint(&mut self, key: u64) -> Result<u64, DecodeError> {
         match self.pull()? {
             Header::Positive(value) => Ok(value),
-            other => Err(wrong(&other, key)),
+            other => Err(type_error(&other, key)),
         }
     }
 
-    /// The text of `key`, at most `max_bytes` long; borrowed.
+    /// Reads the value of `key` as a string of at most `max_bytes`.
     pub(crate) fn text(&mut self, key: u64, max_bytes: usize) -> Result<&'a str, DecodeError> {
         match self.pull()? {
             Header::Text(Some(got_bytes)) if got_bytes > max_bytes => {
@@ -96,11 +102,11 @@ impl<'a> Reader<'a> {
                 })
             }
             Header::Text(Some(len)) => utf8(self.take(len)?, key),
-            other => Err(wrong(&other, key)),
+            other => Err(type_error(&other, key)),
         }
     }
 
-    /// The 32-byte name of `key`.
+    /// Reads the value of `key` as a 32-byte producer ID.
     pub(crate) fn producer(&mut self, key: u64) -> Result<[u8; caps::PRODUCER_BYTES], DecodeError> {
         match self.pull()? {
             Header::Bytes(Some(caps::PRODUCER_BYTES)) => {
@@ -108,25 +114,25 @@ impl<'a> Reader<'a> {
                 bytes.try_into().map_err(|_| DecodeError::Truncated)
             }
             Header::Bytes(Some(got_bytes)) => Err(DecodeError::ProducerLength { got_bytes }),
-            other => Err(wrong(&other, key)),
+            other => Err(type_error(&other, key)),
         }
     }
 
-    /// Item count of the array of `key`, at most `max`. Nothing is reserved by it.
+    /// Reads an array header and returns its length, which must not exceed `max`.
     pub(crate) fn array(&mut self, key: u64, max: usize) -> Result<usize, DecodeError> {
         match self.pull()? {
             Header::Array(Some(got)) if got > max => {
                 Err(DecodeError::ListTooLong { key, got, max })
             }
             Header::Array(Some(len)) => Ok(len),
-            other => Err(wrong(&other, key)),
+            other => Err(type_error(&other, key)),
         }
     }
 
-    /// The numbers of the array of `key`, at most `max`.
+    /// Reads the value of `key` as an array of at most `max` unsigned integers.
     pub(crate) fn uints(&mut self, key: u64, max: usize) -> Result<Vec<u64>, DecodeError> {
         let len = self.array(key, max)?;
-        // An item has at least one byte, so a short header reserves little.
+        // Each item needs at least one byte, which bounds the allocation by the input size.
         let mut values = Vec::with_capacity(len.min(self.rest.len()));
         for _ in 0..len {
             values.push(self.uint(key)?);
@@ -134,7 +140,7 @@ impl<'a> Reader<'a> {
         Ok(values)
     }
 
-    /// Steps over the value of an unknown key, without recursion.
+    /// Skips the value of an unknown key, without recursion.
     pub(crate) fn skip(&mut self, key: u64) -> Result<(), DecodeError> {
         let mut open = [0usize; caps::MAX_SKIP_DEPTH];
         let mut depth = 0usize;
@@ -147,25 +153,25 @@ impl<'a> Reader<'a> {
                 *slot = children;
                 depth = depth.saturating_add(1);
             } else {
-                // One item done: it closes every container it was the last item of.
+                // The item is complete. Close every container in which it was the last item.
                 loop {
-                    let Some(above) = depth.checked_sub(1) else {
+                    let Some(parent) = depth.checked_sub(1) else {
                         return Ok(());
                     };
-                    let Some(slot) = open.get_mut(above) else {
+                    let Some(slot) = open.get_mut(parent) else {
                         return Ok(());
                     };
                     *slot = slot.saturating_sub(1);
                     if *slot > 0 {
                         break;
                     }
-                    depth = above;
+                    depth = parent;
                 }
             }
         }
     }
 
-    /// Steps over one item head and its own bytes; returns how many items it contains.
+    /// Skips one item, excluding nested items, and returns the number of nested items.
     fn skip_item(&mut self, key: u64) -> Result<usize, DecodeError> {
         let initial = *self.rest.first().ok_or(DecodeError::Truncated)?;
         match self.pull()? {
@@ -185,17 +191,17 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Next item head. Allocates nothing; counts in it are still a stranger's numbers.
+    /// Reads the next item header without allocating. Lengths in it are not yet validated.
     #[inline]
     pub(crate) fn pull(&mut self) -> Result<Header, DecodeError> {
-        if let Some((header, rest)) = short_head(self.rest) {
+        if let Some((header, rest)) = decode_short_item(self.rest) {
             self.rest = rest;
             return Ok(header);
         }
-        self.pull_any()
+        self.pull_general()
     }
 
-    fn pull_any(&mut self) -> Result<Header, DecodeError> {
+    fn pull_general(&mut self) -> Result<Header, DecodeError> {
         let mut decoder = Decoder::from(self.rest);
         let header = decoder.pull().map_err(|error| match error {
             PullError::Io(_) => DecodeError::Truncated,
@@ -205,7 +211,7 @@ impl<'a> Reader<'a> {
         Ok(header)
     }
 
-    /// The next `len` bytes.
+    /// Consumes and returns the next `len` bytes.
     #[inline]
     pub(crate) fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (bytes, rest) = self
@@ -217,11 +223,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Heads of one byte, as nearly all of ours are, or of two, as extension keys are: measured, this halves a decode.
+/// Fast path for one- and two-byte item headers, which halves the time to decode a typical header.
 ///
-/// `None` is no verdict: the pull decoder judges everything else.
+/// Returns `None` if the item needs the general decoder; this does not indicate an error.
 #[inline]
-fn short_head(bytes: &[u8]) -> Option<(Header, &[u8])> {
+fn decode_short_item(bytes: &[u8]) -> Option<(Header, &[u8])> {
     let (&initial, rest) = bytes.split_first()?;
     let (value, rest) = match (initial & 0x1F, rest) {
         (value @ ..24, rest) => (value, rest),
@@ -240,9 +246,9 @@ fn short_head(bytes: &[u8]) -> Option<(Header, &[u8])> {
     Some((header, rest))
 }
 
-/// The error for a value of a known key that is something else.
+/// Returns the error for a known key whose value has an unexpected type.
 #[cold]
-const fn wrong(found: &Header, key: u64) -> DecodeError {
+const fn type_error(found: &Header, key: u64) -> DecodeError {
     match found {
         Header::Bytes(None) | Header::Text(None) | Header::Array(None) | Header::Map(None) => {
             DecodeError::Indefinite
@@ -260,20 +266,19 @@ pub(crate) fn utf8(bytes: &[u8], key: u64) -> Result<&str, DecodeError> {
 mod tests {
     use super::*;
 
-    /// The short cut says what the pull decoder says, or nothing.
     #[test]
-    fn short_heads_agree_with_the_pull_decoder() {
-        let mut taken = 0;
+    fn fast_path_agrees_with_general_decoder() {
+        let mut decoded = 0;
         for bytes in (0..=u16::MAX).map(u16::to_be_bytes) {
-            let Some((header, rest)) = short_head(&bytes) else {
+            let Some((header, rest)) = decode_short_item(&bytes) else {
                 continue;
             };
             let mut slow = Reader::new(&bytes);
-            assert_eq!(slow.pull_any(), Ok(header), "{bytes:02x?}");
+            assert_eq!(slow.pull_general(), Ok(header), "{bytes:02x?}");
             assert_eq!(slow.rest(), rest);
-            taken += 1;
+            decoded += 1;
         }
-        assert_eq!((taken, short_head(&[])), (5 * 25 * 256, None));
-        assert_eq!(short_head(&[24]), None);
+        assert_eq!((decoded, decode_short_item(&[])), (5 * 25 * 256, None));
+        assert_eq!(decode_short_item(&[24]), None);
     }
 }

@@ -1,16 +1,16 @@
-//! Writing one header: definite lengths, shortest forms, keys as the caller orders them.
+//! CBOR writer that emits definite lengths and shortest forms. The caller orders the keys.
 
 use std::convert::Infallible;
 
 use bytes::BufMut;
 use ciborium_ll::{Encoder, Header};
 
-/// Appends CBOR items to a buffer; growing memory cannot fail, so neither does this.
-pub(crate) struct Writer<'a, B: BufMut>(Encoder<Append<'a, B>>);
+/// Appends CBOR items to a growable buffer. Writing cannot fail.
+pub(crate) struct Writer<'a, B: BufMut>(Encoder<BufMutWriter<'a, B>>);
 
 impl<'a, B: BufMut> Writer<'a, B> {
     pub(crate) fn new(out: &'a mut B) -> Self {
-        Self(Encoder::from(Append(out)))
+        Self(Encoder::from(BufMutWriter(out)))
     }
 
     pub(crate) fn map(&mut self, pairs: usize) {
@@ -35,7 +35,7 @@ impl<'a, B: BufMut> Writer<'a, B> {
         self.raw(bytes);
     }
 
-    /// Items that are encoded already.
+    /// Appends bytes that are already encoded.
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
         let Ok(()) = ciborium_io::Write::write_all(&mut self.0, bytes);
     }
@@ -52,8 +52,8 @@ impl<'a, B: BufMut> Writer<'a, B> {
 
     #[inline]
     fn push(&mut self, header: Header) {
-        // Almost every head of ours is one byte; the encoder's general path costs several times
-        // as much and writes the same.
+        // Fast path for one-byte item headers, the common case. The general encoder writes the same
+        // byte but is several times slower.
         let short = match header {
             Header::Positive(value) if value < 24 => Some(value),
             Header::Bytes(Some(len)) if len < 24 => Some(0x40 | len as u64),
@@ -71,9 +71,9 @@ impl<'a, B: BufMut> Writer<'a, B> {
     }
 }
 
-struct Append<'a, B>(&'a mut B);
+struct BufMutWriter<'a, B>(&'a mut B);
 
-impl<B: BufMut> ciborium_io::Write for Append<'_, B> {
+impl<B: BufMut> ciborium_io::Write for BufMutWriter<'_, B> {
     type Error = Infallible;
 
     #[inline]
@@ -92,17 +92,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_heads_are_what_the_encoder_writes() {
+    fn fast_path_agrees_with_general_encoder() {
         for len in 0..30 {
             for header in [
                 Header::Positive(len as u64),
                 Header::Text(Some(len)),
                 Header::Map(Some(len)),
             ] {
-                let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-                Writer::new(&mut ours).push(header);
-                let Ok(()) = Encoder::from(Append(&mut theirs)).push(header);
-                assert_eq!(ours, theirs, "{header:?}");
+                let (mut actual, mut expected) = (Vec::new(), Vec::new());
+                Writer::new(&mut actual).push(header);
+                let Ok(()) = Encoder::from(BufMutWriter(&mut expected)).push(header);
+                assert_eq!(actual, expected, "{header:?}");
             }
         }
     }

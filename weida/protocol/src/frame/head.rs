@@ -1,97 +1,99 @@
-//! Whole heads: from one slice, from chunks as they arrive, and into a buffer.
+//! Encoding and decoding of frame heads (preamble and header).
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::{Decoded, FrameKind, MAGIC, MAX_PREAMBLE_LEN, Preamble, decode_preamble};
 use crate::{
     error::{DecodeError, EncodeError},
-    header::{FrameHeader, Out},
+    header::{EncodeBuf, FrameHeader},
     varint,
 };
 
-/// A complete head inside the slice it was read from.
+/// A complete frame head, borrowed from the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeadRef<'a> {
-    /// What the stream carries.
+pub struct FrameHeadRef<'a> {
+    /// The frame kind.
     pub kind: FrameKind,
-    /// The header's bytes, one CBOR map if the peer behaves.
+    /// The encoded header, not yet validated.
     pub header: &'a [u8],
 }
 
-/// A complete head cut off the chunks it arrived in.
+/// A complete frame head, as returned by [`HeadDecoder`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
-    /// What the stream carries.
+pub struct FrameHead {
+    /// The frame kind.
     pub kind: FrameKind,
-    /// The header's bytes, one CBOR map if the peer behaves.
+    /// The encoded header, not yet validated.
     pub header: Bytes,
 }
 
-/// Reads preamble and header off the front of `input`.
+/// Decodes a frame head from the start of `input`.
 ///
 /// # Errors
 ///
-/// Those of [`decode_preamble`].
+/// See [`decode_preamble`].
 pub fn decode_head(
     input: &[u8],
     max_header_bytes: u64,
-) -> Result<Decoded<HeadRef<'_>>, DecodeError> {
-    let (preamble, at) = match decode_preamble(input, max_header_bytes)? {
+) -> Result<Decoded<FrameHeadRef<'_>>, DecodeError> {
+    let (preamble, offset) = match decode_preamble(input, max_header_bytes)? {
         Decoded::NeedMore(bytes) => return Ok(Decoded::NeedMore(bytes)),
         Decoded::Value { value, consumed } => (value, consumed),
     };
     let len = usize::try_from(preamble.header_len).unwrap_or(usize::MAX);
-    let rest = input.get(at..).unwrap_or_default();
+    let rest = input.get(offset..).unwrap_or_default();
     Ok(match rest.get(..len) {
         Some(header) => Decoded::Value {
-            value: HeadRef {
+            value: FrameHeadRef {
                 kind: preamble.kind,
                 header,
             },
-            consumed: at.saturating_add(len),
+            consumed: offset.saturating_add(len),
         },
         None => Decoded::NeedMore(len.saturating_sub(rest.len())),
     })
 }
 
-/// Appends preamble and header. Nothing is appended on an error.
+/// Appends the preamble and header to `out`.
 ///
 /// # Errors
 ///
-/// Those of the header's own encoder.
-pub fn encode_frame<B: Out>(
+/// Returns an error and appends nothing if the header is invalid.
+pub fn encode_frame<B: EncodeBuf>(
     kind: FrameKind,
     header: &impl FrameHeader,
     out: &mut B,
 ) -> Result<(), EncodeError> {
     header.check()?;
     let start = out.as_ref().len();
-    // Most headers are shorter than 64 bytes, so one length byte is the guess.
+    // Most headers are shorter than 64 bytes, so reserve one byte for the length and widen it later
+    // if necessary.
     out.put_slice(&[MAGIC, kind.to_u8(), 0]);
     let body = out.as_ref().len();
     header.write(out);
     let len = out.as_ref().len().saturating_sub(body);
-    let wide = varint::varint_len(len as u64).saturating_sub(1);
-    if wide > 0 {
-        out.put_bytes(0, wide);
+    let extra_len = varint::varint_len(len as u64).saturating_sub(1);
+    if extra_len > 0 {
+        out.put_bytes(0, extra_len);
         if let Some(tail) = out.as_mut().get_mut(body..) {
-            tail.copy_within(..len, wide);
+            tail.copy_within(..len, extra_len);
         }
     }
-    let at = start.saturating_add(2);
+    let offset = start.saturating_add(2);
     if let Some(mut slot) = out
         .as_mut()
-        .get_mut(at..at.saturating_add(wide).saturating_add(1))
+        .get_mut(offset..offset.saturating_add(extra_len).saturating_add(1))
     {
         varint::encode_varint(len as u64, &mut slot)?;
     }
     Ok(())
 }
 
-/// Collects one head from chunks; takes exactly its bytes and leaves the payload behind.
+/// Incremental decoder for one frame head. It consumes only the head and leaves the payload in the
+/// input.
 ///
-/// Holds what has arrived and nothing more: at most a preamble and `max_header_bytes`, and not even
-/// that when the head lies in one chunk, which is then shared, not copied.
+/// The decoder buffers only bytes that have arrived, up to a preamble plus `max_header_bytes`. A
+/// header that is contained in a single chunk is not copied.
 ///
 /// ```
 /// use bytes::Bytes;
@@ -124,7 +126,7 @@ enum State {
 }
 
 impl HeadDecoder {
-    /// A decoder at the start of a stream half. The cap is the local `max_header_bytes`.
+    /// Creates a decoder that accepts headers of up to `max_header_bytes`.
     pub const fn new(max_header_bytes: u64) -> Self {
         Self {
             max_header_bytes,
@@ -135,14 +137,14 @@ impl HeadDecoder {
         }
     }
 
-    /// Takes what belongs to the head off the front of `chunk`; the head once it is complete.
+    /// Consumes head bytes from the start of `chunk`, and returns the head once it is complete.
     ///
-    /// After a head or an error the decoder is spent: make a new one for the next stream half.
+    /// The decoder must not be reused after it has returned a head or an error.
     ///
     /// # Errors
     ///
-    /// Those of [`decode_preamble`].
-    pub fn feed(&mut self, chunk: &mut Bytes) -> Result<Option<Head>, DecodeError> {
+    /// See [`decode_preamble`].
+    pub fn feed(&mut self, chunk: &mut Bytes) -> Result<Option<FrameHead>, DecodeError> {
         if let State::Preamble { bytes, len } = &mut self.state {
             let Some(preamble) = read_preamble(bytes, len, self.max_header_bytes, chunk)? else {
                 return Ok(None);
@@ -155,24 +157,24 @@ impl HeadDecoder {
         let State::Header { preamble, bytes } = &mut self.state else {
             return Ok(None);
         };
-        let wanted = usize::try_from(preamble.header_len).unwrap_or(usize::MAX);
-        let missing = wanted.saturating_sub(bytes.len());
-        if bytes.is_empty() && chunk.len() >= wanted {
-            let header = chunk.split_to(wanted);
-            return Ok(Some(Head {
+        let header_len = usize::try_from(preamble.header_len).unwrap_or(usize::MAX);
+        let missing = header_len.saturating_sub(bytes.len());
+        if bytes.is_empty() && chunk.len() >= header_len {
+            let header = chunk.split_to(header_len);
+            return Ok(Some(FrameHead {
                 kind: preamble.kind,
                 header,
             }));
         }
         let part = chunk.split_to(missing.min(chunk.len()));
         bytes.extend_from_slice(&part);
-        Ok((bytes.len() == wanted).then(|| Head {
+        Ok((bytes.len() == header_len).then(|| FrameHead {
             kind: preamble.kind,
             header: std::mem::take(bytes).freeze(),
         }))
     }
 
-    /// The preamble, once it has been read and checked.
+    /// Returns the preamble if it has been decoded.
     pub const fn preamble(&self) -> Option<Preamble> {
         match &self.state {
             State::Preamble { .. } => None,
@@ -180,7 +182,7 @@ impl HeadDecoder {
         }
     }
 
-    /// Bytes held now.
+    /// Returns the number of buffered bytes.
     pub fn buffered_bytes(&self) -> usize {
         match &self.state {
             State::Preamble { len, .. } => *len,
@@ -188,14 +190,14 @@ impl HeadDecoder {
         }
     }
 
-    /// Judges a FIN that comes before the head is complete.
+    /// Handles a FIN that arrives before the head is complete.
     ///
-    /// `Ok` means the stream is given up and the connection lives: FIN inside a header is no
-    /// violation, FIN inside a preamble is one. [wire 17]
+    /// Returns `Ok` if the FIN is inside the header: the stream is discarded and the connection
+    /// stays open.
     ///
     /// # Errors
     ///
-    /// [`DecodeError::EndInsidePreamble`].
+    /// [`DecodeError::EndInsidePreamble`] if the FIN is inside the preamble.
     pub const fn at_fin(&self) -> Result<(), DecodeError> {
         match &self.state {
             State::Preamble { .. } => Err(DecodeError::EndInsidePreamble),
@@ -205,14 +207,14 @@ impl HeadDecoder {
 }
 
 fn read_preamble(
-    held: &mut [u8; MAX_PREAMBLE_LEN],
+    buffer: &mut [u8; MAX_PREAMBLE_LEN],
     len: &mut usize,
     max_header_bytes: u64,
     chunk: &mut Bytes,
 ) -> Result<Option<Preamble>, DecodeError> {
     loop {
-        let known = held.get(..*len).unwrap_or_default();
-        let missing = match decode_preamble(known, max_header_bytes)? {
+        let buffered = buffer.get(..*len).unwrap_or_default();
+        let missing = match decode_preamble(buffered, max_header_bytes)? {
             Decoded::Value { value, .. } => return Ok(Some(value)),
             Decoded::NeedMore(missing) => missing,
         };
@@ -220,7 +222,7 @@ fn read_preamble(
             return Ok(None);
         }
         let take = missing.min(chunk.len());
-        let Some(slot) = held.get_mut(*len..len.saturating_add(take)) else {
+        let Some(slot) = buffer.get_mut(*len..len.saturating_add(take)) else {
             return Ok(None);
         };
         chunk.copy_to_slice(slot);

@@ -1,41 +1,41 @@
-//! Frame kinds and where each may stand.
+//! Frame kinds and the streams on which each is allowed.
 
 use std::fmt;
 
 use crate::error::DecodeError;
 
-/// What a stream carries. Codes 9 and above are a violation, never skipped. [weida S17-4]
+/// The kind of frame that a stream carries. Codes 9 and above are a protocol violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// Negotiation input; header only.
+    /// Connection parameters for negotiation; header only.
     Hello = 0,
     /// A transfer: header, then payload until FIN.
     Data = 1,
-    /// Refusal of an exchange; header only, on a reply half only.
+    /// Error response to a request; header only, and only on a reply stream.
     Error = 2,
-    /// Interest in a publisher's topics; header only, never answered.
+    /// Subscription to a publisher's topics; header only. There is no response.
     Subscribe = 3,
-    /// Withdrawal of a SUBSCRIBE; header only.
+    /// Cancellation of a subscription; header only.
     Unsubscribe = 4,
     /// Delivery limit of a queue consumer; header only.
     Credit = 5,
-    /// Report about one transfer: header, then (level, offset) records.
+    /// Progress report for one transfer: header, then (level, offset) records.
     Cursor = 6,
-    /// A datagram flow, held open for its life.
+    /// A datagram flow. The stream stays open for the lifetime of the flow.
     Flow = 7,
-    /// One side's view of the QUIC path: header, then records.
+    /// The sender's QUIC path statistics: header, then records.
     Report = 8,
 }
 
-/// Which half of which stream a frame opens.
+/// The stream type and direction in which a frame is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Position {
+pub enum FramePosition {
     /// A unidirectional stream.
     Uni,
-    /// The opener's half of a bidirectional stream.
+    /// The initiator's direction of a bidirectional stream.
     Exchange,
-    /// The other half of a bidirectional stream.
+    /// The responder's direction of a bidirectional stream.
     Reply,
 }
 
@@ -53,12 +53,12 @@ impl FrameKind {
         Self::Report,
     ];
 
-    /// The code on the wire.
+    /// Returns the wire code.
     pub const fn to_u8(self) -> u8 {
         self as u8
     }
 
-    /// The kind of a code, if this version defines it.
+    /// Converts a wire code. Returns `None` if it is not defined.
     pub const fn from_u8(code: u8) -> Option<Self> {
         Some(match code {
             0 => Self::Hello,
@@ -74,24 +74,24 @@ impl FrameKind {
         })
     }
 
-    /// Whether opaque payload follows the header.
+    /// Returns `true` if a payload follows the header.
     pub const fn has_payload(self) -> bool {
         matches!(self, Self::Data)
     }
 
-    /// Checks that this kind may stand at `position`.
+    /// Checks that this kind is allowed at `position`.
     ///
-    /// ERROR on a one-way stream is judged after HELLO, a wrong kind opening an exchange at once.
-    /// [wire 17]
+    /// The runtime rejects an ERROR on a unidirectional stream after the HELLO exchange, and a
+    /// wrong kind on a request stream immediately.
     ///
     /// # Errors
     ///
-    /// [`DecodeError::MisplacedKind`] where the table of [wire 6] has no such pair.
-    pub const fn check_position(self, position: Position) -> Result<(), DecodeError> {
+    /// [`DecodeError::MisplacedKind`] if it is not allowed.
+    pub const fn check_position(self, position: FramePosition) -> Result<(), DecodeError> {
         let allowed = match position {
-            Position::Uni => !matches!(self, Self::Error),
-            Position::Exchange => matches!(self, Self::Data),
-            Position::Reply => matches!(self, Self::Data | Self::Error),
+            FramePosition::Uni => !matches!(self, Self::Error),
+            FramePosition::Exchange => matches!(self, Self::Data),
+            FramePosition::Reply => matches!(self, Self::Data | Self::Error),
         };
         if allowed {
             Ok(())

@@ -1,4 +1,4 @@
-//! Frame heads: `57 | kind | header length varint | header`. [wire 6]
+//! Frame heads. A head is the preamble and header at the start of each stream direction.
 //!
 //! ```text
 //!  byte 0   1     2 ..= 9          then
@@ -8,46 +8,47 @@
 //! |<-------- preamble ---------->|<---- header ---->|
 //! ```
 //!
-//! The preamble is the first thing that touches a stranger's bytes, so this is where the header cap
-//! is enforced, before a byte is reserved.
+//! The header size limit is enforced while decoding the preamble, before any allocation. See
+//! `docs/wire-protocol.md#stream-framing`.
 
 mod head;
 mod kind;
 
-pub use head::{Head, HeadDecoder, HeadRef, decode_head, encode_frame};
-pub use kind::{FrameKind, Position};
+pub use head::{FrameHead, FrameHeadRef, HeadDecoder, decode_head, encode_frame};
+pub use kind::{FrameKind, FramePosition};
 
 use crate::{error::DecodeError, varint};
 
-/// First byte of every stream half.
+/// First byte sent in each direction of every stream.
 pub const MAGIC: u8 = 0x57;
-/// Longest preamble: magic, kind and an 8-byte varint.
+/// Maximum length of a preamble: magic, kind and an 8-byte varint.
 pub const MAX_PREAMBLE_LEN: usize = 2 + varint::MAX_ENCODED_LEN;
 
-/// A decoder's answer to input that is not wrong.
+/// Result of decoding valid but possibly incomplete input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decoded<T> {
-    /// A value, and how many bytes of the input it took.
+    /// A complete value.
     Value {
         /// The value.
         value: T,
-        /// Bytes it took.
+        /// Number of input bytes consumed.
         consumed: usize,
     },
-    /// The input ends inside the value; at least this many bytes are missing.
+    /// The input is incomplete; at least this many more bytes are needed.
     NeedMore(usize),
 }
 
-/// Kind and header length of one stream half.
+/// Frame kind and header length at the start of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Preamble {
-    /// What the stream carries.
+    /// The frame kind.
     pub kind: FrameKind,
     /// Length of the header that follows, in bytes.
     pub header_len: u64,
 }
 
-/// Reads a preamble off the front of `input`; magic and kind are judged as soon as they are there.
+/// Decodes a preamble from the start of `input`. The magic byte and kind are validated even if the
+/// rest is incomplete.
 ///
 /// # Errors
 ///

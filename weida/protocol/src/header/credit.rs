@@ -1,25 +1,26 @@
-//! CREDIT: how much one queue consumer takes. [wire 8.5]
+//! The CREDIT header: flow control for a queue consumer.
 
-use super::{FrameHeader, Out, data, require, subscription};
+use super::{EncodeBuf, FrameHeader, data, require, subscription};
 use crate::{
     caps,
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
 };
 
-/// An absolute, cumulative delivery limit: repeats and lost frames change nothing.
+/// A cumulative delivery limit. Because the limit is absolute, duplicated or lost frames are
+/// harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CreditHeader<'a> {
     /// Key 0: the queue's path.
     pub endpoint: &'a str,
     /// Key 1: the subscription's filter. Valid when decoded.
     pub filter: &'a str,
-    /// Key 2: messages the subscription takes in total, counted from its creation.
+    /// Key 2: total number of messages that may be delivered since the subscription was created.
     pub limit: u64,
 }
 
 impl<'a> CreditHeader<'a> {
-    /// A limit for one subscription.
+    /// Creates a header for one subscription.
     pub const fn new(endpoint: &'a str, filter: &'a str, limit: u64) -> Self {
         Self {
             endpoint,
@@ -28,11 +29,11 @@ impl<'a> CreditHeader<'a> {
         }
     }
 
-    /// Reads a header and checks the filter's grammar.
+    /// Decodes a header and validates the filter.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation.
+    /// Returns a [`DecodeError`] if the header is malformed.
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -60,7 +61,7 @@ impl FrameHeader for CreditHeader<'_> {
         subscription::check_filter(self.filter)
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         let mut map = Writer::new(out);
         map.map(3);
         map.text_key(0, self.endpoint);

@@ -1,4 +1,4 @@
-//! CURSOR: a report about one transfer, a head and then records. [wire 8.6, 14]
+//! The CURSOR header and its records, which report the progress of one transfer.
 //!
 //! ```text
 //! +-----------------+------------------+
@@ -8,7 +8,7 @@
 
 use weida_core::CursorLevel;
 
-use super::{FrameHeader, Out, require};
+use super::{EncodeBuf, FrameHeader, require};
 use crate::{
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
@@ -16,31 +16,31 @@ use crate::{
     varint,
 };
 
-/// Longest record: two 8-byte varints.
+/// Maximum length of a record: two 8-byte varints.
 pub const MAX_CURSOR_RECORD_LEN: usize = 2 * varint::MAX_ENCODED_LEN;
 
-/// Which transfer the stream reports on.
+/// Header of a CURSOR stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CursorHeader {
-    /// Key 0: the id its DATA header gave.
+    /// Key 0: the report ID from the transfer's DATA header.
     pub report_id: u64,
 }
 
-/// One step of a report: `level` was reached up to `offset`.
+/// A progress record: the payload up to `offset` has reached `level`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CursorRecord {
-    /// What was reached.
+    /// The level reached.
     pub level: CursorLevel,
     /// Absolute payload offset in bytes. At most 2^62 - 1.
     pub offset: u64,
 }
 
 impl CursorHeader {
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation.
+    /// Returns a [`DecodeError`] if the header is malformed.
     pub fn decode(header: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -63,7 +63,7 @@ impl FrameHeader for CursorHeader {
         Ok(())
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         let mut map = Writer::new(out);
         map.map(1);
         map.uint_key(0, self.report_id);
@@ -74,8 +74,12 @@ impl FrameHeader for CursorHeader {
 ///
 /// # Errors
 ///
-/// [`EncodeError::VarintRange`] or [`EncodeError::ReservedLevel`]; nothing is appended then.
-pub fn encode_cursor_record<B: Out>(record: CursorRecord, out: &mut B) -> Result<(), EncodeError> {
+/// [`EncodeError::VarintRange`] or [`EncodeError::ReservedLevel`]; in both cases nothing is
+/// appended.
+pub fn encode_cursor_record<B: EncodeBuf>(
+    record: CursorRecord,
+    out: &mut B,
+) -> Result<(), EncodeError> {
     let level = record.level.to_wire();
     if CursorLevel::from_wire(level).is_none() {
         return Err(EncodeError::ReservedLevel { level });
@@ -90,30 +94,29 @@ pub fn encode_cursor_record<B: Out>(record: CursorRecord, out: &mut B) -> Result
     varint::encode_varint(record.offset, out)
 }
 
-/// Reads one record off the front of `input`.
+/// Decodes one record from the start of `input`.
 ///
-/// At FIN the answer [`Decoded::NeedMore`] on a non-empty rest is
-/// [`DecodeError::EndInsideRecord`].
+/// If the stream ends in a partial record, the caller must report [`DecodeError::EndInsideRecord`].
 ///
 /// # Errors
 ///
-/// [`DecodeError::ReservedLevel`], a violation, as soon as the level is there.
+/// Returns [`DecodeError::ReservedLevel`] as soon as a reserved level has been read.
 pub fn decode_cursor_record(input: &[u8]) -> Result<Decoded<CursorRecord>, DecodeError> {
-    let (level, at) = match varint::decode_varint(input) {
+    let (level, level_len) = match varint::decode_varint(input) {
         // A record is at least two bytes.
         Decoded::NeedMore(bytes) => return Ok(Decoded::NeedMore(bytes.saturating_add(1))),
         Decoded::Value { value, consumed } => (value, consumed),
     };
     let level = CursorLevel::from_wire(level).ok_or(DecodeError::ReservedLevel { level })?;
     Ok(
-        match varint::decode_varint(input.get(at..).unwrap_or_default()) {
+        match varint::decode_varint(input.get(level_len..).unwrap_or_default()) {
             Decoded::NeedMore(bytes) => Decoded::NeedMore(bytes),
             Decoded::Value {
                 value: offset,
                 consumed,
             } => Decoded::Value {
                 value: CursorRecord { level, offset },
-                consumed: at.saturating_add(consumed),
+                consumed: level_len.saturating_add(consumed),
             },
         },
     )

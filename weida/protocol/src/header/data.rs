@@ -1,8 +1,8 @@
-//! DATA: the header of every transfer. [wire 8.2]
+//! The DATA header, which precedes every transfer.
 
 use weida_core::{Acknowledgement, CursorLevel, ReportMode};
 
-use super::{FrameHeader, Out, count, fits, fits_opt};
+use super::{EncodeBuf, FrameHeader, check_len, check_optional_len, count_present};
 use crate::{
     caps,
     cbor::{Reader, Writer},
@@ -10,46 +10,46 @@ use crate::{
     extension::Extensions,
 };
 
-/// Everything a DATA header says. Every key is optional to the decoder.
+/// Header of a DATA frame.
 ///
-/// Whether a path is required depends on which half of which stream the header stands on:
-/// [`initiating_endpoint`](Self::initiating_endpoint) asks for it.
+/// The decoder treats every key as optional. The endpoint path is required except in replies; use
+/// [`initiating_endpoint`](Self::initiating_endpoint) to enforce this.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataHeader<'a> {
-    /// Key 0: addressed path. Required on an initiating half, ignored on a reply half.
+    /// Key 0: destination path. Required from the stream's initiator; ignored in a reply.
     pub endpoint: Option<&'a str>,
-    /// Key 1: payload length, advisory. Never sizes an allocation.
+    /// Key 1: advisory payload length. Never used to size an allocation.
     pub content_len: Option<u64>,
-    /// Key 2: opaque label of the payload's type.
+    /// Key 2: content type; not interpreted.
     pub content_type: Option<&'a str>,
-    /// Key 3: W3C `traceparent`; unparsable counts as absent.
+    /// Key 3: W3C `traceparent`. An invalid value is treated as absent.
     pub traceparent: Option<&'a str>,
     /// Key 4: W3C `tracestate`, opaque.
     pub tracestate: Option<&'a str>,
-    /// Key 5: topic, always literal text.
+    /// Key 5: topic.
     pub topic: Option<&'a str>,
-    /// Key 6: producer sequence, only under negotiated per-producer ordering.
+    /// Key 6: sequence number. Sent only if per-producer ordering was negotiated.
     pub sequence: Option<u64>,
-    /// Key 7: digest naming a producer other than the connection's peer. A label, no identity.
+    /// Key 7: ID of a producer other than the connection's peer. Not authenticated.
     pub producer: Option<[u8; caps::PRODUCER_BYTES]>,
-    /// Key 8: completion level reached; reply half only.
+    /// Key 8: acknowledgement level achieved. Only in replies.
     pub achieved: Option<Acknowledgement>,
-    /// Key 9: id of the report that is ordered; present exactly with key 10.
+    /// Key 9: ID of the requested cursor report. Present if and only if key 10 is.
     pub report_id: Option<u64>,
-    /// Key 10: levels ordered, at most 16. Written ascending without repeats.
+    /// Key 10: requested cursor levels, at most 16. Encoded in ascending order without duplicates.
     pub report: Vec<CursorLevel>,
-    /// Key 11: how the report comes.
+    /// Key 11: how often cursor records are sent.
     pub report_mode: ReportMode,
     /// Key 13: segment number.
     pub segment: Option<u64>,
-    /// Key 14: segment layer, 0 to 15; absent reads 0, and 0 is never written.
+    /// Key 14: segment layer, 0 to 15. The default, 0, is omitted.
     pub layer: u8,
-    /// Keys from 64.
+    /// Extension keys (64 and above).
     pub extensions: Extensions<'a>,
 }
 
 impl<'a> DataHeader<'a> {
-    /// A header of an initiating half.
+    /// Creates a header for a message or request to `endpoint`.
     pub fn addressed(endpoint: &'a str) -> Self {
         Self {
             endpoint: Some(endpoint),
@@ -57,16 +57,16 @@ impl<'a> DataHeader<'a> {
         }
     }
 
-    /// A header of a reply half: the stream is the correlation, so it says nothing.
+    /// Creates an empty reply header. The stream itself correlates the reply with its request.
     pub fn reply() -> Self {
         Self::default()
     }
 
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation.
+    /// Returns a [`DecodeError`] if the header is malformed.
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -87,13 +87,13 @@ impl<'a> DataHeader<'a> {
                 5 => data.topic = Some(reader.text(key, caps::MAX_TOPIC_BYTES)?),
                 6 => data.sequence = Some(reader.uint(key)?),
                 7 => data.producer = Some(reader.producer(key)?),
-                8 => data.achieved = Some(achieved(reader.uint(key)?)?),
+                8 => data.achieved = Some(decode_achieved(reader.uint(key)?)?),
                 9 => data.report_id = Some(reader.uint(key)?),
-                10 => data.report = report(&mut reader, key)?,
-                11 => data.report_mode = report_mode(reader.uint(key)?)?,
+                10 => data.report = read_report_levels(&mut reader, key)?,
+                11 => data.report_mode = decode_report_mode(reader.uint(key)?)?,
                 13 => data.segment = Some(reader.uint(key)?),
                 14 => {
-                    data.layer = layer(reader.uint(key)?)?;
+                    data.layer = decode_layer(reader.uint(key)?)?;
                     has_layer = true;
                 }
                 _ => {
@@ -120,11 +120,11 @@ impl<'a> DataHeader<'a> {
         Ok(data)
     }
 
-    /// The path, which an initiating half must name.
+    /// Returns the endpoint path, which the initiator of a stream must send.
     ///
     /// # Errors
     ///
-    /// [`DecodeError::MissingKey`] 0, a violation.
+    /// [`DecodeError::MissingKey`] if the path is absent.
     pub fn initiating_endpoint(&self) -> Result<&'a str, DecodeError> {
         super::require(self.endpoint, 0)
     }
@@ -132,20 +132,20 @@ impl<'a> DataHeader<'a> {
 
 impl FrameHeader for DataHeader<'_> {
     fn check(&self) -> Result<(), EncodeError> {
-        fits_opt("endpoint", self.endpoint, caps::MAX_ENDPOINT_BYTES)?;
-        fits_opt(
+        check_optional_len("endpoint", self.endpoint, caps::MAX_ENDPOINT_BYTES)?;
+        check_optional_len(
             "content type",
             self.content_type,
             caps::MAX_CONTENT_TYPE_BYTES,
         )?;
-        fits_opt("traceparent", self.traceparent, caps::MAX_TRACEPARENT_BYTES)?;
-        fits_opt("tracestate", self.tracestate, caps::MAX_TRACESTATE_BYTES)?;
-        fits_opt("topic", self.topic, caps::MAX_TOPIC_BYTES)?;
+        check_optional_len("traceparent", self.traceparent, caps::MAX_TRACEPARENT_BYTES)?;
+        check_optional_len("tracestate", self.tracestate, caps::MAX_TRACESTATE_BYTES)?;
+        check_optional_len("topic", self.topic, caps::MAX_TOPIC_BYTES)?;
         if self.report_id.is_some() == self.report.is_empty() {
             return Err(EncodeError::ReportIdMismatch);
         }
         if !self.report.is_empty() {
-            check_report(&canonical(&self.report))?;
+            check_report(&canonical_levels(&self.report))?;
         }
         if self.layer > caps::MAX_LAYER {
             return Err(EncodeError::LayerTooHigh { layer: self.layer });
@@ -156,9 +156,9 @@ impl FrameHeader for DataHeader<'_> {
         Ok(())
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         let final_only = self.report_mode == ReportMode::FinalOnly;
-        let pairs = count(&[
+        let pairs = count_present(&[
             self.endpoint.is_some(),
             self.content_len.is_some(),
             self.content_type.is_some(),
@@ -176,46 +176,46 @@ impl FrameHeader for DataHeader<'_> {
         ]);
         let mut map = Writer::new(out);
         map.map(pairs.saturating_add(self.extensions.len()));
-        text(&mut map, 0, self.endpoint);
-        uint(&mut map, 1, self.content_len);
-        text(&mut map, 2, self.content_type);
-        text(&mut map, 3, self.traceparent);
-        text(&mut map, 4, self.tracestate);
-        text(&mut map, 5, self.topic);
-        uint(&mut map, 6, self.sequence);
+        write_text(&mut map, 0, self.endpoint);
+        write_uint(&mut map, 1, self.content_len);
+        write_text(&mut map, 2, self.content_type);
+        write_text(&mut map, 3, self.traceparent);
+        write_text(&mut map, 4, self.tracestate);
+        write_text(&mut map, 5, self.topic);
+        write_uint(&mut map, 6, self.sequence);
         if let Some(producer) = &self.producer {
             map.uint(7);
             map.bytes(producer);
         }
-        uint(&mut map, 8, self.achieved.map(Acknowledgement::to_wire));
-        uint(&mut map, 9, self.report_id);
+        write_uint(&mut map, 8, self.achieved.map(Acknowledgement::to_wire));
+        write_uint(&mut map, 9, self.report_id);
         if !self.report.is_empty() {
-            let levels = canonical(&self.report);
+            let levels = canonical_levels(&self.report);
             map.uint(10);
             map.array(levels.len());
             levels.iter().for_each(|level| map.uint(level.to_wire()));
         }
-        uint(&mut map, 11, final_only.then_some(1));
-        uint(&mut map, 13, self.segment);
-        uint(&mut map, 14, (self.layer > 0).then_some(self.layer.into()));
+        write_uint(&mut map, 11, final_only.then_some(1));
+        write_uint(&mut map, 13, self.segment);
+        write_uint(&mut map, 14, (self.layer > 0).then_some(self.layer.into()));
         map.raw(self.extensions.raw());
     }
 }
 
-fn text<B: Out>(map: &mut Writer<'_, B>, key: u64, value: Option<&str>) {
+fn write_text<B: EncodeBuf>(map: &mut Writer<'_, B>, key: u64, value: Option<&str>) {
     if let Some(text) = value {
         map.text_key(key, text);
     }
 }
 
-fn uint<B: Out>(map: &mut Writer<'_, B>, key: u64, value: Option<u64>) {
+fn write_uint<B: EncodeBuf>(map: &mut Writer<'_, B>, key: u64, value: Option<u64>) {
     if let Some(value) = value {
         map.uint_key(key, value);
     }
 }
 
-/// Ascending and without repeats; borrows what already is.
-fn canonical(levels: &[CursorLevel]) -> std::borrow::Cow<'_, [CursorLevel]> {
+/// Returns the levels sorted and deduplicated, without copying if they already are.
+fn canonical_levels(levels: &[CursorLevel]) -> std::borrow::Cow<'_, [CursorLevel]> {
     if levels.is_sorted_by(|a, b| a < b) {
         return levels.into();
     }
@@ -243,28 +243,28 @@ fn check_report(levels: &[CursorLevel]) -> Result<(), EncodeError> {
     }
 }
 
-fn achieved(value: u64) -> Result<Acknowledgement, DecodeError> {
+fn decode_achieved(value: u64) -> Result<Acknowledgement, DecodeError> {
     Acknowledgement::from_wire(value).ok_or(DecodeError::UnknownLevel {
         dimension: "achieved",
         value,
     })
 }
 
-fn report_mode(value: u64) -> Result<ReportMode, DecodeError> {
+fn decode_report_mode(value: u64) -> Result<ReportMode, DecodeError> {
     ReportMode::from_wire(value).ok_or(DecodeError::UnknownLevel {
         dimension: "report_mode",
         value,
     })
 }
 
-pub(super) fn layer(value: u64) -> Result<u8, DecodeError> {
+pub(super) fn decode_layer(value: u64) -> Result<u8, DecodeError> {
     u8::try_from(value)
         .ok()
         .filter(|layer| *layer <= caps::MAX_LAYER)
         .ok_or(DecodeError::LayerTooHigh { layer: value })
 }
 
-fn report(reader: &mut Reader<'_>, key: u64) -> Result<Vec<CursorLevel>, DecodeError> {
+fn read_report_levels(reader: &mut Reader<'_>, key: u64) -> Result<Vec<CursorLevel>, DecodeError> {
     let len = reader.array(key, caps::MAX_REPORT_LEVELS)?;
     let mut levels = Vec::with_capacity(len.min(reader.rest().len()));
     let mut last = None;
@@ -279,7 +279,7 @@ fn report(reader: &mut Reader<'_>, key: u64) -> Result<Vec<CursorLevel>, DecodeE
     Ok(levels)
 }
 
-/// The path of any header that must name one.
+/// Checks the length of a required endpoint path.
 pub(super) fn check_endpoint(endpoint: &str) -> Result<(), EncodeError> {
-    fits("endpoint", endpoint, caps::MAX_ENDPOINT_BYTES)
+    check_len("endpoint", endpoint, caps::MAX_ENDPOINT_BYTES)
 }

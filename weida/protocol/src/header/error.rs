@@ -1,25 +1,25 @@
-//! ERROR: an exchange's refusal, instead of a reply. [wire 8.3]
+//! The ERROR header, sent instead of a reply.
 
 use weida_core::ErrorCode;
 
-use super::{FrameHeader, Out, fits_opt, require};
+use super::{EncodeBuf, FrameHeader, check_optional_len, require};
 use crate::{
     caps,
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
 };
 
-/// Why an exchange is not answered. Stands on a reply half only.
+/// Header of an ERROR frame. Allowed only on a reply stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ErrorHeader<'a> {
-    /// Key 0: raw code. An unknown one fails the exchange generically and is no violation.
+    /// Key 0: error code. An unknown code fails the request but is not a protocol violation.
     pub code: u64,
-    /// Key 1: a sentence for people, never interpreted.
+    /// Key 1: human-readable message; not interpreted.
     pub message: Option<&'a str>,
 }
 
 impl<'a> ErrorHeader<'a> {
-    /// A bare code, which is what this implementation sends.
+    /// Creates a header without a message.
     pub const fn new(code: ErrorCode) -> Self {
         Self {
             code: code.to_wire(),
@@ -27,16 +27,16 @@ impl<'a> ErrorHeader<'a> {
         }
     }
 
-    /// The code, if this version defines it.
+    /// Returns the error code, or `None` if it is unknown.
     pub const fn error_code(&self) -> Option<ErrorCode> {
         ErrorCode::from_wire(self.code)
     }
 
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`]; at the requester it fails the exchange only.
+    /// Returns a [`DecodeError`] if the header is malformed. This fails only the affected request.
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -58,10 +58,10 @@ impl<'a> ErrorHeader<'a> {
 
 impl FrameHeader for ErrorHeader<'_> {
     fn check(&self) -> Result<(), EncodeError> {
-        fits_opt("message", self.message, caps::MAX_MESSAGE_BYTES)
+        check_optional_len("message", self.message, caps::MAX_MESSAGE_BYTES)
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         let mut map = Writer::new(out);
         map.map(if self.message.is_some() { 2 } else { 1 });
         map.uint_key(0, self.code);

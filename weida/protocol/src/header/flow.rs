@@ -1,20 +1,21 @@
-//! FLOW: a datagram flow, whose life is this stream's. [wire 8.7, 15.1]
+//! The FLOW header, which opens a datagram flow for the lifetime of its stream.
 
-use super::{FrameHeader, Out, count, data, fits_opt, require};
+use super::{EncodeBuf, FrameHeader, check_optional_len, count_present, data, require};
 use crate::{
     caps,
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
 };
 
-/// Registration of a flow; the optional keys mean what they mean in DATA.
+/// Header of a FLOW stream. The optional keys have the same meaning as in DATA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowHeader<'a> {
-    /// Key 0: addressed path.
+    /// Key 0: destination path.
     pub endpoint: &'a str,
-    /// Key 1: id that prefixes each datagram; unique per connection and direction while it lives.
+    /// Key 1: flow ID, which prefixes each datagram. Unique among the open flows of a connection
+    /// and direction.
     pub flow: u64,
-    /// Key 2: opaque label of the payload's type.
+    /// Key 2: content type; not interpreted.
     pub content_type: Option<&'a str>,
     /// Key 3: W3C `traceparent`.
     pub traceparent: Option<&'a str>,
@@ -25,7 +26,7 @@ pub struct FlowHeader<'a> {
 }
 
 impl<'a> FlowHeader<'a> {
-    /// A header without optional keys.
+    /// Creates a header without optional keys.
     pub const fn new(endpoint: &'a str, flow: u64) -> Self {
         Self {
             endpoint,
@@ -37,11 +38,11 @@ impl<'a> FlowHeader<'a> {
         }
     }
 
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation.
+    /// Returns a [`DecodeError`] if the header is malformed.
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -69,24 +70,24 @@ impl<'a> FlowHeader<'a> {
 impl FrameHeader for FlowHeader<'_> {
     fn check(&self) -> Result<(), EncodeError> {
         data::check_endpoint(self.endpoint)?;
-        fits_opt(
+        check_optional_len(
             "content type",
             self.content_type,
             caps::MAX_CONTENT_TYPE_BYTES,
         )?;
-        fits_opt("traceparent", self.traceparent, caps::MAX_TRACEPARENT_BYTES)?;
-        fits_opt("tracestate", self.tracestate, caps::MAX_TRACESTATE_BYTES)?;
-        fits_opt("topic", self.topic, caps::MAX_TOPIC_BYTES)
+        check_optional_len("traceparent", self.traceparent, caps::MAX_TRACEPARENT_BYTES)?;
+        check_optional_len("tracestate", self.tracestate, caps::MAX_TRACESTATE_BYTES)?;
+        check_optional_len("topic", self.topic, caps::MAX_TOPIC_BYTES)
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         let texts = [
             (2, self.content_type),
             (3, self.traceparent),
             (4, self.tracestate),
             (5, self.topic),
         ];
-        let present = count(&texts.map(|(_, text)| text.is_some()));
+        let present = count_present(&texts.map(|(_, text)| text.is_some()));
         let mut map = Writer::new(out);
         map.map(present.saturating_add(2));
         map.text_key(0, self.endpoint);

@@ -1,11 +1,11 @@
-//! Guarantee sets as HELLO writes them: a map of what is not core. [wire 9.1]
+//! Encoding of guarantee sets in HELLO: a map of the dimensions that differ from the core set.
 
 use weida_core::{
     Acknowledgement, Backpressure, Deduplication, DeliveryLevel, Durability, GuaranteeSet,
     OrderingMode, ProducerNaming,
 };
 
-use super::Out;
+use super::EncodeBuf;
 use crate::{
     cbor::{Reader, Writer},
     error::DecodeError,
@@ -46,8 +46,8 @@ pub(super) fn read(reader: &mut Reader<'_>, hello_key: u64) -> Result<GuaranteeS
     Ok(set)
 }
 
-/// Appends the dimensions of `set` that are not core.
-pub(super) fn write<B: Out>(set: &GuaranteeSet, map: &mut Writer<'_, B>) {
+/// Appends the dimensions of `set` that differ from the core set.
+pub(super) fn write<B: EncodeBuf>(set: &GuaranteeSet, map: &mut Writer<'_, B>) {
     let core = GuaranteeSet::CORE;
     let differs = |value: u64, core: u64| (value != core).then_some(value);
     let dimensions = [

@@ -1,35 +1,35 @@
-//! HELLO: what one side speaks, offers and requires. [wire 8.1]
+//! The HELLO header: a peer's versions, capabilities and guarantees.
 
 use weida_core::GuaranteeSet;
 
-use super::{FrameHeader, Out, count, guarantees, require};
+use super::{EncodeBuf, FrameHeader, count_present, guarantees, require};
 use crate::{
     VERSION, caps,
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
 };
 
-/// Negotiation input of one side. It names no peer, no session, no other connection. [weida S8-7]
+/// One peer's connection parameters. It carries no identity and no session state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Key 0: versions spoken, at most 64. An empty list is legal and fails negotiation.
+    /// Key 0: supported versions, at most 64. An empty list is well-formed but fails negotiation.
     pub versions: Vec<u64>,
     /// Key 1: largest header accepted, in bytes.
     pub max_header_bytes: u64,
-    /// Key 2: inbound transfers served at once; advisory.
+    /// Key 2: maximum concurrent incoming transfers; advisory.
     pub max_transfers: u64,
     /// Key 3: capabilities supported, at most 64.
     pub capabilities: Vec<u64>,
     /// Key 4: capabilities the peer must support, at most 64.
     pub required_capabilities: Vec<u64>,
-    /// Key 5: what this side can honour; core is not written.
+    /// Key 5: offered guarantees. Omitted if they are the core set.
     pub offered: GuaranteeSet,
-    /// Key 6: what the peer must honour, reached by `offered`; core is not written.
+    /// Key 6: required guarantees, no stronger than `offered`. Omitted if they are the core set.
     pub required: GuaranteeSet,
 }
 
 impl Hello {
-    /// Version 0, no capability, core.
+    /// Creates a version 0 HELLO with no capabilities and the core guarantees.
     pub fn v0(max_header_bytes: u64, max_transfers: u64) -> Self {
         Self {
             versions: vec![VERSION],
@@ -42,11 +42,11 @@ impl Hello {
         }
     }
 
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation; also when it requires more than it offers.
+    /// Returns a [`DecodeError`] if the header is malformed or requires more than it offers.
     pub fn decode(header: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -105,15 +105,15 @@ impl FrameHeader for Hello {
         }
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         let sets = [(5, &self.offered), (6, &self.required)];
         let mut map = Writer::new(out);
-        map.map(count(&sets.map(|(_, set)| !set.is_core())).saturating_add(5));
-        list(&mut map, 0, &self.versions);
+        map.map(count_present(&sets.map(|(_, set)| !set.is_core())).saturating_add(5));
+        write_list(&mut map, 0, &self.versions);
         map.uint_key(1, self.max_header_bytes);
         map.uint_key(2, self.max_transfers);
-        list(&mut map, 3, &self.capabilities);
-        list(&mut map, 4, &self.required_capabilities);
+        write_list(&mut map, 3, &self.capabilities);
+        write_list(&mut map, 4, &self.required_capabilities);
         for (key, set) in sets {
             if !set.is_core() {
                 map.uint(key);
@@ -123,7 +123,7 @@ impl FrameHeader for Hello {
     }
 }
 
-fn list<B: Out>(map: &mut Writer<'_, B>, key: u64, values: &[u64]) {
+fn write_list<B: EncodeBuf>(map: &mut Writer<'_, B>, key: u64, values: &[u64]) {
     map.uint(key);
     map.array(values.len());
     values.iter().for_each(|value| map.uint(*value));

@@ -1,7 +1,7 @@
-//! One file per frame header. [wire 8]
+//! Frame headers, one module per frame kind. See `docs/wire-protocol.md#frame-headers`.
 //!
-//! Decoded texts borrow from the header's bytes; an absent key costs nothing. Encoders check the
-//! rules the decoders enforce first, then append the one canonical form.
+//! Decoded strings borrow from the input. Encoders validate a header by the same rules as the
+//! decoders and then write its canonical form.
 
 mod credit;
 mod cursor;
@@ -28,37 +28,37 @@ use bytes::BufMut;
 
 use crate::error::{DecodeError, EncodeError};
 
-/// A growing buffer that frames are appended to: `Vec<u8>`, `BytesMut`.
-pub trait Out: BufMut + AsRef<[u8]> + AsMut<[u8]> {}
+/// A growable output buffer, such as `Vec<u8>` or `BytesMut`.
+pub trait EncodeBuf: BufMut + AsRef<[u8]> + AsMut<[u8]> {}
 
-impl<B: BufMut + AsRef<[u8]> + AsMut<[u8]>> Out for B {}
+impl<B: BufMut + AsRef<[u8]> + AsMut<[u8]>> EncodeBuf for B {}
 
-/// A header that can be written.
+/// A header that can be encoded.
 pub trait FrameHeader {
-    /// Checks the rules every conforming decoder enforces.
+    /// Validates the header.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`] with the rule this header breaks.
+    /// Returns an [`EncodeError`] if a conforming decoder would reject the header.
     fn check(&self) -> Result<(), EncodeError>;
 
-    /// Appends the canonical map of a header that [`check`](Self::check) accepts.
-    fn write<B: Out>(&self, out: &mut B);
+    /// Appends the canonical CBOR map. The header must have passed [`check`](Self::check).
+    fn write<B: EncodeBuf>(&self, out: &mut B);
 
-    /// Checks, then appends the canonical map, without a preamble.
+    /// Validates the header and appends its canonical CBOR map, without a preamble.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`]; nothing has been appended then.
-    fn encode<B: Out>(&self, out: &mut B) -> Result<(), EncodeError> {
+    /// Returns an [`EncodeError`] and appends nothing if the header is invalid.
+    fn encode<B: EncodeBuf>(&self, out: &mut B) -> Result<(), EncodeError> {
         self.check()?;
         self.write(out);
         Ok(())
     }
 }
 
-/// Refuses a text over its cap before it is written.
-fn fits(field: &'static str, text: &str, max_bytes: usize) -> Result<(), EncodeError> {
+/// Fails if `text` is longer than `max_bytes`.
+fn check_len(field: &'static str, text: &str, max_bytes: usize) -> Result<(), EncodeError> {
     let got_bytes = text.len();
     if got_bytes > max_bytes {
         return Err(EncodeError::TooLong {
@@ -70,16 +70,20 @@ fn fits(field: &'static str, text: &str, max_bytes: usize) -> Result<(), EncodeE
     Ok(())
 }
 
-fn fits_opt(field: &'static str, text: Option<&str>, max: usize) -> Result<(), EncodeError> {
-    text.map_or(Ok(()), |text| fits(field, text, max))
+fn check_optional_len(
+    field: &'static str,
+    text: Option<&str>,
+    max: usize,
+) -> Result<(), EncodeError> {
+    text.map_or(Ok(()), |text| check_len(field, text, max))
 }
 
-/// A required key was seen.
+/// Unwraps the value of a required key.
 fn require<T>(value: Option<T>, key: u64) -> Result<T, DecodeError> {
     value.ok_or(DecodeError::MissingKey { key })
 }
 
-/// How many of the optional keys are present.
-fn count(present: &[bool]) -> usize {
+/// Counts the optional keys that are present.
+fn count_present(present: &[bool]) -> usize {
     present.iter().filter(|present| **present).count()
 }

@@ -1,4 +1,4 @@
-//! REPORT: one side's view of the QUIC path, a head and then records. [wire 8.8]
+//! The REPORT header and its records, which carry a peer's QUIC path statistics.
 //!
 //! ```text
 //! +------------------+------------------------------+
@@ -6,7 +6,7 @@
 //! +------------------+------------------------------+
 //! ```
 
-use super::{FrameHeader, Out, count};
+use super::{EncodeBuf, FrameHeader, count_present};
 use crate::{
     caps,
     cbor::{Reader, Writer},
@@ -15,16 +15,16 @@ use crate::{
     varint,
 };
 
-/// The head: an empty map.
+/// Header of a REPORT stream: an empty map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReportHead;
 
-/// One record. A key the peer left out reads 0, and a 0 is left out.
+/// A snapshot of path statistics. Zero values are omitted on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PathRecord {
-    /// Key 0: smoothed round trip, µs.
+    /// Key 0: smoothed RTT, µs.
     pub rtt_us: u64,
-    /// Key 1: smallest round trip, µs.
+    /// Key 1: minimum RTT, µs.
     pub min_rtt_us: u64,
     /// Key 2: congestion window, bytes.
     pub cwnd: u64,
@@ -36,24 +36,24 @@ pub struct PathRecord {
     pub lost_bytes: u64,
     /// Key 6: packets sent.
     pub sent_packets: u64,
-    /// Key 7: largest UDP payload the path carries, bytes.
+    /// Key 7: path MTU (largest UDP payload), bytes.
     pub current_mtu: u64,
     /// Key 8: UDP datagrams sent.
     pub tx_datagrams: u64,
-    /// Key 9: bytes in them.
+    /// Key 9: UDP bytes sent.
     pub tx_bytes: u64,
     /// Key 10: UDP datagrams received.
     pub rx_datagrams: u64,
-    /// Key 11: bytes in them.
+    /// Key 11: UDP bytes received.
     pub rx_bytes: u64,
 }
 
 impl ReportHead {
-    /// Reads a head; every key is unknown and skipped.
+    /// Decodes a header, skipping all keys.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation.
+    /// Returns a [`DecodeError`] if the header is malformed.
     pub fn decode(header: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -70,19 +70,19 @@ impl FrameHeader for ReportHead {
         Ok(())
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
         Writer::new(out).map(0);
     }
 }
 
 impl PathRecord {
-    /// Appends length and map. Twelve keys stay far below the cap of 256 bytes.
-    pub fn encode<B: Out>(&self, out: &mut B) {
+    /// Appends the length-prefixed record. Its twelve keys always fit the 256-byte limit.
+    pub fn encode<B: EncodeBuf>(&self, out: &mut B) {
         let values = self.values();
         let start = out.as_ref().len();
         out.put_u8(0);
         let mut map = Writer::new(out);
-        map.map(count(&values.map(|value| value > 0)));
+        map.map(count_present(&values.map(|value| value > 0)));
         for (key, value) in (0..).zip(values) {
             if value > 0 {
                 map.uint_key(key, value);
@@ -101,16 +101,17 @@ impl PathRecord {
         }
     }
 
-    /// Reads one record off the front of `input`.
+    /// Decodes one record from the start of `input`.
     ///
-    /// At FIN the answer [`Decoded::NeedMore`] on a non-empty rest is
+    /// If the stream ends in a partial record, the caller must report
     /// [`DecodeError::EndInsideRecord`].
     ///
     /// # Errors
     ///
-    /// [`DecodeError::RecordTooLong`] before any of the map is there, or what is wrong in the map.
+    /// Returns [`DecodeError::RecordTooLong`] as soon as an oversized length has been read, or
+    /// another [`DecodeError`] if the map is malformed.
     pub fn decode(input: &[u8]) -> Result<Decoded<Self>, DecodeError> {
-        let (got_bytes, at) = match varint::decode_varint(input) {
+        let (got_bytes, prefix_len) = match varint::decode_varint(input) {
             // A record is at least two bytes.
             Decoded::NeedMore(bytes) => return Ok(Decoded::NeedMore(bytes.saturating_add(1))),
             Decoded::Value { value, consumed } => (value, consumed),
@@ -122,13 +123,13 @@ impl PathRecord {
                 got_bytes,
                 max_bytes: caps::MAX_PATH_RECORD_BYTES,
             })?;
-        let rest = input.get(at..).unwrap_or_default();
+        let rest = input.get(prefix_len..).unwrap_or_default();
         let Some(map) = rest.get(..len) else {
             return Ok(Decoded::NeedMore(len.saturating_sub(rest.len())));
         };
         Ok(Decoded::Value {
             value: Self::decode_map(map)?,
-            consumed: at.saturating_add(len),
+            consumed: prefix_len.saturating_add(len),
         })
     }
 
@@ -137,7 +138,7 @@ impl PathRecord {
         let mut keys = reader.header_map()?;
         let mut record = Self::default();
         while let Some(key) = reader.key(&mut keys)? {
-            match record.slot(key) {
+            match record.field_mut(key) {
                 Some(slot) => *slot = reader.uint(key)?,
                 None => reader.skip(key)?,
             }
@@ -146,7 +147,7 @@ impl PathRecord {
         Ok(record)
     }
 
-    /// Values in key order.
+    /// Returns the values in key order.
     const fn values(&self) -> [u64; 12] {
         [
             self.rtt_us,
@@ -164,7 +165,7 @@ impl PathRecord {
         ]
     }
 
-    const fn slot(&mut self, key: u64) -> Option<&mut u64> {
+    const fn field_mut(&mut self, key: u64) -> Option<&mut u64> {
         Some(match key {
             0 => &mut self.rtt_us,
             1 => &mut self.min_rtt_us,

@@ -1,29 +1,31 @@
-//! SUBSCRIBE and UNSUBSCRIBE: one header, two kinds, never answered. [wire 8.4], [weida S17-1]
+//! The header shared by SUBSCRIBE and UNSUBSCRIBE. Neither frame has a response.
 
 use weida_core::filter;
 
-use super::{FrameHeader, Out, count, data, fits, require};
+use super::{EncodeBuf, FrameHeader, check_len, count_present, data, require};
 use crate::{
     caps,
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
 };
 
-/// Which topics of which publisher. The pair (path, filter) on one connection is its only name.
+/// Header of a SUBSCRIBE or UNSUBSCRIBE frame. Path and filter identify the subscription within its
+/// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubscriptionHeader<'a> {
     /// Key 0: the publisher's path.
     pub endpoint: &'a str,
-    /// Key 1: the filter; empty is everything and is written all the same. Valid when decoded.
+    /// Key 1: the filter, validated when decoded. Required even if empty; an empty filter matches
+    /// all topics.
     pub filter: &'a str,
-    /// Key 2: a dish's latency budget in milliseconds; RADIO paths only.
+    /// Key 2: maximum age of a segment in milliseconds. Radio endpoints only.
     pub max_age_ms: Option<u64>,
-    /// Key 3: a dish's layer cap, 0 to 15; RADIO paths only.
+    /// Key 3: highest layer to deliver, 0 to 15. Radio endpoints only.
     pub max_layer: Option<u8>,
 }
 
 impl<'a> SubscriptionHeader<'a> {
-    /// A header without a dish's terms.
+    /// Creates a header without the radio options.
     pub const fn new(endpoint: &'a str, filter: &'a str) -> Self {
         Self {
             endpoint,
@@ -33,11 +35,11 @@ impl<'a> SubscriptionHeader<'a> {
         }
     }
 
-    /// Reads a header and checks the filter's grammar.
+    /// Decodes a header and validates the filter.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`], a violation.
+    /// Returns a [`DecodeError`] if the header is malformed.
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
@@ -47,7 +49,7 @@ impl<'a> SubscriptionHeader<'a> {
                 0 => endpoint = Some(reader.text(key, caps::MAX_ENDPOINT_BYTES)?),
                 1 => pattern = Some(read_filter(&mut reader, key)?),
                 2 => max_age_ms = Some(reader.uint(key)?),
-                3 => max_layer = Some(data::layer(reader.uint(key)?)?),
+                3 => max_layer = Some(data::decode_layer(reader.uint(key)?)?),
                 _ => reader.skip(key)?,
             }
         }
@@ -71,10 +73,10 @@ impl FrameHeader for SubscriptionHeader<'_> {
         }
     }
 
-    fn write<B: Out>(&self, out: &mut B) {
-        let terms = count(&[self.max_age_ms.is_some(), self.max_layer.is_some()]);
+    fn write<B: EncodeBuf>(&self, out: &mut B) {
+        let optional_keys = count_present(&[self.max_age_ms.is_some(), self.max_layer.is_some()]);
         let mut map = Writer::new(out);
-        map.map(terms.saturating_add(2));
+        map.map(optional_keys.saturating_add(2));
         map.text_key(0, self.endpoint);
         map.text_key(1, self.filter);
         if let Some(max_age_ms) = self.max_age_ms {
@@ -93,6 +95,6 @@ pub(super) fn read_filter<'a>(reader: &mut Reader<'a>, key: u64) -> Result<&'a s
 }
 
 pub(super) fn check_filter(text: &str) -> Result<(), EncodeError> {
-    fits("filter", text, caps::MAX_FILTER_BYTES)?;
+    check_len("filter", text, caps::MAX_FILTER_BYTES)?;
     filter::validate(text).map_err(EncodeError::InvalidFilter)
 }

@@ -1,4 +1,4 @@
-//! [wire 25.2]: A1 to A18.
+//! Unusual but valid input that decoders must accept: the vectors in `tests/vectors/accepted.txt`.
 
 use weida_core::{Acknowledgement, GuaranteeSet, ReportMode};
 use weida_protocol::{
@@ -6,66 +6,66 @@ use weida_protocol::{
     decode_cursor_record, decode_preamble, negotiate,
 };
 
-use crate::vectors::{ACCEPTED, CAP, rows};
+use crate::vectors::{ACCEPTED, MAX_HEADER_BYTES, rows};
 
-/// Every row of `id` is a DATA header that decodes to the expected one, extensions aside.
-fn data(id: &str, expected: &[DataHeader<'_>]) {
+/// Asserts that the vectors of `id` decode to the `expected` DATA headers, ignoring extensions.
+fn assert_data_headers(id: &str, expected: &[DataHeader<'_>]) {
     let rows = rows(ACCEPTED, id);
     assert_eq!(rows.len(), expected.len());
     for (row, expected) in rows.iter().zip(expected) {
-        assert_eq!(row.place, "DATA");
-        let got = DataHeader::decode(&row.bytes[0]).unwrap();
-        let got = DataHeader {
+        assert_eq!(row.decoder, "DATA");
+        let decoded = DataHeader::decode(&row.bytes[0]).unwrap();
+        let decoded = DataHeader {
             extensions: Default::default(),
-            ..got
+            ..decoded
         };
-        assert_eq!(&got, expected);
+        assert_eq!(&decoded, expected);
     }
 }
 
-fn preamble(id: &str, kind: FrameKind, header_len: u64) {
+fn assert_preamble(id: &str, kind: FrameKind, header_len: u64) {
     for row in rows(ACCEPTED, id) {
         let value = Preamble { kind, header_len };
-        let whole = Ok(Decoded::Value {
+        let expected = Ok(Decoded::Value {
             value,
             consumed: row.bytes[0].len(),
         });
-        assert_eq!(decode_preamble(&row.bytes[0], CAP), whole);
+        assert_eq!(decode_preamble(&row.bytes[0], MAX_HEADER_BYTES), expected);
     }
 }
 
-fn hello(id: &str) -> Hello {
+fn decode_hello(id: &str) -> Hello {
     Hello::decode(&rows(ACCEPTED, id)[0].bytes[0]).unwrap()
 }
 
 #[test]
-fn wire_a1() {
-    preamble("A1", FrameKind::Error, 5);
+fn a1_eight_byte_header_length() {
+    assert_preamble("A1", FrameKind::Error, 5);
 }
 
 #[test]
-fn wire_a2() {
-    preamble("A2", FrameKind::Data, 1);
+fn a2_two_byte_header_length() {
+    assert_preamble("A2", FrameKind::Data, 1);
 }
 
 #[test]
-fn wire_a3() {
-    preamble("A3", FrameKind::Data, 16_384);
+fn a3_header_length_at_the_limit() {
+    assert_preamble("A3", FrameKind::Data, 16_384);
 }
 
 #[test]
-fn wire_a4() {
-    data("A4", &[DataHeader::addressed("/t")]);
+fn a4_non_minimal_key() {
+    assert_data_headers("A4", &[DataHeader::addressed("/t")]);
 }
 
 #[test]
-fn wire_a5() {
-    data("A5", &[DataHeader::addressed("/t")]);
+fn a5_non_minimal_string_length() {
+    assert_data_headers("A5", &[DataHeader::addressed("/t")]);
 }
 
 #[test]
-fn wire_a6() {
-    data(
+fn a6_non_minimal_integer() {
+    assert_data_headers(
         "A6",
         &[DataHeader {
             sequence: Some(1),
@@ -75,33 +75,33 @@ fn wire_a6() {
 }
 
 #[test]
-fn wire_a7() {
-    data("A7", &[DataHeader::addressed("/t")]);
+fn a7_non_minimal_map_length() {
+    assert_data_headers("A7", &[DataHeader::addressed("/t")]);
 }
 
 #[test]
-fn wire_a8() {
-    data("A8", &vec![DataHeader::reply(); 6]);
+fn a8_unknown_keys_with_scalar_values() {
+    assert_data_headers("A8", &vec![DataHeader::reply(); 6]);
 }
 
 #[test]
-fn wire_a9() {
-    data("A9", &[DataHeader::reply()]);
+fn a9_unknown_key_with_a_map_value() {
+    assert_data_headers("A9", &[DataHeader::reply()]);
 }
 
 #[test]
-fn wire_a10() {
-    data("A10", &vec![DataHeader::reply(); 2]);
+fn a10_nesting_at_the_limit() {
+    assert_data_headers("A10", &vec![DataHeader::reply(); 2]);
 }
 
 #[test]
-fn wire_a11() {
-    let ordered = DataHeader {
+fn a11_explicit_default_values() {
+    let with_report = DataHeader {
         report_id: Some(0),
         report: vec![Acknowledgement::Accepted.into()],
         ..DataHeader::reply()
     };
-    data(
+    assert_data_headers(
         "A11",
         &[
             DataHeader {
@@ -114,29 +114,29 @@ fn wire_a11() {
                 ..DataHeader::reply()
             },
             DataHeader::reply(),
-            ordered,
+            with_report,
         ],
     );
 }
 
 #[test]
-fn wire_a12() {
-    data("A12", &[DataHeader::reply()]);
+fn a12_unassigned_key_12() {
+    assert_data_headers("A12", &[DataHeader::reply()]);
 }
 
 #[test]
-fn wire_a13() {
-    assert_eq!(hello("A13").offered, GuaranteeSet::CORE);
+fn a13_explicit_core_guarantee() {
+    assert_eq!(decode_hello("A13").offered, GuaranteeSet::CORE);
 }
 
 #[test]
-fn wire_a14() {
-    assert_eq!(hello("A14"), Hello::v0(16_384, 1024));
+fn a14_unknown_guarantee_dimension() {
+    assert_eq!(decode_hello("A14"), Hello::v0(16_384, 1024));
 }
 
 #[test]
-fn wire_a15() {
-    let theirs = hello("A15");
+fn a15_empty_version_list() {
+    let theirs = decode_hello("A15");
     assert_eq!(theirs.versions, []);
     let ours = Hello::v0(16_384, 2048);
     assert_eq!(
@@ -146,7 +146,7 @@ fn wire_a15() {
 }
 
 #[test]
-fn wire_a16() {
+fn a16_non_minimal_cursor_record() {
     let bytes = &rows(ACCEPTED, "A16")[0].bytes[0];
     let value = CursorRecord {
         level: Acknowledgement::Accepted.into(),
@@ -159,18 +159,18 @@ fn wire_a16() {
 }
 
 #[test]
-fn wire_a17() {
+fn a17_unknown_key_in_path_record() {
     let bytes = &rows(ACCEPTED, "A17")[0].bytes[0];
-    let whole = Decoded::Value {
+    let expected = Decoded::Value {
         value: PathRecord::default(),
         consumed: 5,
     };
-    assert_eq!(PathRecord::decode(bytes), Ok(whole));
+    assert_eq!(PathRecord::decode(bytes), Ok(expected));
 }
 
 #[test]
-fn wire_a18() {
-    data(
+fn a18_endpoint_path_is_not_validated() {
+    assert_data_headers(
         "A18",
         &[DataHeader::addressed(""), DataHeader::addressed("t")],
     );

@@ -1,4 +1,4 @@
-//! Datagrams and what stands in for them on a local transport. [wire 15.2, 15.3, 20.5]
+//! Tests of datagram framing and of the datagram records used on local transports.
 
 use bytes::Bytes;
 use weida_protocol::{
@@ -7,35 +7,38 @@ use weida_protocol::{
 };
 
 #[test]
-fn wire_20_5_records_come_out_whole_wherever_they_are_cut() {
+fn records_decode_across_read_boundaries() {
     let sent = [0, 1, 63, 64, 1200].map(|length| Bytes::from(vec![7; length]));
     let mut stream = Vec::new();
     for record in &sent {
         encode_datagram_record(record, &mut stream).unwrap();
     }
     for step in [1, 2, 65, stream.len()] {
-        let (mut records, mut got) = (DatagramRecords::default(), Vec::new());
+        let (mut records, mut received) = (DatagramRecords::default(), Vec::new());
         for part in stream.chunks(step) {
             records.feed(part);
             while let Some(record) = records.take().unwrap() {
-                got.push(record);
+                received.push(record);
             }
         }
-        assert_eq!((&got[..], records.is_cut()), (&sent[..], false));
+        assert_eq!(
+            (&received[..], records.has_partial_record()),
+            (&sent[..], false)
+        );
     }
     let mut records = DatagramRecords::default();
     records.feed(&stream[..stream.len() - 1]);
     while records.take().unwrap().is_some() {}
-    assert!(records.is_cut());
+    assert!(records.has_partial_record());
 }
 
 #[test]
-fn wire_20_5_a_longer_record_is_refused_before_it_is_held() {
+fn oversized_record_is_rejected_before_buffering() {
     let mut records = DatagramRecords::default();
     records.feed(&[0x44, 0xB1]);
     assert_eq!(records.take(), Err(RecordTooLong { got_bytes: 1201 }));
-    let mut none = Vec::new();
-    let error = encode_datagram_record(&[0; 1201], &mut none).unwrap_err();
+    let mut out = Vec::new();
+    let error = encode_datagram_record(&[0; 1201], &mut out).unwrap_err();
     assert!(matches!(
         error,
         EncodeError::TooLong {
@@ -43,11 +46,11 @@ fn wire_20_5_a_longer_record_is_refused_before_it_is_held() {
             ..
         }
     ));
-    assert!(none.is_empty());
+    assert!(out.is_empty());
 }
 
 #[test]
-fn wire_15_3_segment_number_comes_before_the_bytes_of_a_datagram() {
+fn segment_number_prefixes_the_payload() {
     assert_eq!(segment_datagram(0, b"hi").unwrap(), "\0hi");
     assert_eq!(segment_datagram(64, b"").unwrap(), "\x40\x40");
     assert!(segment_datagram(1 << 62, b"").is_err());

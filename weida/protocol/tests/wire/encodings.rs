@@ -1,4 +1,4 @@
-//! [wire 25.1]: G1 to G45.
+//! Canonical encodings: the vectors in `tests/vectors/encodings.txt`.
 
 use weida_core::{
     Acknowledgement, CursorLevel, Deduplication, ErrorCode, Fingerprint, GuaranteeSet,
@@ -12,13 +12,13 @@ use weida_protocol::{
 
 use crate::vectors::{ENCODINGS, check_frame, row};
 
-/// One test per vector: the fields, and which decoder must give them back.
+/// Generates one test per vector, which encodes the given header and decodes it again.
 macro_rules! golden {
     ($($name:ident $id:literal $kind:ident $header:ty = $value:expr;)*) => {$(
         #[test]
         fn $name() {
             let vector = row(ENCODINGS, $id);
-            assert_eq!(vector.place, "frame");
+            assert_eq!(vector.decoder, "frame");
             let value: $header = $value;
             check_frame(&vector.bytes[0], FrameKind::$kind, &value, |bytes| {
                 let decoded = <$header>::decode(bytes)?;
@@ -108,9 +108,8 @@ golden! {
     wire_g43 "G43" Report ReportHead = ReportHead;
 }
 
-/// An encoder given levels in any order writes the canonical one.
 #[test]
-fn wire_g18_levels_are_sorted_and_repeats_dropped() {
+fn encoder_sorts_and_deduplicates_report_levels() {
     let stage = CursorLevel::Application(17);
     let unsorted = DataHeader {
         report_id: Some(1),
@@ -124,14 +123,14 @@ fn wire_g18_levels_are_sorted_and_repeats_dropped() {
 }
 
 #[test]
-fn wire_g31_differs_from_g26_in_the_kind_only() {
+fn unsubscribe_differs_from_subscribe_only_in_kind() {
     let mut subscribe = row(ENCODINGS, "G26").bytes.remove(0);
     subscribe[1] = 4;
     assert_eq!(subscribe, row(ENCODINGS, "G31").bytes[0]);
 }
 
 #[test]
-fn wire_g37() {
+fn g37_cursor_record_with_two_byte_offset() {
     check_cursor(
         "G37",
         CursorRecord {
@@ -142,7 +141,7 @@ fn wire_g37() {
 }
 
 #[test]
-fn wire_g38() {
+fn g38_cursor_record_with_four_byte_offset() {
     check_cursor(
         "G38",
         CursorRecord {
@@ -153,17 +152,17 @@ fn wire_g38() {
 }
 
 #[test]
-fn wire_g41() {
+fn g41_datagram_with_one_byte_flow_id() {
     check_datagram("G41", 7);
 }
 
 #[test]
-fn wire_g42() {
+fn g42_datagram_with_two_byte_flow_id() {
     check_datagram("G42", 64);
 }
 
 #[test]
-fn wire_g44() {
+fn g44_path_record() {
     check_record(
         "G44",
         PathRecord {
@@ -177,7 +176,7 @@ fn wire_g44() {
 }
 
 #[test]
-fn wire_g45() {
+fn g45_empty_path_record() {
     check_record("G45", PathRecord::default());
 }
 
@@ -202,19 +201,19 @@ fn check_record_stream<T: PartialEq + std::fmt::Debug + Copy>(
     record: &T,
     decode: impl Fn(&[u8]) -> Result<Decoded<T>, DecodeError>,
 ) {
-    let whole = Ok(Decoded::Value {
+    let expected = Ok(Decoded::Value {
         value: *record,
         consumed: bytes.len(),
     });
-    assert_eq!(decode(bytes), whole);
-    assert_eq!(decode(&[bytes, &[0xAA]].concat()), whole);
-    for cut in 0..bytes.len() {
-        let Ok(Decoded::NeedMore(missing)) = decode(&bytes[..cut]) else {
-            panic!("prefix of {cut} bytes is incomplete");
+    assert_eq!(decode(bytes), expected);
+    assert_eq!(decode(&[bytes, &[0xAA]].concat()), expected);
+    for prefix_len in 0..bytes.len() {
+        let Ok(Decoded::NeedMore(missing)) = decode(&bytes[..prefix_len]) else {
+            panic!("prefix of {prefix_len} bytes is incomplete");
         };
         assert!(
-            (1..=bytes.len() - cut).contains(&missing),
-            "prefix of {cut}: {missing}"
+            (1..=bytes.len() - prefix_len).contains(&missing),
+            "prefix of {prefix_len}: {missing}"
         );
     }
 }
@@ -224,9 +223,9 @@ fn check_datagram(id: &str, flow: u64) {
     let (prefix, len) = flow_prefix(flow).unwrap();
     assert_eq!([&prefix[..len], b"hi"].concat(), bytes);
     assert_eq!(split_flow_datagram(&bytes), Some((flow, &b"hi"[..])));
-    for cut in 0..len {
+    for prefix_len in 0..len {
         assert_eq!(
-            split_flow_datagram(&bytes[..cut]),
+            split_flow_datagram(&bytes[..prefix_len]),
             None,
             "a datagram with a truncated flow ID is dropped"
         );

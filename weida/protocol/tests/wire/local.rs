@@ -1,21 +1,21 @@
-//! What local sockets carry around the frames. [wire 20.2, 20.3]
+//! Tests of the framing on local sockets.
 
 use bytes::Bytes;
 use weida_protocol::Decoded;
 use weida_protocol::local::{
-    ChunkDecoder, FIN, MAX_OPENING_LEN, Opening, Piece, TOKEN_LEN, Token, UnknownKind, chunk_head,
-    reset,
+    ChunkDecoder, ChunkEvent, ConnectionPreface, FIN, GroupToken, MAX_PREFACE_LEN, TOKEN_LEN,
+    UnknownKind, chunk_head, reset,
 };
 
-/// What a decoder makes of `reads`, payload pieces joined.
-fn read(reads: &[&[u8]]) -> (Vec<u8>, Result<Option<Piece>, UnknownKind>) {
+/// Feeds `reads` to a chunk decoder and returns the payload and the final event.
+fn decode_all(reads: &[&[u8]]) -> (Vec<u8>, Result<Option<ChunkEvent>, UnknownKind>) {
     let mut decoder = ChunkDecoder::new();
     let mut payload = Vec::new();
     for bytes in reads {
         let mut input = Bytes::copy_from_slice(bytes);
         loop {
             match decoder.next(&mut input) {
-                Ok(Some(Piece::Payload(bytes))) => payload.extend_from_slice(&bytes),
+                Ok(Some(ChunkEvent::Payload(bytes))) => payload.extend_from_slice(&bytes),
                 Ok(None) => break,
                 end => return (payload, end),
             }
@@ -25,75 +25,84 @@ fn read(reads: &[&[u8]]) -> (Vec<u8>, Result<Option<Piece>, UnknownKind>) {
 }
 
 #[test]
-fn wire_20_2_openings_are_judged_by_their_first_byte() {
-    let token = Token::from_bytes(*b"0123456789abcdef");
-    for (opening, kind) in [(Opening::Transfer(token), 2), (Opening::Reverse(token), 3)] {
+fn preface_kind_is_checked_on_the_first_byte() {
+    let token = GroupToken::from_bytes(*b"0123456789abcdef");
+    for (preface, kind) in [
+        (ConnectionPreface::Transfer(token), 2),
+        (ConnectionPreface::Reverse(token), 3),
+    ] {
         let mut bytes = Vec::new();
-        opening.encode(&mut bytes);
-        assert_eq!((bytes[0], bytes.len()), (kind, MAX_OPENING_LEN));
-        for cut in 0..bytes.len() {
-            let missing = if cut == 0 { 1 } else { bytes.len() - cut };
+        preface.encode(&mut bytes);
+        assert_eq!((bytes[0], bytes.len()), (kind, MAX_PREFACE_LEN));
+        for split in 0..bytes.len() {
+            let missing = if split == 0 { 1 } else { bytes.len() - split };
             assert_eq!(
-                Opening::decode(&bytes[..cut]),
+                ConnectionPreface::decode(&bytes[..split]),
                 Ok(Decoded::NeedMore(missing))
             );
         }
         bytes.push(0);
-        let whole = Decoded::Value {
-            value: opening,
-            consumed: MAX_OPENING_LEN,
+        let expected = Decoded::Value {
+            value: preface,
+            consumed: MAX_PREFACE_LEN,
         };
-        assert_eq!(Opening::decode(&bytes), Ok(whole));
+        assert_eq!(ConnectionPreface::decode(&bytes), Ok(expected));
     }
     let control = Decoded::Value {
-        value: Opening::Control,
+        value: ConnectionPreface::Control,
         consumed: 1,
     };
-    assert_eq!(Opening::decode(&[1, 2, 3]), Ok(control));
+    assert_eq!(ConnectionPreface::decode(&[1, 2, 3]), Ok(control));
     for unknown in [0, 4, 0x57, 255] {
-        assert_eq!(Opening::decode(&[unknown]), Err(UnknownKind(unknown)));
+        assert_eq!(
+            ConnectionPreface::decode(&[unknown]),
+            Err(UnknownKind(unknown))
+        );
     }
 }
 
 #[test]
-fn a_token_shows_nothing_of_itself() {
-    let token = Token::from_bytes([0xAB; TOKEN_LEN]);
+fn token_is_redacted_in_debug_output() {
+    let token = GroupToken::from_bytes([0xAB; TOKEN_LEN]);
     assert_eq!(format!("{token:?}"), "Token(..)");
 }
 
 #[test]
-fn wire_20_3_boundaries_of_chunks_and_reads_carry_no_meaning() {
+fn chunk_and_read_boundaries_are_ignored() {
     let mut bytes = Vec::new();
     for part in [&b"ab"[..], b"", b"cde"] {
         bytes.extend_from_slice(&chunk_head(part.len() as u32));
         bytes.extend_from_slice(part);
     }
     bytes.extend_from_slice(&FIN);
-    for cut in 0..bytes.len() {
-        let (first, second) = bytes.split_at(cut);
-        let (payload, end) = read(&[first, second]);
-        assert_eq!((&payload[..], end), (&b"abcde"[..], Ok(Some(Piece::Fin))));
+    for split in 0..bytes.len() {
+        let (first, second) = bytes.split_at(split);
+        let (payload, end) = decode_all(&[first, second]);
+        assert_eq!(
+            (&payload[..], end),
+            (&b"abcde"[..], Ok(Some(ChunkEvent::Fin)))
+        );
     }
     let single: Vec<&[u8]> = bytes.chunks(1).collect();
-    assert_eq!(read(&single).1, Ok(Some(Piece::Fin)));
-    // Whatever follows the end is ignored.
+    assert_eq!(decode_all(&single).1, Ok(Some(ChunkEvent::Fin)));
+    // Bytes after FIN are ignored.
     bytes.extend_from_slice(&[9, 9]);
-    assert_eq!(read(&[&bytes]).1, Ok(Some(Piece::Fin)));
+    assert_eq!(decode_all(&[&bytes]).1, Ok(Some(ChunkEvent::Fin)));
 }
 
 #[test]
-fn wire_20_3_a_stream_that_stops_is_not_whole() {
+fn stream_without_fin_is_incomplete() {
     let long = chunk_head(u32::MAX);
-    assert_eq!(read(&[&long, b"abc"]), (b"abc".to_vec(), Ok(None)));
-    assert_eq!(read(&[&long[..3]]), (Vec::new(), Ok(None)));
+    assert_eq!(decode_all(&[&long, b"abc"]), (b"abc".to_vec(), Ok(None)));
+    assert_eq!(decode_all(&[&long[..3]]), (Vec::new(), Ok(None)));
     let code = reset(0x0102_0304_0506_0708);
     assert_eq!(code[..3], [2, 8, 7]);
-    for cut in 0..code.len() {
-        let (first, second) = code.split_at(cut);
-        assert_eq!(read(&[first]).1, Ok(None));
-        let end = Ok(Some(Piece::Reset(0x0102_0304_0506_0708)));
-        assert_eq!(read(&[first, second]).1, end);
+    for split in 0..code.len() {
+        let (first, second) = code.split_at(split);
+        assert_eq!(decode_all(&[first]).1, Ok(None));
+        let end = Ok(Some(ChunkEvent::Reset(0x0102_0304_0506_0708)));
+        assert_eq!(decode_all(&[first, second]).1, end);
     }
-    let (payload, end) = read(&[&chunk_head(1), b"x", &[3]]);
+    let (payload, end) = decode_all(&[&chunk_head(1), b"x", &[3]]);
     assert_eq!((&payload[..], end), (&b"x"[..], Err(UnknownKind(3))));
 }

@@ -1,4 +1,4 @@
-//! The wire, byte by byte: golden vectors, laws, and input nobody should send.
+//! Wire codec tests: test vectors, property tests and malformed input.
 
 #![expect(
     clippy::unwrap_used,

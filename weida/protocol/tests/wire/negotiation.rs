@@ -1,4 +1,4 @@
-//! [wire 25.3] N1 to N3, and the steps of [wire 5.2].
+//! Negotiation tests, including the vectors in `tests/vectors/negotiation.txt`.
 
 use weida_core::{
     Acknowledgement, Backpressure, DeliveryLevel, GuaranteeError, GuaranteeSet, OrderingMode,
@@ -9,49 +9,50 @@ use weida_protocol::{
     decode_head, negotiate,
 };
 
-use crate::vectors::{CAP, NEGOTIATION, row};
+use crate::vectors::{MAX_HEADER_BYTES, NEGOTIATION, row};
 
-/// This side: both capabilities, core.
-fn ours() -> Hello {
+/// Returns the local HELLO: both capabilities and the core guarantees.
+fn local_hello() -> Hello {
     let capabilities = vec![CAPABILITY_DATAGRAM, CAPABILITY_PATH_REPORT];
     Hello {
         capabilities,
-        ..Hello::v0(CAP, 2048)
+        ..Hello::v0(MAX_HEADER_BYTES, 2048)
     }
 }
 
-fn check(id: &str, error: NegotiateError) {
+fn assert_vector_fails(id: &str, error: NegotiateError) {
     let [bad, good] = [0, 1].map(|column| {
         let vector = row(NEGOTIATION, id);
-        let Ok(Decoded::Value { value, .. }) = decode_head(&vector.bytes[column], CAP) else {
+        let Ok(Decoded::Value { value, .. }) = decode_head(&vector.bytes[column], MAX_HEADER_BYTES)
+        else {
             panic!("a complete frame");
         };
         Hello::decode(value.header).unwrap()
     });
     assert!(
-        negotiate(&ours(), &good).is_ok(),
+        negotiate(&local_hello(), &good).is_ok(),
         "the valid counterpart negotiates"
     );
-    assert_eq!(negotiate(&ours(), &bad), Err(error));
+    assert_eq!(negotiate(&local_hello(), &bad), Err(error));
     assert_eq!(error.close_code(), 4);
 }
 
 #[test]
-fn wire_n1() {
-    check("N1", NegotiateError::NoCommonVersion);
+fn n1_no_common_version() {
+    assert_vector_fails("N1", NegotiateError::NoCommonVersion);
 }
 
 #[test]
-fn wire_n2() {
-    check(
+fn n2_unsupported_required_capability() {
+    assert_vector_fails(
         "N2",
         NegotiateError::UnsupportedRequiredCapability { capability: 7 },
     );
 }
 
 #[test]
-fn wire_n3() {
-    check(
+fn n3_required_guarantee_not_offered() {
+    assert_vector_fails(
         "N3",
         NegotiateError::GuaranteeNotOffered {
             peers_requirement: true,
@@ -60,50 +61,50 @@ fn wire_n3() {
 }
 
 #[test]
-fn wire_5_2_the_highest_common_version_wins_and_is_judged_first() {
-    let mine = Hello {
+fn highest_common_version_is_selected_first() {
+    let local = Hello {
         versions: vec![0, 3, 5],
-        ..ours()
+        ..local_hello()
     };
-    let theirs = Hello {
+    let remote = Hello {
         versions: vec![3, 0, 4],
-        ..ours()
+        ..local_hello()
     };
-    assert_eq!(negotiate(&mine, &theirs).unwrap().version, 3);
-    let hopeless = Hello {
+    assert_eq!(negotiate(&local, &remote).unwrap().version, 3);
+    let incompatible = Hello {
         versions: vec![9],
         required_capabilities: vec![7],
-        ..Hello::v0(CAP, 1)
+        ..Hello::v0(MAX_HEADER_BYTES, 1)
     };
     assert_eq!(
-        negotiate(&mine, &hopeless),
+        negotiate(&local, &incompatible),
         Err(NegotiateError::NoCommonVersion)
     );
 }
 
 #[test]
-fn wire_5_2_a_capability_holds_when_both_list_it() {
-    for (ours_has, theirs_has) in [(false, false), (false, true), (true, false), (true, true)] {
+fn capability_requires_support_by_both_peers() {
+    for (local_has, remote_has) in [(false, false), (false, true), (true, false), (true, true)] {
         let list = |has: bool| if has { vec![1, 2, 99] } else { vec![98] };
-        let mine = Hello {
-            capabilities: list(ours_has),
-            ..ours()
+        let local = Hello {
+            capabilities: list(local_has),
+            ..local_hello()
         };
-        let theirs = Hello {
-            capabilities: list(theirs_has),
-            ..ours()
+        let remote = Hello {
+            capabilities: list(remote_has),
+            ..local_hello()
         };
-        let agreed = negotiate(&mine, &theirs).unwrap();
+        let agreed = negotiate(&local, &remote).unwrap();
         assert_eq!(
             (agreed.datagrams, agreed.path_report),
-            (ours_has && theirs_has, ours_has && theirs_has)
+            (local_has && remote_has, local_has && remote_has)
         );
     }
 }
 
 #[test]
-fn wire_5_2_the_send_cap_is_the_peers() {
-    let agreed = negotiate(&ours(), &Hello::v0(100, 1)).unwrap();
+fn sent_headers_are_limited_by_the_peers_hello() {
+    let agreed = negotiate(&local_hello(), &Hello::v0(100, 1)).unwrap();
     assert_eq!(agreed.check_header_len(100), Ok(()));
     let over = EncodeError::HeaderTooLarge {
         header_bytes: 101,
@@ -113,48 +114,48 @@ fn wire_5_2_the_send_cap_is_the_peers() {
 }
 
 #[test]
-fn gs_1_offer_and_requirement_matrix() {
+fn requirement_above_the_weaker_offer_fails() {
     let set = |ordering| GuaranteeSet {
         ordering,
         ..GuaranteeSet::CORE
     };
     let levels = [0, 1, 2].map(|value| OrderingMode::from_wire(value).unwrap());
-    for (mine, theirs) in levels
+    for (local, remote) in levels
         .iter()
         .flat_map(|a| levels.iter().map(move |b| (*a, *b)))
     {
         let strict = |ordering| Hello {
             offered: set(ordering),
             required: set(ordering),
-            ..ours()
+            ..local_hello()
         };
-        let verdict = negotiate(&strict(mine), &strict(theirs));
-        if mine == theirs {
-            assert_eq!(verdict.unwrap().guarantees, set(mine));
+        let result = negotiate(&strict(local), &strict(remote));
+        if local == remote {
+            assert_eq!(result.unwrap().guarantees, set(local));
         } else {
-            let peers_requirement = theirs > mine;
+            let peers_requirement = remote > local;
             let expected = NegotiateError::GuaranteeNotOffered { peers_requirement };
-            assert_eq!(verdict, Err(expected));
+            assert_eq!(result, Err(expected));
         }
-        let lenient = Hello {
-            offered: set(theirs),
-            ..ours()
+        let remote_offer = Hello {
+            offered: set(remote),
+            ..local_hello()
         };
-        let willing = Hello {
-            offered: set(mine),
-            ..ours()
+        let local_offer = Hello {
+            offered: set(local),
+            ..local_hello()
         };
         assert_eq!(
-            negotiate(&willing, &lenient).unwrap().guarantees,
-            set(mine.min(theirs))
+            negotiate(&local_offer, &remote_offer).unwrap().guarantees,
+            set(local.min(remote))
         );
     }
 }
 
 #[test]
-fn gs_2_unordered_dimensions_agree_or_fail() {
+fn unordered_dimensions_must_be_equal() {
     let core = GuaranteeSet::CORE;
-    let rows = [
+    let cases = [
         (
             "backpressure",
             GuaranteeSet {
@@ -170,30 +171,32 @@ fn gs_2_unordered_dimensions_agree_or_fail() {
             },
         ),
     ];
-    for (dimension, set) in rows {
+    for (dimension, set) in cases {
         let strict = Hello {
             offered: set,
             required: set,
-            ..ours()
+            ..local_hello()
         };
         assert_eq!(negotiate(&strict, &strict).unwrap().guarantees, set);
-        let refused = NegotiateError::Incomparable(GuaranteeError::Incomparable { dimension });
-        assert_eq!(negotiate(&strict, &ours()), Err(refused));
-        assert_eq!(negotiate(&ours(), &strict), Err(refused));
+        let expected = NegotiateError::Incomparable(GuaranteeError::Incomparable { dimension });
+        assert_eq!(negotiate(&strict, &local_hello()), Err(expected));
+        assert_eq!(negotiate(&local_hello(), &strict), Err(expected));
     }
 }
 
-/// A stronger offer against a core peer is no downgrade as long as nobody requires it.
 #[test]
-fn gs_1_an_offer_alone_never_fails() {
+fn stronger_offer_without_requirement_succeeds() {
     let offered = GuaranteeSet {
         delivery: DeliveryLevel::AtLeastOnce,
         acknowledgement: Acknowledgement::Processed,
         ..GuaranteeSet::CORE
     };
-    let generous = Hello { offered, ..ours() };
+    let stronger = Hello {
+        offered,
+        ..local_hello()
+    };
     assert_eq!(
-        negotiate(&generous, &ours()).unwrap().guarantees,
+        negotiate(&stronger, &local_hello()).unwrap().guarantees,
         GuaranteeSet::CORE
     );
 }

@@ -1,4 +1,4 @@
-//! Laws of the codec: what is written is read, and nobody sees where reads happen to split.
+//! Property tests: headers round-trip, and decoding does not depend on read boundaries.
 
 use bytes::{Bytes, BytesMut};
 use proptest::{collection::vec, option, prelude::*};
@@ -13,9 +13,9 @@ use weida_protocol::{
     encode_frame, fuzzing, negotiate, varint,
 };
 
-use crate::vectors::CAP;
+use crate::vectors::MAX_HEADER_BYTES;
 
-/// What [`DataHeader`] borrows.
+/// Owned storage for the fields that a [`DataHeader`] borrows.
 #[derive(Clone, Debug)]
 struct OwnedData {
     texts: [Option<String>; 5],
@@ -97,7 +97,7 @@ fn any_extensions() -> impl Strategy<Value = ExtensionsBuf> {
             } else {
                 ExtensionValue::Item(items[0])
             };
-            // A key may come twice; the first one stays.
+            // Inserting a duplicate key fails, which is fine here.
             let _: Result<(), _> = buf.insert(*key, &value);
         }
         buf
@@ -160,18 +160,20 @@ fn any_set() -> impl Strategy<Value = GuaranteeSet> {
         0u64..5,
     )
         .prop_map(
-            |(delivery, ack, durable, replicas, ordering, dedup, window, pressure)| GuaranteeSet {
-                delivery: DeliveryLevel::from_wire(delivery).unwrap(),
-                acknowledgement: Acknowledgement::from_wire(ack).unwrap(),
-                durability: durable
-                    .filter(|_| matches!(ack, 3 | 4))
-                    .map(|flushed| Durability::from_wire(flushed.into()).unwrap()),
-                replicas: Some(replicas).filter(|_| ack == 4),
-                ordering: OrderingMode::from_wire(ordering).unwrap(),
-                deduplication: Deduplication::from_wire(dedup).unwrap(),
-                dedup_window_ms: Some(window).filter(|_| dedup == 1),
-                backpressure: Backpressure::from_wire(pressure).unwrap(),
-                ..GuaranteeSet::CORE
+            |(delivery, ack, durable, replicas, ordering, dedup, window, backpressure)| {
+                GuaranteeSet {
+                    delivery: DeliveryLevel::from_wire(delivery).unwrap(),
+                    acknowledgement: Acknowledgement::from_wire(ack).unwrap(),
+                    durability: durable
+                        .filter(|_| matches!(ack, 3 | 4))
+                        .map(|flushed| Durability::from_wire(flushed.into()).unwrap()),
+                    replicas: Some(replicas).filter(|_| ack == 4),
+                    ordering: OrderingMode::from_wire(ordering).unwrap(),
+                    deduplication: Deduplication::from_wire(dedup).unwrap(),
+                    dedup_window_ms: Some(window).filter(|_| dedup == 1),
+                    backpressure: Backpressure::from_wire(backpressure).unwrap(),
+                    ..GuaranteeSet::CORE
+                }
             },
         )
 }
@@ -221,9 +223,9 @@ fn frame_of(kind: FrameKind, header: &impl FrameHeader) -> Vec<u8> {
     frame
 }
 
-/// The header's bytes; the whole frame must be a head of `kind`.
+/// Asserts that `frame` is a complete head of `kind` and returns its header bytes.
 fn header_of(kind: FrameKind, frame: &[u8]) -> &[u8] {
-    let Ok(Decoded::Value { value, consumed }) = decode_head(frame, CAP) else {
+    let Ok(Decoded::Value { value, consumed }) = decode_head(frame, MAX_HEADER_BYTES) else {
         panic!("a complete head");
     };
     assert_eq!((value.kind, consumed), (kind, frame.len()));
@@ -238,9 +240,8 @@ proptest! {
         prop_assert_eq!(DataHeader::decode(header_of(FrameKind::Data, &frame)), Ok(header));
     }
 
-    /// `Vec` and `BytesMut` are written alike.
     #[test]
-    fn both_buffers_get_the_same_bytes(data in any_data()) {
+    fn vec_and_bytes_mut_encode_identically(data in any_data()) {
         let mut out = BytesMut::from(&b"x"[..]);
         encode_frame(FrameKind::Data, &data.header(), &mut out).unwrap();
         prop_assert_eq!(&out[1..], frame_of(FrameKind::Data, &data.header()));
@@ -262,11 +263,11 @@ proptest! {
     #[test]
     fn subscription_round_trips(
         endpoint in text(512), filter in any_filter(),
-        max_age_ms in any::<Option<u64>>(), max_layer in option::of(0u8..16), again in any::<bool>(),
+        max_age_ms in any::<Option<u64>>(), max_layer in option::of(0u8..16), is_subscribe in any::<bool>(),
     ) {
         let header =
             SubscriptionHeader { endpoint: &endpoint, filter: &filter, max_age_ms, max_layer };
-        let kind = if again { FrameKind::Subscribe } else { FrameKind::Unsubscribe };
+        let kind = if is_subscribe { FrameKind::Subscribe } else { FrameKind::Unsubscribe };
         let frame = frame_of(kind, &header);
         prop_assert_eq!(SubscriptionHeader::decode(header_of(kind, &frame)), Ok(header));
     }
@@ -289,8 +290,8 @@ proptest! {
         let value = CursorRecord { level: CursorLevel::from_wire(level).unwrap(), offset };
         let mut bytes = Vec::new();
         encode_cursor_record(value, &mut bytes).unwrap();
-        let whole = Decoded::Value { value, consumed: bytes.len() };
-        prop_assert_eq!(decode_cursor_record(&bytes), Ok(whole));
+        let expected = Decoded::Value { value, consumed: bytes.len() };
+        prop_assert_eq!(decode_cursor_record(&bytes), Ok(expected));
     }
 
     #[test]
@@ -311,7 +312,7 @@ proptest! {
         prop_assert_eq!(FlowHeader::decode(header_of(FrameKind::Flow, &frame)), Ok(header));
     }
 
-    /// Also at its longest, where the length takes two bytes.
+    /// Large values also cover the two-byte length prefix.
     #[test]
     fn path_record_round_trips(rtt_us in any::<u64>(), rest in any::<u64>()) {
         let value = PathRecord {
@@ -321,8 +322,8 @@ proptest! {
         };
         let mut bytes = Vec::new();
         value.encode(&mut bytes);
-        let whole = Decoded::Value { value, consumed: bytes.len() };
-        prop_assert_eq!(PathRecord::decode(&bytes), Ok(whole));
+        let expected = Decoded::Value { value, consumed: bytes.len() };
+        prop_assert_eq!(PathRecord::decode(&bytes), Ok(expected));
     }
 
     #[test]
@@ -333,24 +334,23 @@ proptest! {
         prop_assert_eq!(varint::decode_varint(&bytes), Decoded::Value { value, consumed: bytes.len() });
     }
 
-    /// Where reads happen to split is invisible, and the payload behind the head stays whole.
     #[test]
-    fn chunking_is_invisible(
-        data in any_data(), payload in vec(any::<u8>(), 0..50), cuts in vec(1usize..60, 1..40),
+    fn head_decodes_across_read_boundaries(
+        data in any_data(), payload in vec(any::<u8>(), 0..50), chunk_lens in vec(1usize..60, 1..40),
     ) {
         let mut stream = frame_of(FrameKind::Data, &data.header());
         let head_len = stream.len();
         stream.extend_from_slice(&payload);
-        let mut decoder = HeadDecoder::new(CAP);
-        let mut left = Bytes::from(stream.clone());
-        let mut cuts = cuts.into_iter().cycle();
+        let mut decoder = HeadDecoder::new(MAX_HEADER_BYTES);
+        let mut remaining = Bytes::from(stream.clone());
+        let mut chunk_lens = chunk_lens.into_iter().cycle();
         let head = loop {
-            prop_assert!(!left.is_empty(), "complete before the stream ends");
-            let mut chunk = left.split_to(cuts.next().unwrap().min(left.len()));
+            prop_assert!(!remaining.is_empty(), "complete before the stream ends");
+            let mut chunk = remaining.split_to(chunk_lens.next().unwrap().min(remaining.len()));
             let head = decoder.feed(&mut chunk).unwrap();
             prop_assert!(decoder.buffered_bytes() <= head_len);
             if let Some(head) = head {
-                let rest = [&chunk[..], &left[..]].concat();
+                let rest = [&chunk[..], &remaining[..]].concat();
                 prop_assert_eq!(rest, payload.clone());
                 break head;
             }
@@ -358,23 +358,22 @@ proptest! {
         prop_assert_eq!(DataHeader::decode(&head.header), Ok(data.header()));
     }
 
-    /// Two HELLOs that decode are judged alike from both ends.
     #[test]
     fn negotiation_is_symmetric(a in any_hello(), b in any_hello()) {
         let open = |hello: Hello| Hello {
             versions: vec![0], required_capabilities: vec![], ..hello
         };
         let (a, b) = (open(a), open(b));
-        let (here, there) = (negotiate(&a, &b), negotiate(&b, &a));
-        prop_assert_eq!(here.is_ok(), there.is_ok());
-        if let (Ok(here), Ok(there)) = (here, there) {
-            prop_assert_eq!(here.guarantees, there.guarantees);
-            prop_assert_eq!(here.datagrams, there.datagrams);
+        let (forward, reverse) = (negotiate(&a, &b), negotiate(&b, &a));
+        prop_assert_eq!(forward.is_ok(), reverse.is_ok());
+        if let (Ok(forward), Ok(reverse)) = (forward, reverse) {
+            prop_assert_eq!(forward.guarantees, reverse.guarantees);
+            prop_assert_eq!(forward.datagrams, reverse.datagrams);
         }
     }
 
     #[test]
-    fn arbitrary_bytes_break_no_law(bytes in vec(any::<u8>(), 0..200)) {
+    fn fuzz_targets_accept_arbitrary_bytes(bytes in vec(any::<u8>(), 0..200)) {
         for target in [
             fuzzing::frame_head, fuzzing::header, fuzzing::negotiation, fuzzing::cursor_records,
             fuzzing::report_records, fuzzing::datagrams, fuzzing::address, fuzzing::topic_filter,

@@ -1,23 +1,25 @@
-//! [wire 25.3]: R1 to R70. Each row first shows that its neighbour is no violation.
+//! Malformed input that decoders must reject: the vectors in `tests/vectors/rejected.txt`.
+//!
+//! Each vector has a valid counterpart, which shows that the intended defect causes the error.
 
 use bytes::Bytes;
 use weida_core::{FilterError, GuaranteeError};
 use weida_protocol::{
     CreditHeader, CursorHeader, DataHeader, DecodeError, Decoded, ErrorHeader, FlowHeader,
-    FrameKind, HeadDecoder, Hello, PathRecord, Position, SubscriptionHeader, decode_cursor_record,
-    decode_preamble,
+    FrameKind, FramePosition, HeadDecoder, Hello, PathRecord, SubscriptionHeader,
+    decode_cursor_record, decode_preamble,
 };
 
-use crate::vectors::{CAP, REJECTED, row};
+use crate::vectors::{MAX_HEADER_BYTES, REJECTED, row};
 
-/// What a receiver makes of `bytes` and a FIN at `place`.
-fn judge(place: &str, bytes: &[u8]) -> Result<(), DecodeError> {
-    match place {
-        "preamble" => decode_preamble(bytes, CAP).map(|decoded| {
+/// Decodes `bytes`, followed by FIN, with the decoder that `decoder` names.
+fn decode_with(decoder: &str, bytes: &[u8]) -> Result<(), DecodeError> {
+    match decoder {
+        "preamble" => decode_preamble(bytes, MAX_HEADER_BYTES).map(|decoded| {
             assert!(matches!(decoded, Decoded::Value { .. }));
         }),
-        "uni stream" => stream(Position::Uni, bytes),
-        "bidi stream" => stream(Position::Exchange, bytes),
+        "uni stream" => decode_stream(FramePosition::Uni, bytes),
+        "bidi stream" => decode_stream(FramePosition::Exchange, bytes),
         "DATA" => DataHeader::decode(bytes).map(drop),
         "HELLO" => Hello::decode(bytes).map(drop),
         "SUBSCRIBE" => SubscriptionHeader::decode(bytes).map(drop),
@@ -25,14 +27,14 @@ fn judge(place: &str, bytes: &[u8]) -> Result<(), DecodeError> {
         "CREDIT" => CreditHeader::decode(bytes).map(drop),
         "CURSOR" => CursorHeader::decode(bytes).map(drop),
         "FLOW" => FlowHeader::decode(bytes).map(drop),
-        "cursor records" => records(bytes, decode_cursor_record),
-        "report records" => records(bytes, PathRecord::decode),
+        "cursor records" => decode_records(bytes, decode_cursor_record),
+        "report records" => decode_records(bytes, PathRecord::decode),
         other => panic!("unknown decoder {other:?}"),
     }
 }
 
-fn stream(position: Position, bytes: &[u8]) -> Result<(), DecodeError> {
-    let mut decoder = HeadDecoder::new(CAP);
+fn decode_stream(position: FramePosition, bytes: &[u8]) -> Result<(), DecodeError> {
+    let mut decoder = HeadDecoder::new(MAX_HEADER_BYTES);
     let Some(head) = decoder.feed(&mut Bytes::copy_from_slice(bytes))? else {
         return decoder.at_fin();
     };
@@ -43,7 +45,7 @@ fn stream(position: Position, bytes: &[u8]) -> Result<(), DecodeError> {
     Ok(())
 }
 
-fn records<T>(
+fn decode_records<T>(
     mut bytes: &[u8],
     decode: impl Fn(&[u8]) -> Result<Decoded<T>, DecodeError>,
 ) -> Result<(), DecodeError> {
@@ -62,8 +64,8 @@ macro_rules! rejected {
         fn $name() {
             let vector = row(REJECTED, $id);
             let [bad, good] = &vector.bytes[..] else { panic!("a bad and a good column") };
-            assert_eq!(judge(vector.place, good), Ok(()), "the counterpart is valid");
-            assert_eq!(judge(vector.place, bad), Err($error));
+            assert_eq!(decode_with(vector.decoder, good), Ok(()), "the counterpart is valid");
+            assert_eq!(decode_with(vector.decoder, bad), Err($error));
         }
     )*};
 }
@@ -143,46 +145,49 @@ rejected! {
     wire_r70 "R70" E::TrailingBytes { bytes: 2 };
 }
 
-/// Without FIN a cut preamble is only incomplete; with FIN inside a header the stream is given up.
+/// A truncated preamble is merely incomplete until FIN arrives. A FIN inside the header discards
+/// the stream without a violation.
 #[test]
-fn wire_r5_is_incomplete_without_fin_and_no_violation_after_the_preamble() {
-    let cut = decode_preamble(&row(REJECTED, "R5").bytes[0], CAP);
-    assert_eq!(cut, Ok(Decoded::NeedMore(2)));
+fn fin_is_a_violation_only_inside_the_preamble() {
+    let truncated = decode_preamble(&row(REJECTED, "R5").bytes[0], MAX_HEADER_BYTES);
+    assert_eq!(truncated, Ok(Decoded::NeedMore(2)));
     assert_eq!(
-        stream(Position::Uni, &[]),
+        decode_stream(FramePosition::Uni, &[]),
         Err(E::EndInsidePreamble),
         "an empty stream"
     );
-    assert_eq!(stream(Position::Uni, &[0x57, 1, 5, 0xA1]), Ok(()));
+    assert_eq!(
+        decode_stream(FramePosition::Uni, &[0x57, 1, 5, 0xA1]),
+        Ok(())
+    );
 }
 
-/// The reply half takes what R43 and R44 refuse elsewhere.
+/// A reply may be an ERROR or a DATA header without a path, which R43 and R44 reject elsewhere.
 #[test]
-fn wire_r43_and_r44_are_fine_on_a_reply_half() {
+fn frame_kinds_are_allowed_by_stream_position() {
     assert!(DataHeader::decode(&[0xA0]).is_ok());
     for kind in FrameKind::ALL {
-        let reply = kind.check_position(Position::Reply).is_ok();
+        let reply = kind.check_position(FramePosition::Reply).is_ok();
         assert_eq!(
             reply,
             matches!(kind, FrameKind::Data | FrameKind::Error),
             "{kind}"
         );
         assert_eq!(
-            kind.check_position(Position::Uni).is_ok(),
+            kind.check_position(FramePosition::Uni).is_ok(),
             kind != FrameKind::Error
         );
         assert_eq!(
-            kind.check_position(Position::Exchange).is_ok(),
+            kind.check_position(FramePosition::Exchange).is_ok(),
             kind == FrameKind::Data
         );
     }
 }
 
-/// Every violation closes with the one code for violations and prints on one line.
 #[test]
-fn wire_17_violations_close_with_code_2() {
+fn violations_close_with_protocol_violation() {
     for (id, vector) in crate::vectors::all(REJECTED) {
-        let error = judge(vector.place, &vector.bytes[0]).unwrap_err();
+        let error = decode_with(vector.decoder, &vector.bytes[0]).unwrap_err();
         assert_eq!(error.close_code(), 2, "{id}");
         let text = weida_core::Error::from(error).to_string();
         assert!(

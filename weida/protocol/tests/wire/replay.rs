@@ -1,4 +1,4 @@
-//! The fuzz targets on their committed corpus and on seeded mutations of it.
+//! Runs the fuzz targets on their committed corpus and on deterministic mutations of it.
 
 use std::{fs, path::Path};
 
@@ -6,13 +6,13 @@ use weida_protocol::fuzzing;
 
 use crate::vectors::{ACCEPTED, ENCODINGS, NEGOTIATION, REJECTED, all};
 
-/// Mutations per target; ten targets make more than 100 000 inputs.
+/// Number of mutated inputs per target.
 const MUTATIONS: usize = 14_500;
 
-/// SplitMix64: a few lines, the same inputs on every machine.
-struct Dice(u64);
+/// A SplitMix64 generator, which yields the same inputs on every machine.
+struct SplitMix64(u64);
 
-impl Dice {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -25,39 +25,39 @@ impl Dice {
     }
 }
 
-/// Bytes that matter to CBOR and to the grammars, rather than any of 256.
+/// Bytes that are significant in CBOR, addresses or filters.
 const INTERESTING: &[u8] = &[
     0x00, 0x01, 0x17, 0x18, 0x19, 0x1B, 0x1F, 0x20, 0x40, 0x57, 0x58, 0x5F, 0x60, 0x78, 0x7F, 0x80,
     0x81, 0x98, 0x9F, 0xA0, 0xA1, 0xB8, 0xBF, 0xC0, 0xF4, 0xF6, 0xF9, 0xFA, 0xFB, 0xFF, b'.', b'*',
     b'#', b'/', b'%', b'@', b':',
 ];
 
-fn mutate(seed: &[u8], other: &[u8], dice: &mut Dice) -> Vec<u8> {
+fn mutate(seed: &[u8], other: &[u8], rng: &mut SplitMix64) -> Vec<u8> {
     let mut bytes = seed.to_vec();
-    for _ in 0..=dice.below(4) {
-        let at = dice.below(bytes.len() + 1);
-        let byte = if dice.below(2) == 0 {
-            INTERESTING[dice.below(INTERESTING.len())]
+    for _ in 0..=rng.below(4) {
+        let index = rng.below(bytes.len() + 1);
+        let byte = if rng.below(2) == 0 {
+            INTERESTING[rng.below(INTERESTING.len())]
         } else {
-            dice.next() as u8
+            rng.next() as u8
         };
-        match dice.below(6) {
-            0 => bytes.insert(at, byte),
-            1 if at < bytes.len() => bytes[at] = byte,
-            2 if at < bytes.len() => bytes[at] ^= 1 << dice.below(8),
-            3 if at < bytes.len() => drop(bytes.remove(at)),
-            4 => bytes.truncate(at),
+        match rng.below(6) {
+            0 => bytes.insert(index, byte),
+            1 if index < bytes.len() => bytes[index] = byte,
+            2 if index < bytes.len() => bytes[index] ^= 1 << rng.below(8),
+            3 if index < bytes.len() => drop(bytes.remove(index)),
+            4 => bytes.truncate(index),
             _ => {
-                let from = dice.below(other.len() + 1);
-                let to = from + dice.below(other.len() - from + 1);
-                bytes.splice(at..at, other[from..to].iter().copied());
+                let from = rng.below(other.len() + 1);
+                let to = from + rng.below(other.len() - from + 1);
+                bytes.splice(index..index, other[from..to].iter().copied());
             }
         }
     }
     bytes
 }
 
-/// Runs `target` on every seed and on mutations; the input is shown when a law breaks.
+/// Runs `target` on every seed and mutation, and reports the input if it panics.
 fn replay(name: &str, target: fn(&[u8])) {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../compat-tests/fuzz/corpus");
     let mut files: Vec<_> = fs::read_dir(corpus.join(name))
@@ -73,11 +73,11 @@ fn replay(name: &str, target: fn(&[u8])) {
     {
         seeds.extend(row.bytes);
     }
-    let mut dice = Dice(0x7765_6964_6100);
+    let mut rng = SplitMix64(0x7765_6964_6100);
     let mutated: Vec<_> = (0..MUTATIONS)
         .map(|_| {
-            let (seed, other) = (dice.below(seeds.len()), dice.below(seeds.len()));
-            mutate(&seeds[seed], &seeds[other], &mut dice)
+            let (seed, other) = (rng.below(seeds.len()), rng.below(seeds.len()));
+            mutate(&seeds[seed], &seeds[other], &mut rng)
         })
         .collect();
     for input in seeds.iter().chain(&mutated) {

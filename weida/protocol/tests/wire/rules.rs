@@ -1,4 +1,4 @@
-//! Numbered rules that are visible in the bytes.
+//! Tests of protocol rules that can be checked on the encoded bytes.
 
 use bytes::Bytes;
 use weida_core::{
@@ -10,7 +10,7 @@ use weida_protocol::{
     SubscriptionHeader, caps, encode_cursor_record, encode_frame,
 };
 
-use crate::vectors::{CAP, ENCODINGS, all, hex, row};
+use crate::vectors::{ENCODINGS, MAX_HEADER_BYTES, all, hex, row};
 
 fn frame(kind: FrameKind, header: &impl FrameHeader) -> Vec<u8> {
     let mut frame = Vec::new();
@@ -19,13 +19,13 @@ fn frame(kind: FrameKind, header: &impl FrameHeader) -> Vec<u8> {
 }
 
 #[test]
-fn wire_2_the_alpn_token() {
+fn alpn_is_weida_0() {
     assert_eq!(ALPN, hex("77 65 69 64 61 2F 30"));
 }
 
-/// HELLO has five numbers and lists of numbers, and guarantee levels: nowhere a name fits.
+/// The exhaustive pattern makes adding an identity or session field to HELLO a compile error.
 #[test]
-fn s8_7_no_header_names_a_peer_or_a_session() {
+fn hello_carries_no_identity_or_session() {
     let Hello {
         versions,
         max_header_bytes: _,
@@ -34,18 +34,17 @@ fn s8_7_no_header_names_a_peer_or_a_session() {
         required_capabilities,
         offered: _,
         required: _,
-    } = Hello::v0(CAP, 1);
+    } = Hello::v0(MAX_HEADER_BYTES, 1);
     let lists: [Vec<u64>; 3] = [versions, capabilities, required_capabilities];
     assert_eq!(lists, [vec![0], vec![], vec![]]);
-    // A text under a free HELLO key is stepped over and reaches no field.
+    // A string under an unassigned key is skipped.
     let plain = hex("A5 00 81 00 01 19 40 00 02 19 04 00 03 80 04 80");
-    let claimed = hex("A6 00 81 00 01 19 40 00 02 19 04 00 03 80 04 80 07 63 61 62 63");
-    assert_eq!(Hello::decode(&claimed), Hello::decode(&plain));
+    let with_name = hex("A6 00 81 00 01 19 40 00 02 19 04 00 03 80 04 80 07 63 61 62 63");
+    assert_eq!(Hello::decode(&with_name), Hello::decode(&plain));
 }
 
-/// The producer field holds any 32 bytes, not only a fingerprint of the connection.
 #[test]
-fn s8_16_the_producer_field_holds_another_name() {
+fn producer_field_accepts_any_32_bytes() {
     let other = DataHeader {
         producer: Some([0xEE; 32]),
         ..DataHeader::addressed("/t")
@@ -59,7 +58,7 @@ fn s8_16_the_producer_field_holds_another_name() {
 }
 
 #[test]
-fn s8_17_the_connection_peer_is_no_producer_key() {
+fn producer_is_omitted_by_default() {
     let numbered = DataHeader {
         sequence: Some(1),
         ..DataHeader::addressed("/t")
@@ -70,7 +69,7 @@ fn s8_17_the_connection_peer_is_no_producer_key() {
 }
 
 #[test]
-fn s8_18_a_producer_is_exactly_32_raw_bytes() {
+fn producer_must_be_32_raw_bytes() {
     assert!(DataHeader::decode(&hex("A1 07 58 20 00*32")).is_ok());
     for (bytes, got_bytes) in [
         ("A1 07 58 1F 00*31", 31),
@@ -82,19 +81,19 @@ fn s8_18_a_producer_is_exactly_32_raw_bytes() {
             Err(DecodeError::ProducerLength { got_bytes })
         );
     }
-    // 64 hex digits of text are no digest.
+    // The hex form of a digest is rejected.
     let as_text = DataHeader::decode(&hex("A1 07 78 40 61*64")).map(drop);
     assert_eq!(as_text, Err(DecodeError::WrongType { key: 7 }));
 }
 
 #[test]
-fn s8_19_the_text_form_is_never_written() {
+fn fingerprints_are_never_encoded_as_text() {
     let fingerprint = Fingerprint::of_spki(b"test");
-    let named = DataHeader {
+    let with_producer = DataHeader {
         producer: Some(*fingerprint.as_bytes()),
         ..DataHeader::addressed("/t")
     };
-    let bytes = frame(FrameKind::Data, &named);
+    let bytes = frame(FrameKind::Data, &with_producer);
     assert!(
         bytes
             .windows(32)
@@ -111,9 +110,8 @@ fn s8_19_the_text_form_is_never_written() {
     }
 }
 
-/// Two bytes for small numbers, up to ten; without ordering nothing at all.
 #[test]
-fn s8_20_ordering_costs_the_sequence_key_only() {
+fn sequence_number_adds_two_to_ten_bytes() {
     let plain = DataHeader {
         topic: Some("px.eur"),
         ..DataHeader::addressed("/md")
@@ -145,13 +143,13 @@ fn s8_20_ordering_costs_the_sequence_key_only() {
 }
 
 #[test]
-fn s8_40_measured_frame_sizes_with_and_without_a_producer() {
+fn frame_sizes_with_and_without_producer() {
     let sizes = ["G8", "G14", "G16"].map(|id| row(ENCODINGS, id).bytes[0].len());
     assert_eq!(sizes, [8, 10, 45]);
 }
 
 #[test]
-fn s17_1_subscribe_has_two_required_keys_with_their_caps_and_no_payload() {
+fn subscribe_requires_bounded_path_and_filter() {
     let (path, filter) = ("p".repeat(512), "f".repeat(256));
     let largest = SubscriptionHeader::new(&path, &filter);
     let bytes = frame(FrameKind::Subscribe, &largest);
@@ -185,9 +183,9 @@ fn s17_1_subscribe_has_two_required_keys_with_their_caps_and_no_payload() {
     }
 }
 
-/// Nine kinds, none of them a verdict; a tenth closes the connection of every v0 peer.
+/// There is no frame kind for a subscription verdict, and a version 0 peer rejects any new kind.
 #[test]
-fn s17_4_the_kind_table_has_no_verdict() {
+fn only_nine_frame_kinds_are_accepted() {
     let names: Vec<_> = FrameKind::ALL.iter().map(ToString::to_string).collect();
     assert_eq!(
         names,
@@ -207,7 +205,8 @@ fn s17_4_the_kind_table_has_no_verdict() {
         let known = FrameKind::from_u8(code);
         assert_eq!(known.is_some(), code < 9);
         assert!(known.is_none_or(|kind| kind.to_u8() == code));
-        let fed = HeadDecoder::new(CAP).feed(&mut Bytes::copy_from_slice(&[0x57, code, 1, 0xA0]));
+        let fed = HeadDecoder::new(MAX_HEADER_BYTES)
+            .feed(&mut Bytes::copy_from_slice(&[0x57, code, 1, 0xA0]));
         match known {
             Some(kind) => assert_eq!(fed.unwrap().unwrap().kind, kind),
             None => assert_eq!(fed, Err(DecodeError::UnknownKind { kind: code })),
@@ -216,7 +215,7 @@ fn s17_4_the_kind_table_has_no_verdict() {
 }
 
 #[test]
-fn s17_28_extensions_start_at_key_64_and_survive_the_way() {
+fn extensions_are_validated_and_round_trip() {
     let mut extensions = ExtensionsBuf::new();
     let via = [ExtensionItem::Bytes(&[1; 8]), ExtensionItem::Bytes(&[2; 8])];
     extensions.insert(67, &"mqtt/front".into()).unwrap();
@@ -225,17 +224,17 @@ fn s17_28_extensions_start_at_key_64_and_survive_the_way() {
         .insert(65, &ExtensionValue::List(via.to_vec()))
         .unwrap();
     for key in [0, 12, 15, 63] {
-        let refused = extensions.insert(key, &1u64.into());
-        assert_eq!(refused, Err(ExtensionError::ReservedKey { key }));
+        let result = extensions.insert(key, &1u64.into());
+        assert_eq!(result, Err(ExtensionError::ReservedKey { key }));
     }
     assert_eq!(
         extensions.insert(64, &3u64.into()),
         Err(ExtensionError::Duplicate { key: 64 })
     );
     let long = ExtensionValue::List(vec![ExtensionItem::Uint(0); 65]);
-    let refused = extensions.insert(70, &long);
+    let result = extensions.insert(70, &long);
     assert_eq!(
-        refused,
+        result,
         Err(ExtensionError::ListTooLong { got: 65, max: 64 })
     );
 
@@ -259,14 +258,13 @@ fn s17_28_extensions_start_at_key_64_and_survive_the_way() {
     assert_eq!((decoded.get(66), decoded.len()), (None, 3));
 }
 
-/// Shapes that are not handed up are stepped over, and those around them still read.
 #[test]
-fn s17_28_other_shapes_are_skipped() {
+fn extensions_of_unsupported_types_are_skipped() {
     let bytes = hex("A4 18 40 F5 18 41 81 81 00 18 42 A1 00 00 18 43 07");
     let extensions = DataHeader::decode(&bytes).unwrap().extensions;
     let found: Vec<_> = extensions.iter().collect();
     assert_eq!((found, extensions.len()), (vec![(67, 7u64.into())], 4));
-    // A reserved key below 64 is no extension.
+    // An unknown key below 64 is not an extension.
     let bytes = hex("A2 0F 01 18 40 02");
     let reserved = DataHeader::decode(&bytes).unwrap().extensions;
     assert_eq!(
@@ -276,56 +274,55 @@ fn s17_28_other_shapes_are_skipped() {
 }
 
 #[test]
-fn ps_3_an_illegal_filter_is_not_written() {
-    for (filter, rule) in [
+fn invalid_filter_is_not_encoded() {
+    for (filter, error) in [
         ("a#", FilterError::WildcardNotAlone { segment: 0 }),
         ("#.b", FilterError::RestNotLast { segment: 0 }),
         ("a*b", FilterError::WildcardNotAlone { segment: 0 }),
     ] {
         let mut out = Vec::new();
-        let refused = encode_frame(
+        let result = encode_frame(
             FrameKind::Subscribe,
             &SubscriptionHeader::new("/t", filter),
             &mut out,
         );
         assert_eq!(
-            (refused, out.len()),
-            (Err(EncodeError::InvalidFilter(rule)), 0),
+            (result, out.len()),
+            (Err(EncodeError::InvalidFilter(error)), 0),
             "{filter}"
         );
         assert!(matches!(
-            Error::from(refused.unwrap_err()),
+            Error::from(result.unwrap_err()),
             Error::Protocol(_)
         ));
     }
 }
 
 #[test]
-fn gs_10_an_invalid_set_is_not_written() {
-    let broken = GuaranteeSet {
+fn invalid_guarantee_set_is_not_encoded() {
+    let invalid = GuaranteeSet {
         dedup_window_ms: Some(1),
         ..GuaranteeSet::CORE
     };
     let hello = Hello {
-        offered: broken,
-        ..Hello::v0(CAP, 1)
+        offered: invalid,
+        ..Hello::v0(MAX_HEADER_BYTES, 1)
     };
-    let rule = GuaranteeError::WindowWithoutBound;
-    assert_eq!(hello.check(), Err(EncodeError::InvalidGuarantees(rule)));
-    let greedy = GuaranteeSet {
+    let error = GuaranteeError::WindowWithoutBound;
+    assert_eq!(hello.check(), Err(EncodeError::InvalidGuarantees(error)));
+    let stronger = GuaranteeSet {
         acknowledgement: Acknowledgement::Stored,
         ..GuaranteeSet::CORE
     };
     let hello = Hello {
-        required: greedy,
-        ..Hello::v0(CAP, 1)
+        required: stronger,
+        ..Hello::v0(MAX_HEADER_BYTES, 1)
     };
     assert_eq!(hello.check(), Err(EncodeError::RequiredExceedsOffered));
 }
 
-/// What a decoder would refuse, an encoder does not write.
 #[test]
-fn wire_8_encoders_refuse_what_decoders_refuse() {
+fn encoders_reject_invalid_headers() {
     let base = DataHeader::addressed("/t");
     let long = "x".repeat(1025);
     let levels = |count: u64| {
@@ -338,7 +335,7 @@ fn wire_8_encoders_refuse_what_decoders_refuse() {
         got_bytes: 1025,
         max_bytes,
     };
-    let rows = [
+    let cases = [
         (
             DataHeader {
                 endpoint: Some(&long),
@@ -431,9 +428,9 @@ fn wire_8_encoders_refuse_what_decoders_refuse() {
         ..base.clone()
     };
     assert_eq!(full.check(), Ok(()));
-    for (header, rule) in rows {
+    for (header, error) in cases {
         let mut out = b"kept".to_vec();
-        assert_eq!(encode_frame(FrameKind::Data, &header, &mut out), Err(rule));
+        assert_eq!(encode_frame(FrameKind::Data, &header, &mut out), Err(error));
         assert_eq!(out, b"kept");
     }
     let message = ErrorHeader {
@@ -449,26 +446,26 @@ fn wire_8_encoders_refuse_what_decoders_refuse() {
         offset: 0,
     };
     let mut out = Vec::new();
-    let refused = encode_cursor_record(reserved, &mut out);
+    let result = encode_cursor_record(reserved, &mut out);
     assert_eq!(
-        (refused, out.len()),
+        (result, out.len()),
         (Err(EncodeError::ReservedLevel { level: 6 }), 0)
     );
-    let far = CursorRecord {
+    let out_of_range = CursorRecord {
         level: CursorLevel::Application(16),
         offset: 1 << 62,
     };
-    let refused = encode_cursor_record(far, &mut out);
+    let result = encode_cursor_record(out_of_range, &mut out);
     assert_eq!(
-        (refused, out.len()),
+        (result, out.len()),
         (Err(EncodeError::VarintRange { value: 1 << 62 }), 0)
     );
 }
 
-/// A header of exactly the cap is read; memory follows the bytes that came, not the length said.
+/// Also checks that a header of exactly the maximum size is accepted.
 #[test]
-fn inv_1_a_head_holds_what_arrived() {
-    let mut decoder = HeadDecoder::new(CAP);
+fn decoder_buffers_only_received_bytes() {
+    let mut decoder = HeadDecoder::new(MAX_HEADER_BYTES);
     let mut announced = Bytes::from_static(&[0x57, 1, 0x80, 0, 0x40, 0, 0xA0]);
     assert_eq!(decoder.feed(&mut announced), Ok(None));
     assert_eq!(decoder.preamble().unwrap().header_len, 16_384);
@@ -488,18 +485,16 @@ fn inv_1_a_head_holds_what_arrived() {
     assert_eq!(caps::MAX_LIST_ITEMS, 64);
 }
 
-/// Nesting and lists end at their bounds, for values nobody knows as well; one
-/// below is the valid neighbour.
 #[test]
-fn inv_13_nesting_and_lists_are_bounded() {
+fn nesting_depth_and_list_length_are_limited() {
     let nested =
         |depth: usize| [&hex("A2 00 62 2F 78 18 40")[..], &vec![0x81; depth], &[0]].concat();
     assert!(DataHeader::decode(&nested(caps::MAX_SKIP_DEPTH)).is_ok());
     for depth in [caps::MAX_SKIP_DEPTH + 1, 5_000] {
-        let refused = DataHeader::decode(&nested(depth)).map(drop);
+        let result = DataHeader::decode(&nested(depth)).map(drop);
         assert!(
-            matches!(refused, Err(DecodeError::DepthExceeded { max: 8, .. })),
-            "{refused:?}"
+            matches!(result, Err(DecodeError::DepthExceeded { max: 8, .. })),
+            "{result:?}"
         );
     }
     let capabilities = |count: u8| {
@@ -519,10 +514,9 @@ fn inv_13_nesting_and_lists_are_bounded() {
     assert!(Hello::decode(&capabilities(65)).is_err());
 }
 
-/// Taken apart without a rest: a field for a credential, a session, a position
-/// to resume at or another connection would have to be named here first.
+/// The exhaustive patterns make adding a credential, session or resumption field a compile error.
 #[test]
-fn az_6_s8_26_no_header_has_room_for_a_credential_or_a_resumption() {
+fn headers_carry_no_credentials_or_resumption_state() {
     let DataHeader {
         endpoint,
         content_len: _,
@@ -551,7 +545,7 @@ fn az_6_s8_26_no_header_has_room_for_a_credential_or_a_resumption() {
         (endpoint, filter, max_age_ms, max_layer),
         ("/x", "a", None, None)
     );
-    // Key 12 is the free one between them: whatever stands there says nothing.
+    // Key 12 is unassigned, so its value is ignored.
     let with = |key_12: &[u8]| [&hex("A2 00 62 2F 78 0C")[..], key_12].concat();
     let token = with(&hex("66 73 65 63 72 65 74"));
     assert_eq!(

@@ -1,12 +1,12 @@
-//! The tables of [wire 7.2] and [wire 9.1]: one input per line, accepted or refused by name.
+//! Table-driven tests of the CBOR subset and of guarantee maps.
 
 use weida_protocol::{DataHeader, DecodeError, Hello};
 
 use crate::vectors::hex;
 
-/// The decoder table of [wire 7.2], beyond what the vectors show.
+/// Covers the cases that the vector files do not.
 #[test]
-fn wire_7_2_decoder_table() {
+fn decoder_enforces_the_cbor_subset() {
     use DecodeError as E;
     let accepted = [
         "A0",
@@ -62,10 +62,10 @@ fn wire_7_2_decoder_table() {
                 got_bytes: usize::MAX,
             },
         ),
-        ("A1 18 40 9B FF*8", E::Truncated), // a huge skipped list holds nothing
+        ("A1 18 40 9B FF*8", E::Truncated), // a huge skipped list does not allocate
         ("A1 18 40 BB FF*8", E::Truncated), // twice the count overflows
         ("A1 18 40 5B FF*8", E::Truncated),
-        ("A2 00 61 61 18 00 61 62", E::DuplicateKey { key: 0 }), // spelled two ways
+        ("A2 00 61 61 18 00 61 62", E::DuplicateKey { key: 0 }), // two encodings of one key
         ("A2 18 40 00 18 40 00", E::DuplicateKey { key: 64 }),
         ("A2 18 41 00 18 40 00", E::UnorderedKey { key: 64 }),
         ("A1 40 00", E::NonUintKey),
@@ -101,21 +101,20 @@ fn wire_7_2_decoder_table() {
     }
 }
 
-/// Keys of a guarantee map obey the same rules, and a value outside its table is refused.
 #[test]
-fn wire_9_1_guarantee_maps_are_as_strict() {
+fn guarantee_maps_are_decoded_strictly() {
     let offer = |tail: &str| {
         let hello = format!("A6 00 81 00 01 19 40 00 02 19 04 00 03 80 04 80 05 {tail}");
         Hello::decode(&hex(&hello)).map(drop)
     };
-    for fine in ["A0", "A2 04 01 05 00", "A1 18 40 81 00", "A1 01 00"] {
-        // Offering no acknowledgement does not reach the core that is required by silence.
-        let expected = if fine == "A1 01 00" {
+    for valid in ["A0", "A2 04 01 05 00", "A1 18 40 81 00", "A1 01 00"] {
+        // Offering no acknowledgement is weaker than the implicitly required core set.
+        let expected = if valid == "A1 01 00" {
             Err(DecodeError::RequiredExceedsOffered)
         } else {
             Ok(())
         };
-        assert_eq!(offer(fine), expected, "{fine}");
+        assert_eq!(offer(valid), expected, "{valid}");
     }
     let rejected = [
         ("BF FF", DecodeError::Indefinite),

@@ -1,4 +1,4 @@
-//! Vector files: one row per line, looked up by id, and what every complete frame must survive.
+//! Parser for the vector files, and the checks applied to every complete frame.
 
 use bytes::Bytes;
 use weida_protocol::{
@@ -10,17 +10,17 @@ pub(crate) const ACCEPTED: &str = include_str!("../vectors/accepted.txt");
 pub(crate) const REJECTED: &str = include_str!("../vectors/rejected.txt");
 pub(crate) const NEGOTIATION: &str = include_str!("../vectors/negotiation.txt");
 
-/// The local header cap of every test: the default.
-pub(crate) const CAP: u64 = 16_384;
+/// Header size limit used by all tests, equal to the default.
+pub(crate) const MAX_HEADER_BYTES: u64 = 16_384;
 
 /// One line of a vector file.
-pub(crate) struct Row {
-    pub(crate) place: &'static str,
+pub(crate) struct Vector {
+    pub(crate) decoder: &'static str,
     pub(crate) bytes: Vec<Vec<u8>>,
 }
 
-/// Rows of `id`, in file order; at least one.
-pub(crate) fn rows(file: &'static str, id: &str) -> Vec<Row> {
+/// Returns the rows of `id` in file order. Panics if there are none.
+pub(crate) fn rows(file: &'static str, id: &str) -> Vec<Vector> {
     let found: Vec<_> = all(file)
         .filter(|(found, _)| *found == id)
         .map(|(_, row)| row)
@@ -29,30 +29,30 @@ pub(crate) fn rows(file: &'static str, id: &str) -> Vec<Row> {
     found
 }
 
-/// The only row of `id`.
-pub(crate) fn row(file: &'static str, id: &str) -> Row {
+/// Returns the only row of `id`.
+pub(crate) fn row(file: &'static str, id: &str) -> Vector {
     let mut found = rows(file, id);
     assert_eq!(found.len(), 1, "{id} has one row");
     found.remove(0)
 }
 
-pub(crate) fn all(file: &'static str) -> impl Iterator<Item = (&'static str, Row)> {
+pub(crate) fn all(file: &'static str) -> impl Iterator<Item = (&'static str, Vector)> {
     file.lines()
         .filter(|line| !line.starts_with('#') && !line.is_empty())
         .map(|line| {
             let mut columns = line.split(" ; ");
-            let (id, place) = (columns.next().unwrap(), columns.next().unwrap());
+            let (id, decoder) = (columns.next().unwrap(), columns.next().unwrap());
             (
                 id,
-                Row {
-                    place,
+                Vector {
+                    decoder,
                     bytes: columns.map(hex).collect(),
                 },
             )
         })
 }
 
-/// `57 00*3` is 57 00 00 00.
+/// Parses space-separated hex bytes. `XX*n` repeats a byte: `57 00*3` is `57 00 00 00`.
 pub(crate) fn hex(text: &str) -> Vec<u8> {
     text.split_whitespace()
         .flat_map(|word| {
@@ -63,7 +63,8 @@ pub(crate) fn hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Encode, decode, every shorter prefix, one byte extra, byte by byte: all of a complete frame.
+/// Checks a frame vector: encoding, decoding, every truncation, a trailing byte, and byte-by-byte
+/// decoding.
 pub(crate) fn check_frame<H: FrameHeader>(
     frame: &[u8],
     kind: FrameKind,
@@ -81,36 +82,37 @@ pub(crate) fn check_frame<H: FrameHeader>(
     let Ok(Decoded::Value {
         value: head,
         consumed,
-    }) = decode_head(frame, CAP)
+    }) = decode_head(frame, MAX_HEADER_BYTES)
     else {
         panic!("the head is complete");
     };
     assert_eq!((head.kind, consumed), (kind, frame.len()));
     assert_eq!(decode(head.header), Ok(()));
 
-    for cut in 0..frame.len() {
-        let Ok(Decoded::NeedMore(missing)) = decode_head(&frame[..cut], CAP) else {
-            panic!("prefix of {cut} bytes is incomplete");
+    for prefix_len in 0..frame.len() {
+        let Ok(Decoded::NeedMore(missing)) = decode_head(&frame[..prefix_len], MAX_HEADER_BYTES)
+        else {
+            panic!("prefix of {prefix_len} bytes is incomplete");
         };
         assert!(
-            (1..=frame.len() - cut).contains(&missing),
-            "prefix of {cut}: {missing}"
+            (1..=frame.len() - prefix_len).contains(&missing),
+            "prefix of {prefix_len}: {missing}"
         );
     }
-    for cut in 0..head.header.len() {
-        let got = decode(&head.header[..cut]);
-        let expected = if cut == 0 {
+    for prefix_len in 0..head.header.len() {
+        let result = decode(&head.header[..prefix_len]);
+        let expected = if prefix_len == 0 {
             DecodeError::NotAMap
         } else {
             DecodeError::Truncated
         };
-        assert_eq!(got, Err(expected), "header cut at {cut}");
+        assert_eq!(result, Err(expected), "header cut at {prefix_len}");
     }
 
     let longer = [frame, &[0xAA]].concat();
-    let again = decode_head(&longer, CAP);
+    let decoded = decode_head(&longer, MAX_HEADER_BYTES);
     assert_eq!(
-        again,
+        decoded,
         Ok(Decoded::Value {
             value: head,
             consumed: frame.len()
@@ -122,14 +124,14 @@ pub(crate) fn check_frame<H: FrameHeader>(
         Err(DecodeError::TrailingBytes { bytes: 1 })
     );
 
-    let mut decoder = HeadDecoder::new(CAP);
-    for (at, byte) in longer.iter().enumerate() {
+    let mut decoder = HeadDecoder::new(MAX_HEADER_BYTES);
+    for (index, byte) in longer.iter().enumerate() {
         let mut chunk = Bytes::copy_from_slice(&[*byte]);
         match decoder.feed(&mut chunk).unwrap() {
-            None => assert!(decoder.buffered_bytes() <= at + 1),
+            None => assert!(decoder.buffered_bytes() <= index + 1),
             Some(done) => {
                 assert_eq!(
-                    (done.kind, &done.header[..], at + 1),
+                    (done.kind, &done.header[..], index + 1),
                     (kind, head.header, frame.len())
                 );
                 return;

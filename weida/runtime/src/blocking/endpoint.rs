@@ -1,17 +1,16 @@
-//! What every endpoint here has, written once.
+//! Macros that generate the methods common to the blocking endpoints.
 
-/// The methods of an endpoint made of `inner`, the asynchronous one in an `Arc`,
-/// and its `wait`.
+/// Generates `new` and `with_wait` for a struct with the fields `inner` and `wait`.
 macro_rules! endpoint {
     ($inner:ty) => {
-        pub(super) fn new(inner: $inner, wait: &$crate::blocking::wait::Wait) -> Self {
+        pub(super) fn new(inner: $inner, wait: &$crate::blocking::wait::BlockingExecutor) -> Self {
             Self {
                 inner: ::std::sync::Arc::new(inner),
                 wait: wait.clone(),
             }
         }
 
-        /// The same endpoint with another limit on each wait.
+        /// Sets the timeout of this handle's blocking calls.
         #[must_use]
         pub fn with_wait(self, limit: ::std::time::Duration) -> Self {
             Self {
@@ -22,16 +21,15 @@ macro_rules! endpoint {
     };
 }
 
-/// What one that dials says about its addresses: [`dialling`](crate::slot)
-/// behind calls that block.
-macro_rules! dialling {
+/// Generates the connection methods of a client endpoint.
+macro_rules! dialing {
     (
         $(#[$connect:meta])* connect;
         $(#[$disconnect:meta])* disconnect;
     ) => {
         $(#[$connect])*
         pub fn connect(&self, url: &str) -> ::weida_core::Result<()> {
-            self.wait.on(self.inner.connect(url))
+            self.wait.run(self.inner.connect(url))
         }
 
         $(#[$disconnect])*
@@ -39,21 +37,21 @@ macro_rules! dialling {
             self.inner.disconnect(url)
         }
 
-        /// Addresses whose connection is open.
+        /// Returns the number of connected peers.
         pub fn peer_count(&self) -> usize {
             self.inner.peer_count()
         }
 
-        /// One record per live connection.
+        /// Returns statistics for each open connection.
         pub fn connection_stats(&self) -> Vec<$crate::stats::ConnectionStats> {
             self.inner.connection_stats()
         }
 
-        /// The event stream of this endpoint's addresses, from now on.
+        /// Subscribes to this endpoint's future connection events.
         pub fn events(&self) -> $crate::blocking::PeerEvents {
             $crate::blocking::PeerEvents::new(self.inner.events(), &self.wait)
         }
     };
 }
 
-pub(super) use {dialling, endpoint};
+pub(super) use {dialing, endpoint};

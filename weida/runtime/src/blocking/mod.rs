@@ -1,9 +1,8 @@
-//! The runtime for threads that wait: every call returns when it is done, with
-//! no `async` in sight. Feature `blocking`. `[weida 15.3]`
+//! A blocking API for synchronous code. Requires the `blocking` feature.
 //!
-//! These are the endpoints of this crate behind calls that block. Streams are
-//! [`std::io::Read`] and [`std::io::Write`]; identities, trust, addresses,
-//! metadata and errors are the same types. Nothing has another guarantee here.
+//! The types in this module wrap the asynchronous endpoints and give the same guarantees. Streams
+//! implement [`std::io::Read`] and [`std::io::Write`]. Identities, addresses, metadata and errors
+//! are shared with the asynchronous API.
 //!
 //! ```
 //! use weida::blocking::Runtime;
@@ -31,23 +30,20 @@
 //! # }
 //! ```
 //!
-//! # Every wait is bounded
+//! # Timeouts
 //!
-//! A call waits at most its handle's limit, [`DEFAULT_WAIT`] unless
-//! [`Runtime::with_wait`] or the handle's own `with_wait` says otherwise, and
-//! then fails with [`Error::Io`](crate::Error::Io) of kind `TimedOut`. What the
-//! operation had begun is then given up exactly as if its future had been
-//! dropped; where something could be lost by that, the method says so. Reading
-//! and writing count from the last byte that moved. A limit of zero asks
-//! without waiting.
+//! Every blocking call has a timeout: [`DEFAULT_WAIT`], unless changed with [`Runtime::with_wait`]
+//! or the handle's own `with_wait`. When it expires, the call fails with
+//! [`Error::Io`](crate::Error::Io) of kind `TimedOut`, and the operation is canceled as if its
+//! future had been dropped. Methods that can lose data this way document it. For reads and writes,
+//! the timeout restarts whenever bytes are transferred. With a zero timeout, a call polls once.
 //!
-//! # Not inside a reactor
+//! # Use in asynchronous code
 //!
-//! A thread that drives tasks must not wait: it would stop what it waits for.
-//! On any thread that belongs to a Tokio runtime (workers, `block_on`, and the
-//! blocking pool too, which cannot be told apart) every blocking call fails at
-//! once with [`Error::Runtime`](crate::Error::Runtime). It never panics and
-//! never hangs. Use the asynchronous endpoints there.
+//! Blocking a tokio thread could deadlock, so on any thread of a tokio runtime every blocking call
+//! fails immediately with [`Error::Runtime`](crate::Error::Runtime). This includes `block_on` and
+//! the blocking pool, which cannot be distinguished from a worker. Use the asynchronous endpoints
+//! there.
 
 mod endpoint;
 mod pubsub;

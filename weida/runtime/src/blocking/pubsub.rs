@@ -1,5 +1,4 @@
-//! Pub and Sub for threads that wait. Publishing never waits by itself; only a
-//! streamed publish can.
+//! Blocking publish/subscribe endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,34 +7,33 @@ use bytes::Bytes;
 use weida_core::{Result, TraceContext};
 
 use super::IncomingTransfer;
-use super::endpoint::{dialling, endpoint};
-use super::wait::Wait;
+use super::endpoint::{dialing, endpoint};
+use super::wait::BlockingExecutor;
 use crate::pubsub::{Admission, Published, SubscriptionRequest, TopicDrops};
 use crate::transfer::TransferMeta;
 
-/// A [`weida::Publisher`](crate::Publisher) for threads that wait. Clones are
-/// the same endpoint.
+/// A blocking [`weida::Publisher`](crate::Publisher). Clones share the same endpoint.
 #[derive(Clone, Debug)]
 pub struct Publisher {
     inner: Arc<crate::Publisher>,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Publisher {
-    pub(super) fn new(inner: crate::Publisher, wait: &Wait) -> Self {
+    pub(super) fn new(inner: crate::Publisher, wait: &BlockingExecutor) -> Self {
         Self {
             inner: Arc::new(inner),
             wait: wait.clone(),
         }
     }
 
-    /// The path this publisher serves.
+    /// Returns the endpoint path.
     pub fn path(&self) -> &str {
         self.inner.path()
     }
 
-    /// Lets `decide` say whose copies are sent. It runs on the reactor, where no
-    /// blocking call is allowed; see
+    /// Sets the callback that authorizes subscriptions. It runs on the tokio runtime and must not
+    /// make blocking calls; see
     /// [`weida::Publisher::with_admission`](crate::Publisher::with_admission).
     #[must_use]
     pub fn with_admission(
@@ -46,21 +44,21 @@ impl Publisher {
         self
     }
 
-    /// Queues one copy of `payload` for every connection with a filter that
-    /// matches `topic`, and returns how many. Never waits for a subscriber.
+    /// Queues `payload` for every subscriber with a filter that matches `topic`, and returns their
+    /// number. Never blocks.
     ///
     /// # Errors
     ///
-    /// As [`weida::Publisher::publish`](crate::Publisher::publish).
+    /// See [`weida::Publisher::publish`](crate::Publisher::publish).
     pub fn publish(&self, topic: &str, payload: impl Into<Bytes>) -> Result<usize> {
         self.inner.publish(topic, payload)
     }
 
-    /// [`Publisher::publish`] with the caller's trace context.
+    /// Like [`Publisher::publish`], with a trace context.
     ///
     /// # Errors
     ///
-    /// As [`Publisher::publish`].
+    /// See [`Publisher::publish`].
     pub fn publish_with_trace(
         &self,
         topic: &str,
@@ -70,12 +68,11 @@ impl Publisher {
         self.inner.publish_with_trace(topic, payload, trace)
     }
 
-    /// [`Publisher::publish`] with metadata, saying also how many copies were
-    /// dropped.
+    /// Like [`Publisher::publish`], with metadata. Also returns the number of dropped copies.
     ///
     /// # Errors
     ///
-    /// As [`weida::Publisher::publish_with`](crate::Publisher::publish_with).
+    /// See [`weida::Publisher::publish_with`](crate::Publisher::publish_with).
     pub fn publish_with(
         &self,
         topic: &str,
@@ -85,7 +82,7 @@ impl Publisher {
         self.inner.publish_with(topic, meta, payload)
     }
 
-    /// Opens a streamed publish: a payload of any size, never held whole.
+    /// Starts a streaming publish, for a payload of any size.
     pub fn open(&self, topic: &str) -> FanOut {
         FanOut {
             inner: self.inner.open(topic),
@@ -93,138 +90,138 @@ impl Publisher {
         }
     }
 
-    /// Connections with at least one filter at this path.
+    /// Returns the number of connections with at least one subscription.
     pub fn subscriber_count(&self) -> usize {
         self.inner.subscriber_count()
     }
 
-    /// Filters held at this path, summed over connections.
+    /// Returns the number of subscriptions across all connections.
     pub fn filter_count(&self) -> usize {
         self.inner.filter_count()
     }
 
-    /// Copies that were not sent, over topics and causes.
+    /// Returns the total number of dropped copies.
     pub fn dropped(&self) -> u64 {
         self.inner.dropped()
     }
 
-    /// What was dropped on `topic`, by cause; `None` if nothing was.
+    /// Returns the drop counts of `topic` by cause, or `None` if there were no drops.
     pub fn dropped_on(&self, topic: &str) -> Option<TopicDrops> {
         self.inner.dropped_on(topic)
     }
 
-    /// Every topic that lost a copy.
+    /// Returns the drop counts of every topic with drops.
     pub fn drops(&self) -> Vec<TopicDrops> {
         self.inner.drops()
     }
 }
 
-/// A streamed publish of a [`Publisher`].
+/// A streaming publish, created by [`Publisher::open`].
 #[derive(Debug)]
 pub struct FanOut {
     inner: crate::FanOut,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl FanOut {
-    /// The topic this is published on.
+    /// Returns the topic.
     pub fn topic(&self) -> &str {
         self.inner.topic()
     }
 
-    /// Subscribers still receiving. It only falls.
+    /// Returns the number of subscribers that are still receiving. It never increases.
     pub fn subscribers(&self) -> usize {
         self.inner.subscribers()
     }
 
-    /// Writes `chunk` to every subscriber still receiving, waits up to `limit`
-    /// for those without room, and returns how many are left.
+    /// Writes `chunk` to all remaining subscribers, waiting up to `limit` for those whose buffer is
+    /// full. Returns the number of subscribers that remain.
     ///
     /// # Errors
     ///
-    /// As [`weida::FanOut::write_within`](crate::FanOut::write_within), and
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// See [`weida::FanOut::write_within`](crate::FanOut::write_within). Returns
+    /// [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn write_within(&mut self, chunk: impl Into<Bytes>, limit: Duration) -> Result<usize> {
-        // The call ends by itself at `limit`; a wait of its own would abandon
-        // the message for everybody.
+        // The inner call returns after `limit`. An earlier timeout would abort the message for all
+        // subscribers.
         let wait = self.wait.clone();
         let wait = wait.with_limit(limit.saturating_add(super::DEFAULT_WAIT));
-        wait.on(self.inner.write_within(chunk, limit))
+        wait.run(self.inner.write_within(chunk, limit))
     }
 
-    /// Writes `chunk` to whoever has room now and returns how many are left.
+    /// Writes `chunk` to the subscribers that have buffer space, and returns the number that
+    /// remain.
     ///
     /// # Errors
     ///
-    /// As [`weida::FanOut::write_now`](crate::FanOut::write_now).
+    /// See [`weida::FanOut::write_now`](crate::FanOut::write_now).
     pub fn write_now(&mut self, chunk: impl Into<Bytes>) -> Result<usize> {
         self.inner.write_now(chunk)
     }
 
-    /// Ends the message for everybody still receiving and returns how many.
+    /// Finishes the message and returns the number of remaining subscribers.
     pub fn finish(self) -> usize {
         self.inner.finish()
     }
 }
 
-/// A [`weida::Subscriber`](crate::Subscriber) whose calls block. Clones are the
-/// same endpoint.
+/// A blocking [`weida::Subscriber`](crate::Subscriber). Clones share the same endpoint.
 #[derive(Clone, Debug)]
 pub struct Subscriber {
     inner: Arc<crate::Subscriber>,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Subscriber {
     endpoint!(crate::Subscriber);
 
-    dialling! {
-        /// Dials a publisher, sends every filter registered so far, and keeps the
-        /// address. `Ok` is no answer of the publisher.
+    dialing! {
+        /// Connects to a publisher and sends the current subscriptions. `Ok` does not mean that the
+        /// publisher accepted them.
         ///
         /// # Errors
         ///
-        /// As [`weida::Subscriber::connect`](crate::Subscriber::connect), and as the
-        /// [module](super) says.
+        /// See [`weida::Subscriber::connect`](crate::Subscriber::connect) and the
+        /// [module documentation](super).
         connect;
-        /// Forgets a dialled address and takes the filters back there; whether it
-        /// was known.
+        /// Unsubscribes from a publisher and removes its address. Returns `false` if the address is
+        /// unknown.
         disconnect;
     }
 
-    /// Registers interest in every topic `filter` matches, at every publisher
-    /// connected now or later. A publisher never answers it.
+    /// Subscribes to `filter` at all current and future publishers. Publishers do not acknowledge
+    /// subscriptions.
     ///
     /// # Errors
     ///
-    /// As [`weida::Subscriber::subscribe`](crate::Subscriber::subscribe), and as
-    /// the [module](super) says.
+    /// See [`weida::Subscriber::subscribe`](crate::Subscriber::subscribe) and the
+    /// [module documentation](super).
     pub fn subscribe(&self, filter: &str) -> Result<()> {
-        self.wait.on(self.inner.subscribe(filter))
+        self.wait.run(self.inner.subscribe(filter))
     }
 
-    /// Takes a filter back everywhere.
+    /// Unsubscribes from `filter` at all publishers.
     ///
     /// # Errors
     ///
-    /// As [`Subscriber::subscribe`].
+    /// See [`Subscriber::subscribe`].
     pub fn unsubscribe(&self, filter: &str) -> Result<()> {
-        self.wait.on(self.inner.unsubscribe(filter))
+        self.wait.run(self.inner.unsubscribe(filter))
     }
 
-    /// Filters registered here.
+    /// Returns the number of subscriptions.
     pub fn filter_count(&self) -> usize {
         self.inner.filter_count()
     }
 
-    /// Waits for the next message. Nothing is lost when the limit comes first.
+    /// Receives the next message. A timeout loses no message.
     ///
     /// # Errors
     ///
-    /// As [`weida::Subscriber::recv`](crate::Subscriber::recv), and as the
-    /// [module](super) says.
+    /// See [`weida::Subscriber::recv`](crate::Subscriber::recv) and the
+    /// [module documentation](super).
     pub fn recv(&self) -> Result<IncomingTransfer> {
-        let transfer = self.wait.on(self.inner.recv())?;
+        let transfer = self.wait.run(self.inner.recv())?;
         Ok(IncomingTransfer::new(transfer, &self.wait))
     }
 }

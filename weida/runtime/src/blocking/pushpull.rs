@@ -1,99 +1,95 @@
-//! Push and Pull for threads that wait.
+//! Blocking push/pull endpoints.
 
 use std::sync::Arc;
 
 use weida_core::Result;
 
-use super::endpoint::{dialling, endpoint};
-use super::wait::Wait;
+use super::endpoint::{dialing, endpoint};
+use super::wait::BlockingExecutor;
 use super::{IncomingTransfer, OutgoingTransfer};
 use crate::transfer::TransferMeta;
 
-/// A [`weida::Pusher`](crate::Pusher) whose calls block. Clones are the same
-/// endpoint.
+/// A blocking [`weida::Pusher`](crate::Pusher). Clones share the same endpoint.
 #[derive(Clone, Debug)]
 pub struct Pusher {
     inner: Arc<crate::Pusher>,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Pusher {
     endpoint!(crate::Pusher);
 
-    dialling! {
-        /// Dials a puller and keeps the address.
+    dialing! {
+        /// Connects to a puller and remembers the address for reconnecting.
         ///
         /// # Errors
         ///
-        /// As [`weida::Pusher::connect`](crate::Pusher::connect), and as the
-        /// [module](super) says.
+        /// See [`weida::Pusher::connect`](crate::Pusher::connect) and the
+        /// [module documentation](super).
         connect;
-        /// Forgets a dialled address; whether it was known.
+        /// Removes an address. Returns `false` if it is unknown.
         disconnect;
     }
 
-    /// Bodies the outbox discarded.
+    /// Returns the number of messages dropped from the outbox.
     pub fn dropped(&self) -> u64 {
         self.inner.dropped()
     }
 
-    /// Opens a one-way transfer to the next peer; use it when the receipt
-    /// matters or the body streams.
+    /// Opens a one-way transfer to the next peer. Use it to stream the body or to get a receipt.
     ///
     /// # Errors
     ///
-    /// As [`weida::Pusher::open`](crate::Pusher::open), and as the
-    /// [module](super) says.
+    /// See [`weida::Pusher::open`](crate::Pusher::open) and the [module documentation](super).
     pub fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        let transfer = self.wait.on(self.inner.open(meta))?;
+        let transfer = self.wait.run(self.inner.open(meta))?;
         Ok(OutgoingTransfer::new(transfer, &self.wait))
     }
 
-    /// Sends `body` as one message and drops the receipt: at most once, and only
-    /// failures this side knows about are reported.
+    /// Sends `body` at most once, without waiting for a receipt. Only locally detected failures are
+    /// reported.
     ///
     /// # Errors
     ///
-    /// As [`weida::Pusher::send`](crate::Pusher::send), and as the
-    /// [module](super) says. At the limit the body was not sent whole.
+    /// See [`weida::Pusher::send`](crate::Pusher::send) and the [module documentation](super).
+    /// After a timeout, the message has not been sent completely.
     pub fn send(&self, body: &[u8]) -> Result<()> {
         self.send_with(TransferMeta::default(), body)
     }
 
-    /// [`Pusher::send`] with metadata.
+    /// Like [`Pusher::send`], with metadata.
     ///
     /// # Errors
     ///
-    /// As [`Pusher::send`].
+    /// See [`Pusher::send`].
     pub fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        self.wait.on(self.inner.send_with(meta, body))
+        self.wait.run(self.inner.send_with(meta, body))
     }
 }
 
-/// A [`weida::Puller`](crate::Puller) whose calls block. Clones are the same
-/// endpoint, so that several threads can share the work of one path.
+/// A blocking [`weida::Puller`](crate::Puller). Clones share the same endpoint, so several threads
+/// can receive from one path.
 #[derive(Clone, Debug)]
 pub struct Puller {
     inner: Arc<crate::Puller>,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Puller {
     endpoint!(crate::Puller);
 
-    /// The path this puller serves.
+    /// Returns the endpoint path.
     pub fn path(&self) -> &str {
         self.inner.path()
     }
 
-    /// Waits for the next transfer. Nothing is lost when the limit comes first.
+    /// Receives the next transfer. A timeout loses no message.
     ///
     /// # Errors
     ///
-    /// As [`weida::Puller::recv`](crate::Puller::recv), and as the
-    /// [module](super) says.
+    /// See [`weida::Puller::recv`](crate::Puller::recv) and the [module documentation](super).
     pub fn recv(&self) -> Result<IncomingTransfer> {
-        let transfer = self.wait.on(self.inner.recv())?;
+        let transfer = self.wait.run(self.inner.recv())?;
         Ok(IncomingTransfer::new(transfer, &self.wait))
     }
 }

@@ -1,101 +1,100 @@
-//! Req and Rep for threads that wait.
+//! Blocking request/reply endpoints.
 
 use std::sync::Arc;
 
 use weida_core::Result;
 
-use super::endpoint::{dialling, endpoint};
-use super::wait::Wait;
+use super::endpoint::{dialing, endpoint};
+use super::wait::BlockingExecutor;
 use super::{IncomingRequest, IncomingTransfer, OutgoingTransfer, ReplyStream};
 use crate::transfer::TransferMeta;
 
-/// A [`weida::Requester`](crate::Requester) whose calls block. Clones are the
-/// same endpoint and may be used by any number of threads at once.
+/// A blocking [`weida::Requester`](crate::Requester). Clones share the same endpoint and can be
+/// used concurrently.
 #[derive(Clone, Debug)]
 pub struct Requester {
     inner: Arc<crate::Requester>,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Requester {
     endpoint!(crate::Requester);
 
-    dialling! {
-        /// Dials a replier and keeps the address.
+    dialing! {
+        /// Connects to a replier and remembers the address for reconnecting.
         ///
         /// # Errors
         ///
-        /// As [`weida::Requester::connect`](crate::Requester::connect); see the
-        /// [module](super) for the limit and for reactors.
+        /// See [`weida::Requester::connect`](crate::Requester::connect) and the
+        /// [module documentation](super).
         connect;
-        /// Forgets a dialled address; whether it was known.
+        /// Removes an address. Returns `false` if it is unknown.
         disconnect;
     }
 
-    /// Opens one exchange: the request half, and the reply half to wait on.
+    /// Opens a request and returns the streams for its body and its reply.
     ///
-    /// Whoever sends a large request reads the reply on another thread
-    /// meanwhile, or both sides wait for the other's window until the limit.
-    /// `[weida LG-3]`
+    /// When sending a large request, read the reply on another thread. Otherwise both peers can
+    /// block on flow control until the timeout.
     ///
     /// # Errors
     ///
-    /// As [`weida::Requester::open`](crate::Requester::open), and as the
-    /// [module](super) says.
+    /// See [`weida::Requester::open`](crate::Requester::open) and the
+    /// [module documentation](super).
     pub fn open(&self, meta: TransferMeta) -> Result<(OutgoingTransfer, ReplyStream)> {
-        let (request, reply) = self.wait.on(self.inner.open(meta))?;
+        let (request, reply) = self.wait.run(self.inner.open(meta))?;
         Ok((
             OutgoingTransfer::new(request, &self.wait),
             ReplyStream::new(reply, &self.wait),
         ))
     }
 
-    /// Sends `body` as one request and waits until the reply begins.
+    /// Sends `body` as a request and waits for the start of the reply.
     ///
     /// # Errors
     ///
-    /// As [`weida::Requester::request`](crate::Requester::request), and as the
-    /// [module](super) says. At the limit the reply is given up; the request may
-    /// have had an effect.
+    /// See [`weida::Requester::request`](crate::Requester::request) and the
+    /// [module documentation](super). A timeout cancels the reply, but the request may have had an
+    /// effect.
     pub fn request(&self, body: &[u8]) -> Result<IncomingTransfer> {
         self.request_with(TransferMeta::default(), body)
     }
 
-    /// [`Requester::request`] with metadata.
+    /// Like [`Requester::request`], with metadata.
     ///
     /// # Errors
     ///
-    /// As [`Requester::request`].
+    /// See [`Requester::request`].
     pub fn request_with(&self, meta: TransferMeta, body: &[u8]) -> Result<IncomingTransfer> {
-        let reply = self.wait.on(self.inner.request_with(meta, body))?;
+        let reply = self.wait.run(self.inner.request_with(meta, body))?;
         Ok(IncomingTransfer::new(reply, &self.wait))
     }
 }
 
-/// A [`weida::Replier`](crate::Replier) whose calls block. Clones are the same
-/// endpoint, so that several threads can serve one path.
+/// A blocking [`weida::Replier`](crate::Replier). Clones share the same endpoint, so several
+/// threads can serve one path.
 #[derive(Clone, Debug)]
 pub struct Replier {
     inner: Arc<crate::Replier>,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Replier {
     endpoint!(crate::Replier);
 
-    /// The path this replier serves.
+    /// Returns the endpoint path.
     pub fn path(&self) -> &str {
         self.inner.path()
     }
 
-    /// Waits for the next request. Nothing is lost when the limit comes first.
+    /// Accepts the next request. A timeout loses no request.
     ///
     /// # Errors
     ///
-    /// As [`weida::Replier::accept`](crate::Replier::accept), and as the
-    /// [module](super) says.
+    /// See [`weida::Replier::accept`](crate::Replier::accept) and the
+    /// [module documentation](super).
     pub fn accept(&self) -> Result<IncomingRequest> {
-        let request = self.wait.on(self.inner.accept())?;
+        let request = self.wait.run(self.inner.accept())?;
         Ok(IncomingRequest::new(request, &self.wait))
     }
 }

@@ -1,4 +1,4 @@
-//! The container, the namespaces and what is bound, for threads that wait.
+//! The blocking runtime, listener, binding and event stream.
 
 use std::future::Future;
 use std::net::{SocketAddr, UdpSocket};
@@ -7,34 +7,33 @@ use std::time::Duration;
 
 use weida_core::{Fingerprint, Result};
 
-use super::wait::{Wait, outside_a_reactor, park_until};
+use super::wait::{BlockingExecutor, ensure_blocking_allowed, park_until};
 use super::{Publisher, Puller, Pusher, Replier, Requester, Subscriber};
 use crate::tls::{ClientTls, ServerTls};
 use crate::{BindingStats, Drained, LocalBinding, PeerEvent, RuntimeConfig, UnixBinding};
 
-/// A [`weida::Runtime`](crate::Runtime) whose calls block.
+/// A blocking [`weida::Runtime`](crate::Runtime).
 ///
-/// Clones are the same runtime. Transfers keep it alive as endpoints do, so an
-/// owned reactor stops with the last of them.
+/// Clones share the same runtime. An owned tokio runtime stops when the last clone, endpoint and
+/// transfer have been dropped.
 #[derive(Clone, Debug)]
 pub struct Runtime {
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Runtime {
-    /// A runtime with a reactor of its own on threads of its own.
+    /// Creates a runtime that owns its tokio runtime and worker threads.
     ///
     /// # Errors
     ///
-    /// As [`weida::Runtime::owned`](crate::Runtime::owned), and
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// See [`weida::Runtime::owned`](crate::Runtime::owned). Returns
+    /// [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn new(config: RuntimeConfig) -> Result<Self> {
-        outside_a_reactor()?;
+        ensure_blocking_allowed()?;
         crate::Runtime::owned(config).map(Self::from)
     }
 
-    /// The same runtime for handles that wait at most `limit` in one call; those
-    /// made before keep theirs.
+    /// Sets the timeout for handles created from now on. Existing handles are not affected.
     #[must_use]
     pub fn with_wait(self, limit: Duration) -> Self {
         Self {
@@ -42,24 +41,23 @@ impl Runtime {
         }
     }
 
-    /// The asynchronous runtime behind this one, for what has no blocking form.
+    /// Returns the underlying asynchronous runtime.
     pub fn as_async(&self) -> &crate::Runtime {
         self.wait.runtime()
     }
 
-    /// Waits for a future of this crate, at most this runtime's limit: what has
-    /// no blocking form of its own is driven here.
+    /// Runs `future` to completion, subject to this runtime's timeout. Use it for operations that
+    /// have no blocking wrapper.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`](crate::Error::Io) of kind `TimedOut` at the limit, and the
-    /// future is dropped; [`Error::Runtime`](crate::Error::Runtime) inside a
-    /// reactor.
+    /// On timeout, drops the future and returns [`Error::Io`](crate::Error::Io) of kind `TimedOut`.
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
-        self.wait.future(future)
+        self.wait.block_on(future)
     }
 
-    /// An empty namespace of endpoint paths; nothing is bound yet.
+    /// Creates a listener with no endpoints or bindings.
     pub fn listener(&self) -> Listener {
         Listener {
             inner: self.as_async().listener(),
@@ -67,52 +65,52 @@ impl Runtime {
         }
     }
 
-    /// A requester that dials on the terms of `tls`.
+    /// Creates a requester that connects with `tls`.
     pub fn requester(&self, tls: impl Into<ClientTls>) -> Requester {
         Requester::new(self.as_async().requester(tls), &self.wait)
     }
 
-    /// A pusher that dials on the terms of `tls`.
+    /// Creates a pusher that connects with `tls`.
     pub fn pusher(&self, tls: impl Into<ClientTls>) -> Pusher {
         Pusher::new(self.as_async().pusher(tls), &self.wait)
     }
 
-    /// A subscriber that dials on the terms of `tls`.
+    /// Creates a subscriber that connects with `tls`.
     pub fn subscriber(&self, tls: impl Into<ClientTls>) -> Subscriber {
         Subscriber::new(self.as_async().subscriber(tls), &self.wait)
     }
 
-    /// Closes everything, abortively; see
-    /// [`weida::Runtime::shutdown`](crate::Runtime::shutdown), which bounds it.
+    /// Closes all connections without draining; see
+    /// [`weida::Runtime::shutdown`](crate::Runtime::shutdown).
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn shutdown(self) -> Result<()> {
         let runtime = self.wait.into_runtime();
-        let limit = slack(&runtime, Duration::ZERO);
+        let limit = shutdown_limit(&runtime, Duration::ZERO);
         let mut closing = Box::pin(runtime.shutdown());
         park_until(limit, |cx| closing.as_mut().poll(cx))
     }
 
-    /// Lets finished transfers reach the peers' transports until `deadline`,
-    /// then closes; see [`weida::Runtime::drain`](crate::Runtime::drain). Never
-    /// an acknowledgement.
+    /// Waits up to `deadline` for finished transfers to reach the peers' transports, then shuts
+    /// down. This does not confirm that they were processed; see
+    /// [`weida::Runtime::drain`](crate::Runtime::drain).
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn drain(self, deadline: Duration) -> Result<Drained> {
         let runtime = self.wait.into_runtime();
-        let limit = slack(&runtime, deadline);
+        let limit = shutdown_limit(&runtime, deadline);
         let mut draining = Box::pin(runtime.drain(deadline));
         park_until(limit, |cx| draining.as_mut().poll(cx))
     }
 }
 
-/// Longest a close that bounds itself can take, and then some: past it, its
-/// reactor does not run any more.
-fn slack(runtime: &crate::Runtime, deadline: Duration) -> Duration {
+/// Returns the timeout for a shutdown: its own bound plus a margin. It expires only if the tokio
+/// runtime has stopped.
+fn shutdown_limit(runtime: &crate::Runtime, deadline: Duration) -> Duration {
     let close = runtime.config().shutdown_timeout;
     deadline
         .saturating_add(close)
@@ -120,64 +118,64 @@ fn slack(runtime: &crate::Runtime, deadline: Duration) -> Duration {
 }
 
 impl From<crate::Runtime> for Runtime {
-    /// Blocking handles on a runtime that is there already. Its reactor must be
-    /// driven by other threads than those that wait.
+    /// Wraps an existing runtime. Its tokio runtime must be driven by threads other than those that
+    /// block.
     fn from(runtime: crate::Runtime) -> Self {
         Self {
-            wait: Wait::new(runtime),
+            wait: BlockingExecutor::new(runtime),
         }
     }
 }
 
 // === impl Listener ===
 
-/// A [`weida::Listener`](crate::Listener) whose calls block.
+/// A blocking [`weida::Listener`](crate::Listener).
 #[derive(Clone, Debug)]
 pub struct Listener {
     inner: crate::Listener,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Listener {
-    /// Binds this namespace to a UDP address, port 0 for one the system picks.
+    /// Accepts QUIC connections on `addr`. Port 0 selects a free port.
     ///
     /// # Errors
     ///
-    /// As [`weida::Listener::bind_quic`](crate::Listener::bind_quic), and
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// See [`weida::Listener::bind_quic`](crate::Listener::bind_quic). Returns
+    /// [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn bind_quic(&self, addr: SocketAddr, tls: impl Into<ServerTls>) -> Result<Binding> {
-        let bound = self.wait.on(self.inner.bind_quic(addr, tls))?;
+        let bound = self.wait.run(self.inner.bind_quic(addr, tls))?;
         Ok(self.binding(bound))
     }
 
-    /// Binds this namespace to a UDP socket that is bound already.
+    /// Accepts QUIC connections on an already bound UDP socket.
     ///
     /// # Errors
     ///
-    /// As [`Listener::bind_quic`].
+    /// See [`Listener::bind_quic`].
     pub fn bind_quic_socket(
         &self,
         socket: UdpSocket,
         tls: impl Into<ServerTls>,
     ) -> Result<Binding> {
-        let bound = self.wait.on(self.inner.bind_quic_socket(socket, tls))?;
+        let bound = self.wait.run(self.inner.bind_quic_socket(socket, tls))?;
         Ok(self.binding(bound))
     }
 
-    /// Answers on an in-process bus; never waits.
+    /// Accepts connections on an in-process bus. Does not block.
     ///
     /// # Errors
     ///
-    /// As [`weida::Listener::bind_inproc`](crate::Listener::bind_inproc).
+    /// See [`weida::Listener::bind_inproc`](crate::Listener::bind_inproc).
     pub fn bind_inproc(&self, bus: &str) -> Result<LocalBinding> {
         self.inner.bind_inproc(bus)
     }
 
-    /// Serves this namespace on a local socket; never waits.
+    /// Accepts connections on a Unix socket. Does not block.
     ///
     /// # Errors
     ///
-    /// As [`weida::Listener::bind_unix`](crate::Listener::bind_unix).
+    /// See [`weida::Listener::bind_unix`](crate::Listener::bind_unix).
     pub fn bind_unix(&self, path: impl AsRef<Path>) -> Result<UnixBinding> {
         self.inner.bind_unix(path)
     }
@@ -186,7 +184,7 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// As [`weida::Listener::replier`](crate::Listener::replier).
+    /// See [`weida::Listener::replier`](crate::Listener::replier).
     pub fn replier(&self, path: &str) -> Result<Replier> {
         Ok(Replier::new(self.inner.replier(path)?, &self.wait))
     }
@@ -195,7 +193,7 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// As [`weida::Listener::replier`](crate::Listener::replier).
+    /// See [`weida::Listener::replier`](crate::Listener::replier).
     pub fn puller(&self, path: &str) -> Result<Puller> {
         Ok(Puller::new(self.inner.puller(path)?, &self.wait))
     }
@@ -204,7 +202,7 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// As [`weida::Listener::replier`](crate::Listener::replier).
+    /// See [`weida::Listener::replier`](crate::Listener::replier).
     pub fn publisher(&self, path: &str) -> Result<Publisher> {
         Ok(Publisher::new(self.inner.publisher(path)?, &self.wait))
     }
@@ -219,15 +217,15 @@ impl Listener {
 
 // === impl Binding ===
 
-/// A [`weida::Binding`](crate::Binding) whose close blocks.
+/// A blocking [`weida::Binding`](crate::Binding).
 #[derive(Debug)]
 pub struct Binding {
     inner: crate::Binding,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Binding {
-    /// The address bound, with the port the system picked.
+    /// Returns the bound address, including a port chosen by the system.
     pub fn local_addr(&self) -> SocketAddr {
         self.inner.local_addr()
     }
@@ -236,26 +234,26 @@ impl Binding {
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn close(&self) -> Result<()> {
-        let limit = slack(self.wait.runtime(), Duration::ZERO);
+        let limit = shutdown_limit(self.wait.runtime(), Duration::ZERO);
         self.wait
             .clone()
             .with_limit(limit)
-            .future(self.inner.close())
+            .block_on(self.inner.close())
     }
 
-    /// Connections of this binding that are open now.
+    /// Returns the number of open connections.
     pub fn connection_count(&self) -> usize {
         self.inner.connection_count()
     }
 
-    /// Arrivals, refusals, ends and handshake times of this binding.
+    /// Returns this binding's connection and handshake statistics.
     pub fn stats(&self) -> BindingStats {
         self.inner.stats()
     }
 
-    /// Closes every live connection of `peer` and returns how many there were.
+    /// Closes all connections of `peer` and returns their number.
     pub fn disconnect(&self, peer: Fingerprint) -> usize {
         self.inner.disconnect(peer)
     }
@@ -263,22 +261,22 @@ impl Binding {
 
 // === impl PeerEvents ===
 
-/// What happens to the addresses of one endpoint, for a thread that waits.
+/// A blocking stream of an endpoint's connection events.
 #[derive(Debug)]
 pub struct PeerEvents {
     inner: crate::PeerEvents,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl PeerEvents {
-    pub(super) fn new(inner: crate::PeerEvents, wait: &Wait) -> Self {
+    pub(super) fn new(inner: crate::PeerEvents, wait: &BlockingExecutor) -> Self {
         Self {
             inner,
             wait: wait.clone(),
         }
     }
 
-    /// The same events with another limit on each wait.
+    /// Sets the timeout of [`recv`](Self::recv).
     #[must_use]
     pub fn with_wait(self, limit: Duration) -> Self {
         Self {
@@ -287,14 +285,14 @@ impl PeerEvents {
         }
     }
 
-    /// Waits for the next event; `None` once the endpoint is gone. Nothing is
-    /// lost when the wait ends first.
+    /// Receives the next event, or `None` once the endpoint has been dropped. A timeout loses no
+    /// event.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`](crate::Error::Io) of kind `TimedOut` at the limit;
-    /// [`Error::Runtime`](crate::Error::Runtime) inside a reactor.
+    /// Returns [`Error::Io`](crate::Error::Io) of kind `TimedOut` on timeout, and
+    /// [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn recv(&mut self) -> Result<Option<PeerEvent>> {
-        self.wait.future(self.inner.recv())
+        self.wait.block_on(self.inner.recv())
     }
 }

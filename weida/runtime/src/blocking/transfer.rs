@@ -1,4 +1,4 @@
-//! Transfers as `std::io` streams, and what ends them, for threads that wait.
+//! Blocking transfers, which implement the `std::io` traits.
 
 use std::io::{self, Read, Write};
 use std::pin::Pin;
@@ -8,30 +8,30 @@ use std::time::Duration;
 use bytes::Bytes;
 use weida_core::{Error, ErrorCode, Result, StopReason};
 
-use super::wait::Wait;
+use super::wait::BlockingExecutor;
 use crate::transfer::{IncomingMeta, TransferFailure, TransferMeta};
 
-/// A [`weida::OutgoingTransfer`](crate::OutgoingTransfer) to write to with
+/// A blocking [`weida::OutgoingTransfer`](crate::OutgoingTransfer) that implements
 /// [`std::io::Write`].
 ///
-/// `flush` does nothing: bytes are on their way once written. Dropping it
-/// unfinished resets the stream, so that the reader gets an error and never a
-/// short payload; the end is [`OutgoingTransfer::finish`]. `[weida TX-4]`
+/// Call [`OutgoingTransfer::finish`] to complete the payload. Dropping an unfinished transfer
+/// resets the stream, so the reader gets an error rather than a truncated payload. `flush` does
+/// nothing.
 #[derive(Debug)]
 pub struct OutgoingTransfer {
     inner: crate::OutgoingTransfer,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl OutgoingTransfer {
-    pub(super) fn new(inner: crate::OutgoingTransfer, wait: &Wait) -> Self {
+    pub(super) fn new(inner: crate::OutgoingTransfer, wait: &BlockingExecutor) -> Self {
         Self {
             inner,
             wait: wait.clone(),
         }
     }
 
-    /// The same transfer with another limit on each wait.
+    /// Sets the timeout of this transfer's blocking calls.
     #[must_use]
     pub fn with_wait(self, limit: Duration) -> Self {
         Self {
@@ -40,13 +40,13 @@ impl OutgoingTransfer {
         }
     }
 
-    /// What the peer stopped this transfer with, once a write failed for that.
+    /// Returns the peer's reason for stopping the stream, after a write has failed because of it.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.inner.stop_reason()
     }
 
-    /// Orders this transfer against the others of its connection: higher goes
-    /// first, 0 is the default.
+    /// Sets the priority relative to other transfers on the connection. Higher values are sent
+    /// first; the default is 0.
     pub fn set_priority(&mut self, priority: i32) {
         self.inner.set_priority(priority);
     }
@@ -56,22 +56,22 @@ impl OutgoingTransfer {
         self.inner.expire_at(deadline);
     }
 
-    /// Writes a chunk the caller already owns, without copying it.
+    /// Writes a chunk without copying it.
     ///
     /// # Errors
     ///
-    /// As [`weida::OutgoingTransfer::write_chunk`](crate::OutgoingTransfer::write_chunk),
-    /// and as the [module](super) says. At the limit a part of the chunk may
-    /// have been written: give the transfer up.
+    /// See [`weida::OutgoingTransfer::write_chunk`](crate::OutgoingTransfer::write_chunk) and the
+    /// [module documentation](super). After a timeout, part of the chunk may have been written, so
+    /// cancel the transfer.
     pub fn write_chunk(&mut self, chunk: impl Into<Bytes> + Send) -> Result<()> {
-        self.wait.on(self.inner.write_chunk(chunk))
+        self.wait.run(self.inner.write_chunk(chunk))
     }
 
-    /// Ends the payload and hands back the receipt; never waits.
+    /// Finishes the payload and returns its receipt. Does not block.
     ///
     /// # Errors
     ///
-    /// As [`weida::OutgoingTransfer::finish`](crate::OutgoingTransfer::finish).
+    /// See [`weida::OutgoingTransfer::finish`](crate::OutgoingTransfer::finish).
     pub fn finish(self) -> Result<Delivery> {
         Ok(Delivery {
             inner: self.inner.finish()?,
@@ -79,21 +79,20 @@ impl OutgoingTransfer {
         })
     }
 
-    /// Abandons the payload. Not a retraction.
+    /// Resets the stream. The peer may already have read part of the payload.
     pub fn cancel(self) {
         self.inner.cancel();
     }
 
-    /// The asynchronous transfer behind this one, for instance to read its
-    /// cursors.
+    /// Returns the underlying asynchronous transfer, for example to read its cursors.
     pub fn into_async(self) -> crate::OutgoingTransfer {
         self.inner
     }
 }
 
 impl Write for OutgoingTransfer {
-    /// Writes what there is room for, and waits for room while there is none.
-    /// At the limit (`TimedOut`) nothing of `buf` was written.
+    /// Writes as much as flow control allows, blocking until at least one byte is written. After
+    /// `TimedOut`, nothing has been written.
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         if buf.is_empty() {
             return Ok(0);
@@ -109,16 +108,16 @@ impl Write for OutgoingTransfer {
     }
 }
 
-/// The transport receipt of a finished transfer: the peer's *transport* holds
-/// every byte, and nothing more.
+/// The transport receipt of a finished transfer. It confirms that the peer's transport received
+/// every byte, not that the application read them.
 #[derive(Debug)]
 pub struct Delivery {
     inner: crate::Delivery,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl Delivery {
-    /// The same receipt with another limit on the wait.
+    /// Sets the timeout for waiting on this receipt.
     #[must_use]
     pub fn with_wait(self, limit: Duration) -> Self {
         Self {
@@ -127,48 +126,46 @@ impl Delivery {
         }
     }
 
-    /// Waits until the peer's transport holds the whole payload.
+    /// Waits until the peer's transport has received the whole payload.
     ///
     /// # Errors
     ///
-    /// As [`weida::Delivery::delivered`](crate::Delivery::delivered), and as the
-    /// [module](super) says. At the limit the end is unknown; the payload is on
-    /// its way.
+    /// See [`weida::Delivery::delivered`](crate::Delivery::delivered) and the
+    /// [module documentation](super). After a timeout, the payload may still be delivered.
     pub fn delivered(self) -> Result<()> {
-        self.wait.on(self.inner.delivered())
+        self.wait.run(self.inner.delivered())
     }
 
-    /// [`Delivery::delivered`], with the reason the peer gave on the stream.
+    /// Like [`Delivery::delivered`], but the error includes the peer's stop reason.
     ///
     /// # Errors
     ///
-    /// As [`Delivery::delivered`].
+    /// See [`Delivery::delivered`].
     pub fn settled(self) -> Result<(), TransferFailure> {
-        self.wait.future(self.inner.settled())?
+        self.wait.block_on(self.inner.settled())?
     }
 }
 
-/// A [`weida::IncomingTransfer`](crate::IncomingTransfer) to read from with
+/// A blocking [`weida::IncomingTransfer`](crate::IncomingTransfer) that implements
 /// [`std::io::Read`].
 ///
-/// A read that fails means that the payload is not whole and must be discarded,
-/// except for `TimedOut`, after which reading can go on. Dropping it before the
-/// end refuses the rest.
+/// After a `TimedOut` error, reading can continue. Any other error means that the payload is
+/// incomplete and must be discarded. Dropping the transfer early rejects the rest of the payload.
 #[derive(Debug)]
 pub struct IncomingTransfer {
     inner: crate::IncomingTransfer,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl IncomingTransfer {
-    pub(super) fn new(inner: crate::IncomingTransfer, wait: &Wait) -> Self {
+    pub(super) fn new(inner: crate::IncomingTransfer, wait: &BlockingExecutor) -> Self {
         Self {
             inner,
             wait: wait.clone(),
         }
     }
 
-    /// The same transfer with another limit on each wait.
+    /// Sets the timeout of this transfer's blocking calls.
     #[must_use]
     pub fn with_wait(self, limit: Duration) -> Self {
         Self {
@@ -177,42 +174,42 @@ impl IncomingTransfer {
         }
     }
 
-    /// What the frame head said, and whom the handshake proved.
+    /// Returns the header fields and the authenticated peer.
     pub fn meta(&self) -> &IncomingMeta {
         self.inner.meta()
     }
 
-    /// The next bytes of the payload without copying them; `None` is the end.
-    /// Nothing is lost when the limit comes first.
+    /// Reads the next chunk without copying. Returns `None` at the end of the payload. A timeout
+    /// loses no data.
     ///
     /// # Errors
     ///
-    /// As [`weida::IncomingTransfer::read_chunk`](crate::IncomingTransfer::read_chunk),
-    /// and as the [module](super) says.
+    /// See [`weida::IncomingTransfer::read_chunk`](crate::IncomingTransfer::read_chunk) and the
+    /// [module documentation](super).
     pub fn read_chunk(&mut self, max_bytes: usize) -> Result<Option<Bytes>> {
-        self.wait.on(self.inner.read_chunk(max_bytes))
+        self.wait.run(self.inner.read_chunk(max_bytes))
     }
 
-    /// Reads the whole remaining payload into memory, at most `max_bytes`.
+    /// Reads the rest of the payload into memory, up to `max_bytes`.
     ///
     /// # Errors
     ///
-    /// As [`weida::IncomingTransfer::read_capped`](crate::IncomingTransfer::read_capped),
-    /// and as the [module](super) says. At the limit what was read is lost.
+    /// See [`weida::IncomingTransfer::read_capped`](crate::IncomingTransfer::read_capped) and the
+    /// [module documentation](super). A timeout discards the bytes read so far.
     pub fn read_capped(&mut self, max_bytes: usize) -> Result<Vec<u8>> {
         read_capped(&mut self.inner, &self.wait, max_bytes)
     }
 
-    /// [`IncomingTransfer::read_capped`], by value.
+    /// Like [`IncomingTransfer::read_capped`], but consumes the transfer.
     ///
     /// # Errors
     ///
-    /// As [`IncomingTransfer::read_capped`].
+    /// See [`IncomingTransfer::read_capped`].
     pub fn collect(mut self, max_bytes: usize) -> Result<Vec<u8>> {
         self.read_capped(max_bytes)
     }
 
-    /// The asynchronous transfer behind this one, for instance to report on it.
+    /// Returns the underlying asynchronous transfer, for example to send reports.
     pub fn into_async(self) -> crate::IncomingTransfer {
         self.inner
     }
@@ -227,44 +224,43 @@ impl Read for IncomingTransfer {
     }
 }
 
-/// The limit counts from the last byte that came: a large payload may take as
-/// long as it moves.
+/// Reads the rest of a payload. The timeout restarts whenever bytes arrive.
 fn read_capped(
     inner: &mut crate::IncomingTransfer,
-    wait: &Wait,
+    wait: &BlockingExecutor,
     max_bytes: usize,
 ) -> Result<Vec<u8>> {
     let mut payload = Vec::new();
     loop {
-        let held = payload.len();
-        let whole = wait.poll(|cx| match inner.poll_capped(cx, &mut payload, max_bytes) {
-            Poll::Ready(whole) => Poll::Ready(Some(whole)),
-            Poll::Pending if payload.len() > held => Poll::Ready(None),
+        let len_before = payload.len();
+        let result = wait.poll(|cx| match inner.poll_capped(cx, &mut payload, max_bytes) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending if payload.len() > len_before => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })?;
-        if let Some(whole) = whole {
-            return whole.map(|()| payload);
+        if let Some(result) = result {
+            return result.map(|()| payload);
         }
     }
 }
 
-/// A [`weida::IncomingRequest`](crate::IncomingRequest) whose calls block.
-/// Dropping it unanswered tells the requester NO_REPLY.
+/// A blocking [`weida::IncomingRequest`](crate::IncomingRequest). Dropping it without replying
+/// sends NO_REPLY.
 #[derive(Debug)]
 pub struct IncomingRequest {
     inner: crate::IncomingRequest,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl IncomingRequest {
-    pub(super) fn new(inner: crate::IncomingRequest, wait: &Wait) -> Self {
+    pub(super) fn new(inner: crate::IncomingRequest, wait: &BlockingExecutor) -> Self {
         Self {
             inner,
             wait: wait.clone(),
         }
     }
 
-    /// What the request's frame head said, and whom the handshake proved.
+    /// Returns the request's header fields and the authenticated peer.
     pub fn meta(&self) -> &IncomingMeta {
         self.inner.meta()
     }
@@ -273,7 +269,7 @@ impl IncomingRequest {
     ///
     /// # Errors
     ///
-    /// As [`IncomingTransfer::read_capped`].
+    /// See [`IncomingTransfer::read_capped`].
     ///
     /// # Panics
     ///
@@ -282,8 +278,7 @@ impl IncomingRequest {
         read_capped(self.inner.body(), &self.wait, max_bytes)
     }
 
-    /// Detaches the body, so that it outlives the request: needed when a handler
-    /// reads while it replies.
+    /// Takes the body out of the request, so that it can be read while the reply is written.
     ///
     /// # Panics
     ///
@@ -292,54 +287,54 @@ impl IncomingRequest {
         IncomingTransfer::new(self.inner.take_body(), &self.wait)
     }
 
-    /// Opens the reply. A body not read to its end is refused.
+    /// Opens the reply stream. Any unread part of the body is rejected.
     ///
     /// # Errors
     ///
-    /// As [`weida::IncomingRequest::reply`](crate::IncomingRequest::reply), and
-    /// as the [module](super) says.
+    /// See [`weida::IncomingRequest::reply`](crate::IncomingRequest::reply) and the
+    /// [module documentation](super).
     pub fn reply(self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        let reply = self.wait.on(self.inner.reply(meta))?;
+        let reply = self.wait.run(self.inner.reply(meta))?;
         Ok(OutgoingTransfer::new(reply, &self.wait))
     }
 
-    /// Replies with `body` and nothing else.
+    /// Sends `body` as the complete reply.
     ///
     /// # Errors
     ///
-    /// As [`IncomingRequest::reply`] and [`OutgoingTransfer::finish`].
+    /// See [`IncomingRequest::reply`] and [`OutgoingTransfer::finish`].
     pub fn answer(self, body: &[u8]) -> Result<()> {
         let mut reply = self.reply(TransferMeta::default())?;
         reply.write_all(body).map_err(Error::from)?;
         reply.finish().map(drop)
     }
 
-    /// Refuses the exchange with a typed error instead of a reply.
+    /// Rejects the request with an error code instead of a reply.
     ///
     /// # Errors
     ///
-    /// [`Error::Runtime`] inside a reactor; the requester is told NO_REPLY then.
+    /// Returns [`Error::Runtime`] on a tokio thread, in which case the requester receives NO_REPLY.
     pub fn refuse(self, code: ErrorCode) -> Result<()> {
-        self.wait.future(self.inner.refuse(code))
+        self.wait.block_on(self.inner.refuse(code))
     }
 }
 
-/// The reply half of an exchange this side opened.
+/// The pending reply to an outgoing request.
 #[derive(Debug)]
 pub struct ReplyStream {
     inner: crate::ReplyStream,
-    wait: Wait,
+    wait: BlockingExecutor,
 }
 
 impl ReplyStream {
-    pub(super) fn new(inner: crate::ReplyStream, wait: &Wait) -> Self {
+    pub(super) fn new(inner: crate::ReplyStream, wait: &BlockingExecutor) -> Self {
         Self {
             inner,
             wait: wait.clone(),
         }
     }
 
-    /// The same reply with another limit on each wait.
+    /// Sets the timeout for waiting on and reading the reply.
     #[must_use]
     pub fn with_wait(self, limit: Duration) -> Self {
         Self {
@@ -348,24 +343,24 @@ impl ReplyStream {
         }
     }
 
-    /// Waits until the reply begins.
+    /// Waits for the start of the reply.
     ///
     /// # Errors
     ///
-    /// As [`weida::ReplyStream::recv`](crate::ReplyStream::recv), and as the
-    /// [module](super) says. At the limit the reply is given up.
+    /// See [`weida::ReplyStream::recv`](crate::ReplyStream::recv) and the
+    /// [module documentation](super). A timeout cancels the reply.
     pub fn recv(self) -> Result<IncomingTransfer> {
-        let reply = self.wait.on(self.inner.recv())?;
+        let reply = self.wait.run(self.inner.recv())?;
         Ok(IncomingTransfer::new(reply, &self.wait))
     }
 
-    /// [`ReplyStream::recv`], with the reason the peer gave on the stream.
+    /// Like [`ReplyStream::recv`], but the error includes the peer's stop reason.
     ///
     /// # Errors
     ///
-    /// As [`ReplyStream::recv`].
+    /// See [`ReplyStream::recv`].
     pub fn answer(self) -> Result<IncomingTransfer, TransferFailure> {
-        let reply = self.wait.future(self.inner.answer())??;
+        let reply = self.wait.block_on(self.inner.recv_detailed())??;
         Ok(IncomingTransfer::new(reply, &self.wait))
     }
 }

@@ -1,5 +1,4 @@
-//! How a thread waits: it parks until the future it drives wakes it, at most
-//! for its limit, and never on a reactor's own thread.
+//! A minimal executor that polls one future on the calling thread, with a timeout.
 
 use std::fmt;
 use std::future::Future;
@@ -14,19 +13,18 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use weida_core::{Error, Result};
 
-/// Longest a call of this module waits unless told otherwise: 30 s.
+/// Default timeout of blocking calls: 30 s.
 pub const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
-/// A limit, and the runtime that must outlive what is waited for.
+/// Runs futures on the calling thread, with a timeout.
 #[derive(Clone)]
-pub(super) struct Wait {
+pub(super) struct BlockingExecutor {
     limit: Duration,
-    /// Keeps an owned reactor alive while a transfer is: without it the thread
-    /// would wait for a driver that is gone.
+    /// Keeps an owned tokio runtime, which drives the connections, alive for as long as any handle.
     runtime: crate::Runtime,
 }
 
-impl Wait {
+impl BlockingExecutor {
     pub(super) fn new(runtime: crate::Runtime) -> Self {
         Self {
             limit: DEFAULT_WAIT,
@@ -47,13 +45,13 @@ impl Wait {
         self
     }
 
-    /// Drives `operation` to its end.
-    pub(super) fn on<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
-        self.future(operation)?
+    /// Runs a fallible `operation` to completion.
+    pub(super) fn run<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
+        self.block_on(operation)?
     }
 
-    /// Drives `future`, whatever it yields.
-    pub(super) fn future<F: Future>(&self, future: F) -> Result<F::Output> {
+    /// Runs `future` to completion.
+    pub(super) fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
         let mut future = pin!(future);
         self.poll(|cx| future.as_mut().poll(cx))
     }
@@ -64,14 +62,14 @@ impl Wait {
     }
 }
 
-impl fmt::Debug for Wait {
+impl fmt::Debug for BlockingExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Wait").field(&self.limit).finish()
     }
 }
 
-/// Refuses on a thread whose waiting would stop a reactor.
-pub(super) fn outside_a_reactor() -> Result<()> {
+/// Fails if the current thread belongs to a tokio runtime.
+pub(super) fn ensure_blocking_allowed() -> Result<()> {
     if Handle::try_current().is_err() {
         return Ok(());
     }
@@ -81,25 +79,25 @@ pub(super) fn outside_a_reactor() -> Result<()> {
     ))
 }
 
-/// Calls `poll` whenever it asked to be woken, for at most `limit`.
+/// Calls `poll` after every wakeup until it is ready or `limit` has elapsed.
 pub(super) fn park_until<T>(
     limit: Duration,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Result<T> {
-    outside_a_reactor()?;
-    let waker = own_waker();
+    ensure_blocking_allowed()?;
+    let waker = thread_waker();
     let mut cx = Context::from_waker(&waker);
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         if let Poll::Ready(output) = poll(&mut cx) {
             return Ok(output);
         }
-        let left = limit.saturating_sub(begun.elapsed());
-        if left.is_zero() {
+        let remaining = limit.saturating_sub(started.elapsed());
+        if remaining.is_zero() {
             return Err(timed_out(limit));
         }
-        // Also returns for a stale wake, and then polls once in vain.
-        thread::park_timeout(left);
+        // A spurious wakeup only causes an extra poll.
+        thread::park_timeout(remaining);
     }
 }
 
@@ -108,22 +106,22 @@ fn timed_out(limit: Duration) -> Error {
     Error::Io(io::Error::new(io::ErrorKind::TimedOut, text))
 }
 
-/// The calling thread's waker, made once per thread.
-fn own_waker() -> Waker {
+/// Returns the calling thread's cached waker.
+fn thread_waker() -> Waker {
     thread_local! {
         static WAKER: Waker = new_waker();
     }
-    // Gone only while the thread ends.
+    // The thread-local is unavailable while the thread exits.
     WAKER.try_with(Waker::clone).unwrap_or_else(|_| new_waker())
 }
 
 fn new_waker() -> Waker {
-    Waker::from(Arc::new(Unpark(thread::current())))
+    Waker::from(Arc::new(ThreadWaker(thread::current())))
 }
 
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }

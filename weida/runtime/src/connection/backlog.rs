@@ -1,48 +1,47 @@
-//! Transfers of one connection that stand in line at full queues.
+//! Transfers of one connection that wait for capacity in an endpoint queue.
 //!
-//! Behind a reader that is slower than its sender that is every transfer, so none
-//! of them gets a task. Each is an open stream: the stream budget bounds them.
-//! `[weida FC-4]`
+//! With a slow reader every transfer waits, so they are tracked here instead of in one task each.
+//! Each is an open stream, so the stream limit bounds their number.
 
-use super::delivery::Delivered;
-use crate::exec::Scope;
-use crate::queue::Place;
+use super::delivery::PendingDelivery;
+use crate::exec::TaskScope;
+use crate::queue::QueueWaiter;
 use crate::transfer::IncomingTransfer;
 
-/// Their places; dropped, it gives up what still waits.
+/// The waiting transfers. Dropping the backlog cancels them.
 #[derive(Default)]
-pub(super) struct Backlog(Vec<Place<IncomingTransfer>>);
+pub(super) struct Backlog(Vec<QueueWaiter<IncomingTransfer>>);
 
 impl Backlog {
-    /// Lets an arrival wait whose queue is full.
-    pub(super) async fn keep(&mut self, waiting: Option<Delivered>, scope: &mut Scope) {
-        match waiting.and_then(Delivered::line_up) {
+    /// Adds a delivery whose queue is full.
+    pub(super) async fn add(&mut self, pending: Option<PendingDelivery>, scope: &mut TaskScope) {
+        match pending.and_then(PendingDelivery::reserve_position) {
             None => {}
-            Some(Delivered::InLine(place)) => self.remember(place),
+            Some(PendingDelivery::Waiting(waiter)) => self.push(waiter),
             Some(other) => {
-                // The reader is usually just behind: one turn of the scheduler is
-                // cheaper than a task.
+                // The reader usually lags only slightly, and yielding once is cheaper than spawning
+                // a task.
                 tokio::task::yield_now().await;
                 if let Some(other) = other.retry() {
-                    other.forward(scope);
+                    other.spawn(scope);
                 }
             }
         }
     }
 
-    fn remember(&mut self, place: Place<IncomingTransfer>) {
+    fn push(&mut self, waiter: QueueWaiter<IncomingTransfer>) {
         if self.0.len() == self.0.capacity() {
-            self.0.retain(Place::waits);
-            // As many come before the next look as that one goes through.
+            self.0.retain(QueueWaiter::is_waiting);
+            // Double the capacity so that the `retain` above is amortized.
             self.0.reserve_exact(self.0.len());
         }
-        self.0.push(place);
+        self.0.push(waiter);
     }
 
-    /// The connection is lost: the rest waits as its other arrivals do.
-    pub(super) fn hand_over(self, scope: &mut Scope) {
-        for place in self.0.into_iter().filter(Place::waits) {
-            scope.spawn(place);
+    /// Moves the remaining transfers into tasks after the connection was lost.
+    pub(super) fn spawn_remaining(self, scope: &mut TaskScope) {
+        for waiter in self.0.into_iter().filter(QueueWaiter::is_waiting) {
+            scope.spawn(waiter);
         }
     }
 }

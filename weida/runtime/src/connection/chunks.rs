@@ -1,14 +1,13 @@
-//! A whole transfer as the chunks it is written in.
+//! Splits a complete transfer into chunks for writing.
 
 use bytes::Bytes;
 
-use super::head::Frame;
+use super::head::EncodedHead;
 
-/// Head and body of a whole transfer as the fewest chunks worth writing.
+/// Returns the head and body of a transfer as one or two chunks.
 ///
-/// Below the threshold one allocation holds both, so that one STREAM frame and
-/// one lock carry the message; above it the body is one chunk of its own and
-/// copied once.
+/// A small transfer becomes one chunk, so that it needs one STREAM frame and one lock acquisition.
+/// A large body is copied once into its own chunk.
 pub(crate) fn whole_transfer(head: &[u8], body: &[u8]) -> [Bytes; 2] {
     if head.len() + body.len() <= ONE_CHUNK_BYTES {
         let mut chunk = Vec::with_capacity(head.len() + body.len());
@@ -20,9 +19,8 @@ pub(crate) fn whole_transfer(head: &[u8], body: &[u8]) -> [Bytes; 2] {
     }
 }
 
-/// [`whole_transfer`] of a body that goes to several peers: above the threshold
-/// they share it.
-pub(crate) fn shared_transfer(head: Frame, body: &Bytes) -> [Bytes; 2] {
+/// Like [`whole_transfer`], but shares a large body between peers instead of copying it.
+pub(crate) fn shared_transfer(head: EncodedHead, body: &Bytes) -> [Bytes; 2] {
     if body.is_empty() || head.as_bytes().len() + body.len() > ONE_CHUNK_BYTES {
         [head.into_bytes(), body.clone()]
     } else {
@@ -30,5 +28,5 @@ pub(crate) fn shared_transfer(head: Frame, body: &Bytes) -> [Bytes; 2] {
     }
 }
 
-/// Up to this size head and body of a transfer are one chunk.
+/// Maximum combined size at which head and body are merged into one chunk.
 const ONE_CHUNK_BYTES: usize = 16 << 10;

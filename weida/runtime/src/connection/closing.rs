@@ -1,8 +1,7 @@
-//! Closing a connection, and what its end or a stream's means to the application.
+//! Closes connections and maps close and stop codes to errors.
 //!
-//! One table each way: a QUIC close or stop code in, an outcome out. The
-//! sentence a peer closed with is kept and handed on, never interpreted.
-//! `[wire 16.2, 24]`, `[weida 7.2, S17-30]`
+//! The peer's reason phrase is passed to the application but never interpreted. See
+//! `docs/wire-protocol.md#error-codes`.
 
 use std::io;
 
@@ -10,99 +9,101 @@ use quinn::{ConnectionError, TransportErrorCode};
 use weida_core::{CloseReason, Error, LossCause, codes};
 
 use super::Connection;
-use super::halves::{RecvFail, SendFail};
-use super::link::Gone;
+use super::halves::{RecvError, SendError};
+use super::link::CloseCause;
 
-/// Why this side closed a connection, kept because QUIC only remembers that it
-/// did.
+/// Reason for a local close. quinn records only that the close was local.
 #[derive(Clone, Debug)]
 pub(crate) enum LocalClose {
-    /// The application or the runtime decided.
-    Decided,
-    /// The peer broke the protocol.
+    /// The application or the runtime requested the close.
+    Requested,
+    /// The peer violated the protocol.
     Violation(String),
-    /// The two sides could not agree.
+    /// HELLO negotiation failed.
     Negotiation(String),
-    /// The peer did not say in time what there is to agree on; it may next time.
-    Late(&'static str),
+    /// The peer did not send HELLO in time. Unlike a failed negotiation, this may be retried.
+    TimedOut(&'static str),
 }
 
 impl Connection {
-    /// The outcome of an operation that finds the connection gone before its
-    /// FIN.
+    /// Returns the error for an operation that was interrupted by a close before its FIN.
     pub(crate) fn loss_error(&self) -> Error {
-        match self.0.link.gone() {
-            Some(gone) => lost_before_fin(&gone, self.0.local_close.get()),
+        match self.0.link.close_cause() {
+            Some(cause) => lost_before_fin(&cause, self.0.local_close.get()),
             None => Error::ConnectionLost(LossCause::LocallyClosed),
         }
     }
 
-    /// A failed write on this connection as an outcome.
-    pub(crate) fn send_error(&self, fail: SendFail) -> Error {
-        send_error(fail, self.0.local_close.get())
+    /// Converts a write failure on this connection to an error.
+    pub(crate) fn send_error(&self, error: SendError) -> Error {
+        send_error(error, self.0.local_close.get())
     }
 
-    /// A failed read on this connection as an outcome.
-    pub(crate) fn recv_error(&self, fail: RecvFail) -> Error {
-        recv_error(fail, self.0.local_close.get())
+    /// Converts a read failure on this connection to an error.
+    pub(crate) fn recv_error(&self, error: RecvError) -> Error {
+        recv_error(error, self.0.local_close.get())
     }
 
-    /// Closes with `code` and a sentence for the peer's log.
+    /// Closes the connection with `code` and a reason phrase.
     pub(crate) fn close(&self, code: u64, reason: &str) {
-        self.close_for(LocalClose::Decided, code, reason);
+        self.close_with(LocalClose::Requested, code, reason);
     }
 
-    /// Closes because the peer broke the protocol. `[wire 17]`
+    /// Closes the connection because the peer violated the protocol.
     pub(crate) fn violation(&self, what: &str) {
         tracing::debug!(connection = %self.0.id, what, "protocol violation");
-        self.close_for(
+        self.close_with(
             LocalClose::Violation(what.into()),
             codes::PROTOCOL_VIOLATION,
             what,
         );
     }
 
-    /// Closes because the two sides could not agree. `[wire 5.2]`
-    pub(super) fn negotiation_failed(&self, what: &str) {
-        self.close_for(
-            LocalClose::Negotiation(what.into()),
+    /// Closes the connection because HELLO negotiation failed.
+    pub(super) fn negotiation_failed(&self, reason: &str) {
+        self.close_with(
+            LocalClose::Negotiation(reason.into()),
             codes::NEGOTIATION_FAILED,
-            what,
+            reason,
         );
     }
 
-    /// Closes because what must come first did not come in time.
-    pub(super) fn late(&self, what: &'static str) {
-        self.close_for(LocalClose::Late(what), codes::NEGOTIATION_FAILED, what);
+    /// Closes the connection because connection setup timed out.
+    pub(super) fn close_timed_out(&self, reason: &'static str) {
+        self.close_with(
+            LocalClose::TimedOut(reason),
+            codes::NEGOTIATION_FAILED,
+            reason,
+        );
     }
 
-    fn close_for(&self, why: LocalClose, code: u64, reason: &str) {
-        if !self.0.link.is_gone() {
-            // The first reason is the one that took effect.
-            let _: Result<(), LocalClose> = self.0.local_close.set(why);
+    fn close_with(&self, cause: LocalClose, code: u64, reason: &str) {
+        if !self.0.link.is_closed() {
+            // Only the first reason takes effect.
+            let _: Result<(), LocalClose> = self.0.local_close.set(cause);
         }
         self.0.link.close(code, reason);
     }
 }
 
-/// Why the connection is gone.
-pub(crate) fn loss_cause(gone: &Gone) -> LossCause {
+/// Converts a link's close cause to the public `LossCause`.
+pub(crate) fn loss_cause(cause: &CloseCause) -> LossCause {
     let closed = |reason: Option<CloseReason>| match reason {
         Some(reason) if reason.code() == codes::RESTARTING => LossCause::PeerRestarting,
         reason => LossCause::PeerClosed(reason),
     };
-    let error = match gone {
-        Gone::Local => return LossCause::LocallyClosed,
-        Gone::Peer(reason) => return closed(reason.clone()),
-        Gone::Quic(error) => error,
+    let error = match cause {
+        CloseCause::Local => return LossCause::LocallyClosed,
+        CloseCause::Peer(reason) => return closed(reason.clone()),
+        CloseCause::Quic(error) => error,
     };
     match error {
         ConnectionError::TimedOut => LossCause::IdleTimeout,
         ConnectionError::LocallyClosed => LossCause::LocallyClosed,
         ConnectionError::Reset => LossCause::Reset,
-        ConnectionError::ApplicationClosed(_) => closed(gone.peer_reason()),
-        // What an application's close becomes before the handshake is through.
-        // [RFC 9000 10.2.3]
+        ConnectionError::ApplicationClosed(_) => closed(cause.peer_reason()),
+        // An application close during the handshake is sent as APPLICATION_ERROR (RFC 9000
+        // §10.2.3).
         ConnectionError::ConnectionClosed(close)
             if close.error_code == TransportErrorCode::APPLICATION_ERROR =>
         {
@@ -115,29 +116,31 @@ pub(crate) fn loss_cause(gone: &Gone) -> LossCause {
     }
 }
 
-/// The outcome of an operation that had not reached its FIN. `[wire 16.2]`
-pub(crate) fn lost_before_fin(gone: &Gone, local: Option<&LocalClose>) -> Error {
-    if gone.is_local() {
+/// Returns the error for an operation that was interrupted by a close before its FIN.
+pub(crate) fn lost_before_fin(cause: &CloseCause, local: Option<&LocalClose>) -> Error {
+    if cause.is_local() {
         return match local {
             Some(LocalClose::Violation(text)) => Error::Protocol(text.clone()),
             Some(LocalClose::Negotiation(text)) => Error::Negotiation(text.clone()),
-            Some(LocalClose::Late(text)) => io::Error::new(io::ErrorKind::TimedOut, *text).into(),
-            Some(LocalClose::Decided) | None => Error::ConnectionLost(LossCause::LocallyClosed),
+            Some(LocalClose::TimedOut(text)) => {
+                io::Error::new(io::ErrorKind::TimedOut, *text).into()
+            }
+            Some(LocalClose::Requested) | None => Error::ConnectionLost(LossCause::LocallyClosed),
         };
     }
-    if let Some(reason) = gone.peer_reason() {
+    if let Some(reason) = cause.peer_reason() {
         return match reason.code() {
-            codes::PROTOCOL_VIOLATION => Error::Protocol(spoken(&reason)),
-            codes::NEGOTIATION_FAILED => Error::Negotiation(spoken(&reason)),
+            codes::PROTOCOL_VIOLATION => Error::Protocol(reason_text(&reason)),
+            codes::NEGOTIATION_FAILED => Error::Negotiation(reason_text(&reason)),
             codes::LIMIT_EXCEEDED => Error::LimitExceeded(Some(reason)),
-            _ => Error::ConnectionLost(loss_cause(gone)),
+            _ => Error::ConnectionLost(loss_cause(cause)),
         };
     }
-    Error::ConnectionLost(loss_cause(gone))
+    Error::ConnectionLost(loss_cause(cause))
 }
 
-/// The peer's sentence, or who closed when it gave none.
-fn spoken(reason: &CloseReason) -> String {
+/// Returns the peer's reason phrase, or a default text if it is empty.
+fn reason_text(reason: &CloseReason) -> String {
     if reason.text().is_empty() {
         "closed by the peer without a reason".into()
     } else {
@@ -145,35 +148,34 @@ fn spoken(reason: &CloseReason) -> String {
     }
 }
 
-/// The outcome a stop code stands for.
+/// Converts a STOP_SENDING code to an error.
 pub(crate) fn stopped(code: u64) -> Error {
     codes::stop_reason(code).into()
 }
 
-/// A failed write as an outcome.
-pub(crate) fn send_error(fail: SendFail, local: Option<&LocalClose>) -> Error {
-    match fail {
-        SendFail::Stopped(code) => stopped(code),
-        SendFail::Lost(gone) => lost_before_fin(&gone, local),
-        SendFail::Closed => Error::Canceled,
+/// Converts a write failure to an error.
+pub(crate) fn send_error(error: SendError, local: Option<&LocalClose>) -> Error {
+    match error {
+        SendError::Stopped(code) => stopped(code),
+        SendError::Lost(cause) => lost_before_fin(&cause, local),
+        SendError::Closed => Error::Canceled,
     }
 }
 
-/// A failed receipt as an outcome: after the FIN a loss decides nothing.
-/// `[weida 7.2]`
-pub(crate) fn receipt_error(fail: SendFail) -> Error {
-    match fail {
-        SendFail::Stopped(code) => stopped(code),
-        SendFail::Lost(_) => Error::Indeterminate,
-        SendFail::Closed => Error::Canceled,
+/// Converts a failed receipt to an error. If the connection is lost after the FIN, the outcome is
+/// unknown.
+pub(crate) fn receipt_error(error: SendError) -> Error {
+    match error {
+        SendError::Stopped(code) => stopped(code),
+        SendError::Lost(_) => Error::Indeterminate,
+        SendError::Closed => Error::Canceled,
     }
 }
 
-/// A failed read as an outcome. A reset is never an end of payload.
-/// `[weida TX-4]`
-pub(crate) fn recv_error(fail: RecvFail, local: Option<&LocalClose>) -> Error {
-    match fail {
-        RecvFail::Reset(_) | RecvFail::Closed => Error::Canceled,
-        RecvFail::Lost(gone) => lost_before_fin(&gone, local),
+/// Converts a read failure to an error. A reset is never treated as the end of the payload.
+pub(crate) fn recv_error(error: RecvError, local: Option<&LocalClose>) -> Error {
+    match error {
+        RecvError::Reset(_) | RecvError::Closed => Error::Canceled,
+        RecvError::Lost(cause) => lost_before_fin(&cause, local),
     }
 }

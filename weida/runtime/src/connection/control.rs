@@ -1,126 +1,141 @@
-//! The control connection of a group of local sockets: HELLO, then a watch on
-//! the peer. `[wire 20.4]`
+//! The control socket of a Unix socket group. It carries HELLO and then detects when the peer
+//! disconnects. See `docs/wire-protocol.md#local-transports`.
 
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use weida_protocol::local::{ChunkDecoder, FIN, Piece, chunk_head};
+use weida_protocol::local::{ChunkDecoder, ChunkEvent, FIN, chunk_head};
 use weida_protocol::{FrameKind, HeadDecoder, Hello};
 
-use super::link::Gone;
+use super::link::CloseCause;
 use super::{Connection, head, hello};
-use crate::local::unix::{Control, Group, Inbound, Socket, left, write_all};
+use crate::local::unix::{
+    ControlSocket, GroupEvent, LazyUnixSocket, SocketGroup, wait_for_hangup, write_all,
+};
 
-/// How long what a peer sent before it left may take to be served.
-/// `[wire 20.4]`
-const FINISH_AFTER_LEFT: Duration = Duration::from_secs(10);
-/// Bytes after HELLO that are ignored before the peer is cut off.
+/// Time allowed for finishing the streams of a peer that has disconnected.
+const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
+/// Number of bytes ignored after HELLO before the connection is closed.
 const IGNORED_BYTES: usize = 64 << 10;
 
-/// Greets, then follows the peer until the group is over.
-pub(super) async fn run(connection: Connection, group: Group) {
-    let Some(Control { socket, early }) = group.control() else {
-        return group.end(Gone::Local);
+/// Exchanges HELLO, then monitors the peer until the group is closed.
+pub(super) async fn run(connection: Connection, group: SocketGroup) {
+    let Some(ControlSocket { socket, early }) = group.take_control() else {
+        return group.close(CloseCause::Local);
     };
-    let over = group.closed();
+    let closed = group.closed();
     tokio::select! {
         biased;
-        // The socket goes with this task: that is what the peer hears.
-        _ = over => {}
+        // Returning closes the socket, which signals the close to the peer.
+        _ = closed => {}
         () = serve(&connection, &group, &socket, early) => {}
     }
 }
 
-async fn serve(connection: &Connection, group: &Group, socket: &Socket, early: Bytes) {
+async fn serve(
+    connection: &Connection,
+    group: &SocketGroup,
+    socket: &LazyUnixSocket,
+    early: Bytes,
+) {
     let shared = connection.shared();
     let limit = shared.config.limits.hello_timeout();
-    let greeted = shared
+    let exchanged = shared
         .exec
-        .timeout(limit, greet(connection, group, socket, early));
-    match greeted.await {
-        None => return connection.late("timed out waiting for HELLO"),
-        Some(Err(Broken::Violation(what))) => return connection.violation(&what),
-        Some(Err(Broken::Gone)) => return group.end(Gone::Peer(None)),
+        .timeout(limit, exchange_hello(connection, group, socket, early));
+    match exchanged.await {
+        None => return connection.close_timed_out("timed out waiting for HELLO"),
+        Some(Err(ControlError::Violation(reason))) => return connection.violation(&reason),
+        Some(Err(ControlError::Disconnected)) => return group.close(CloseCause::Peer(None)),
         Some(Ok(())) => {}
     }
     if !group.is_server() {
-        // The server ended its direction with its HELLO; what tells that it is
-        // gone is the end of the socket.
-        left(socket).await;
-        return group.end(Gone::Peer(None));
+        // The server finished its direction after HELLO, so only a hangup shows that it
+        // disconnected.
+        wait_for_hangup(socket).await;
+        return group.close(CloseCause::Peer(None));
     }
     if !read_to_end(socket).await {
         return connection.violation("too much data after HELLO on the control connection");
     }
-    group.let_the_last_ones_in().await;
+    group.flush_backlog().await;
     let finished = async {
-        // Behind everything that was admitted.
-        let told = group.inbox().send(Inbound::Left);
-        if told.await.is_ok() {
+        // Queued behind all streams that were already admitted.
+        let sent = group.inbox().send(GroupEvent::Disconnected);
+        if sent.await.is_ok() {
             group.closed().await;
         }
     };
-    shared.exec.timeout(FINISH_AFTER_LEFT, finished).await;
-    group.end(Gone::Peer(None));
+    shared.exec.timeout(DISCONNECT_GRACE, finished).await;
+    group.close(CloseCause::Peer(None));
 }
 
-enum Broken {
+enum ControlError {
     Violation(String),
-    Gone,
+    Disconnected,
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for ControlError {
     fn from(_: io::Error) -> Self {
-        Self::Gone
+        Self::Disconnected
     }
 }
 
-/// HELLO both ways.
-async fn greet(
+/// Sends the local HELLO and reads the peer's.
+async fn exchange_hello(
     connection: &Connection,
-    group: &Group,
-    socket: &Socket,
+    group: &SocketGroup,
+    socket: &LazyUnixSocket,
     early: Bytes,
-) -> Result<(), Broken> {
+) -> Result<(), ControlError> {
     let config = &connection.shared().config;
-    let ours = head::Frame::encode(FrameKind::Hello, &hello::ours(config, connection.link()));
-    let ours = ours.map_err(|_| Broken::Gone)?.into_bytes();
-    // The token goes first; the group it names is registered.
+    let local_hello = head::EncodedHead::encode(
+        FrameKind::Hello,
+        &hello::local_hello(config, connection.link()),
+    );
+    let local_hello = local_hello
+        .map_err(|_| ControlError::Disconnected)?
+        .into_bytes();
+    // The server sends the group token first. The group is already registered under it.
     let mut hello = Vec::with_capacity(64);
     if group.is_server() {
         hello.extend_from_slice(group.token().as_bytes());
     }
     hello.extend_from_slice(&chunk_head(
-        u32::try_from(ours.len()).map_err(|_| Broken::Gone)?,
+        u32::try_from(local_hello.len()).map_err(|_| ControlError::Disconnected)?,
     ));
-    hello.extend_from_slice(&ours);
+    hello.extend_from_slice(&local_hello);
     if group.is_server() {
         hello.extend_from_slice(&FIN);
     }
     write_all(socket, &hello).await?;
     if group.is_server() {
-        // A client that is gone already has ended both directions.
+        // This fails only if the client has already disconnected.
         drop(socket.shut_down_writing());
     }
-    hello::said(connection);
-    let theirs = read_hello(socket, early, config.limits.max_header_bytes).await?;
-    match Hello::decode(&theirs) {
-        Ok(theirs) => hello::received(connection, &theirs),
-        Err(error) => return Err(Broken::Violation(error.to_string())),
+    hello::on_sent(connection);
+    let peer_hello = read_hello(socket, early, config.limits.max_header_bytes).await?;
+    match Hello::decode(&peer_hello) {
+        Ok(peer_hello) => hello::on_received(connection, &peer_hello),
+        Err(error) => return Err(ControlError::Violation(error.to_string())),
     }
     Ok(())
 }
 
-/// The header of the peer's HELLO; whatever follows it is ignored.
-async fn read_hello(socket: &Socket, early: Bytes, max: u64) -> Result<Bytes, Broken> {
-    let violation = |what: &dyn ToString| Broken::Violation(what.to_string());
+/// Reads the header of the peer's HELLO and ignores any bytes after it.
+async fn read_hello(
+    socket: &LazyUnixSocket,
+    early: Bytes,
+    max: u64,
+) -> Result<Bytes, ControlError> {
+    let violation = |reason: &dyn ToString| ControlError::Violation(reason.to_string());
     let mut chunks = ChunkDecoder::new();
     let mut decoder = HeadDecoder::new(max);
     let mut input = early;
     loop {
         match chunks.next(&mut input) {
-            Ok(Some(Piece::Payload(mut bytes))) => {
+            Ok(Some(ChunkEvent::Payload(mut bytes))) => {
                 let head = decoder
                     .feed(&mut bytes)
                     .map_err(|error| violation(&error))?;
@@ -134,7 +149,7 @@ async fn read_hello(socket: &Socket, early: Bytes, max: u64) -> Result<Bytes, Br
                     }
                 }
             }
-            Ok(Some(Piece::Fin | Piece::Reset(_))) => {
+            Ok(Some(ChunkEvent::Fin | ChunkEvent::Reset(_))) => {
                 return Err(violation(&"the control connection ended before HELLO"));
             }
             Ok(None) => input = read(socket).await?,
@@ -143,12 +158,12 @@ async fn read_hello(socket: &Socket, early: Bytes, max: u64) -> Result<Bytes, Br
     }
 }
 
-/// Some bytes; the end is an error.
-async fn read(socket: &Socket) -> Result<Bytes, Broken> {
+/// Reads the next available bytes. End of stream is an error.
+async fn read(socket: &LazyUnixSocket) -> Result<Bytes, ControlError> {
     let mut buf = Vec::with_capacity(READ_BYTES);
     loop {
         match socket.try_read(&mut buf) {
-            Ok(0) => return Err(Broken::Gone),
+            Ok(0) => return Err(ControlError::Disconnected),
             Ok(_) => return Ok(buf.into()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 socket.readable().await?;
@@ -158,8 +173,8 @@ async fn read(socket: &Socket) -> Result<Bytes, Broken> {
     }
 }
 
-/// Waits for the peer to leave; `false` if it talks on instead.
-async fn read_to_end(socket: &Socket) -> bool {
+/// Waits for the peer to disconnect. Returns `false` if it sends too much data instead.
+async fn read_to_end(socket: &LazyUnixSocket) -> bool {
     let mut ignored = 0;
     loop {
         let Ok(bytes) = read(socket).await else {

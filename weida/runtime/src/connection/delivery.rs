@@ -1,108 +1,109 @@
-//! Handing an accepted arrival to the queue of whatever serves its path: at once,
-//! or as a [`Delivered`] that waits for room.
+//! Delivers accepted streams to endpoint queues, immediately or through a [`PendingDelivery`] that
+//! waits for capacity.
 
 use std::sync::Arc;
 
 use weida_core::codes;
 
 use super::{Connection, RecvHalf};
-use crate::exec::{Scope, poll_once};
-use crate::queue::{Place, PushError, Queue};
+use crate::exec::{TaskScope, poll_once};
+use crate::queue::{EndpointQueue, PushError, QueueWaiter};
 use crate::stream::Incoming;
 use crate::transfer::{IncomingRequest, IncomingTransfer};
 
-/// An accepted arrival whose queue is full: it waits, and its stream stays
-/// unread, so the sender feels the windows. `[weida FC-4]`
+/// An accepted stream whose endpoint queue is full. The stream stays unread, so flow control
+/// applies backpressure to the sender.
 #[derive(Debug)]
-pub(crate) enum Delivered {
-    Transfer(Arc<Queue<IncomingTransfer>>, IncomingTransfer),
+pub(crate) enum PendingDelivery {
+    Transfer(Arc<EndpointQueue<IncomingTransfer>>, IncomingTransfer),
     /// A transfer whose position in its queue is fixed.
-    InLine(Place<IncomingTransfer>),
-    Request(Arc<Queue<IncomingRequest>>, IncomingRequest),
-    Raw(Arc<Queue<Incoming>>, Incoming),
-    /// An event, and the stream that told it.
-    Event(Arc<Queue<Incoming>>, Incoming, Told),
+    Waiting(QueueWaiter<IncomingTransfer>),
+    Request(Arc<EndpointQueue<IncomingRequest>>, IncomingRequest),
+    Raw(Arc<EndpointQueue<Incoming>>, Incoming),
+    /// An event and the stream that carried it.
+    Event(Arc<EndpointQueue<Incoming>>, Incoming, EventStream),
 }
 
-impl Delivered {
-    /// Waits for room in a task of its own.
-    pub(crate) fn forward(self, scope: &mut Scope) {
+impl PendingDelivery {
+    /// Spawns a task that waits for queue capacity.
+    pub(crate) fn spawn(self, scope: &mut TaskScope) {
         scope.spawn(self.deliver());
     }
 
-    /// Fixes a transfer's position in its queue, so that later arrivals cannot overtake it.
+    /// Fixes a transfer's position in its queue, so that later transfers cannot overtake it.
     /// Returns `None` if the endpoint is gone.
-    pub(super) fn line_up(self) -> Option<Self> {
+    pub(super) fn reserve_position(self) -> Option<Self> {
         let Self::Transfer(queue, mut transfer) = self else {
             return Some(self);
         };
-        transfer.leave_the_packet();
-        let place = queue.line_up(transfer);
-        let place = place.map_err(|transfer| transfer.refuse(codes::UNKNOWN_ENDPOINT));
-        place.ok().map(Self::InLine)
+        transfer.detach_from_packet();
+        let waiter = queue.enqueue(transfer);
+        let waiter = waiter.map_err(|transfer| transfer.refuse(codes::UNKNOWN_ENDPOINT));
+        waiter.ok().map(Self::Waiting)
     }
 
-    /// Tries again without waiting.
+    /// Retries the delivery without waiting.
     pub(crate) fn retry(self) -> Option<Self> {
         match self {
             Self::Transfer(queue, item) => queue.offer(item),
-            Self::InLine(place) => place.waits().then_some(Self::InLine(place)),
+            Self::Waiting(waiter) => waiter.is_waiting().then_some(Self::Waiting(waiter)),
             Self::Request(queue, item) => queue.offer(item),
             Self::Raw(queue, item) => queue.offer(item),
-            Self::Event(queue, event, told) => told.offer(queue, event),
+            Self::Event(queue, event, stream) => stream.offer(queue, event),
         }
     }
 
-    /// Waits for room; an endpoint that is gone answers as an empty path.
+    /// Waits for queue capacity. If the endpoint is dropped meanwhile, rejects the stream as for an
+    /// unknown path.
     pub(crate) async fn deliver(mut self) {
-        self.leave_the_packet();
+        self.detach_from_packet();
         match self {
             Self::Transfer(queue, item) => {
                 if let Err(item) = queue.push(item).await {
                     item.refuse(codes::UNKNOWN_ENDPOINT);
                 }
             }
-            Self::InLine(place) => place.await,
-            // A request dropped unanswered says NO_REPLY by itself.
+            Self::Waiting(waiter) => waiter.await,
+            // Dropping a request sends NO_REPLY.
             Self::Request(queue, item) => drop(queue.push(item).await),
             Self::Raw(queue, item) => {
                 if let Err(item) = queue.push(item).await {
                     item.refuse();
                 }
             }
-            Self::Event(queue, event, told) => {
+            Self::Event(queue, event, stream) => {
                 drop(queue.push(event).await);
-                told.read_out();
+                stream.discard_rest();
             }
         }
     }
 
-    /// How many wait is bounded by what may be read ahead, which counts their own
-    /// bytes and not those of the packets around them.
-    fn leave_the_packet(&mut self) {
+    /// Copies read-ahead bytes out of their packet buffer. The read-ahead limit counts only payload
+    /// bytes, so a waiting transfer must not keep a whole buffer alive.
+    fn detach_from_packet(&mut self) {
         match self {
             Self::Transfer(_, transfer) | Self::Raw(_, Incoming::Stream(transfer)) => {
-                transfer.leave_the_packet();
+                transfer.detach_from_packet();
             }
             Self::Request(_, request) | Self::Raw(_, Incoming::Exchange(request)) => {
-                request.leave_the_packet();
+                request.detach_from_packet();
             }
-            Self::InLine(_) | Self::Raw(..) | Self::Event(..) => {}
+            Self::Waiting(_) | Self::Raw(..) | Self::Event(..) => {}
         }
     }
 }
 
-/// Puts an arrival into a queue or says that it must wait.
+/// Non-blocking delivery to an endpoint queue.
 pub(crate) trait Offer<T> {
-    /// `None` when the arrival is settled, queued or refused.
-    fn offer(self: &Arc<Self>, item: T) -> Option<Delivered>;
+    /// Queues or rejects `item`. Returns it as a pending delivery if the queue is full.
+    fn offer(self: &Arc<Self>, item: T) -> Option<PendingDelivery>;
 }
 
-impl Offer<IncomingTransfer> for Queue<IncomingTransfer> {
-    fn offer(self: &Arc<Self>, item: IncomingTransfer) -> Option<Delivered> {
+impl Offer<IncomingTransfer> for EndpointQueue<IncomingTransfer> {
+    fn offer(self: &Arc<Self>, item: IncomingTransfer) -> Option<PendingDelivery> {
         match self.try_push(item) {
             Ok(()) => None,
-            Err(PushError::Full(item)) => Some(Delivered::Transfer(Arc::clone(self), item)),
+            Err(PushError::Full(item)) => Some(PendingDelivery::Transfer(Arc::clone(self), item)),
             Err(PushError::Closed(item)) => {
                 item.refuse(codes::UNKNOWN_ENDPOINT);
                 None
@@ -111,20 +112,20 @@ impl Offer<IncomingTransfer> for Queue<IncomingTransfer> {
     }
 }
 
-impl Offer<IncomingRequest> for Queue<IncomingRequest> {
-    fn offer(self: &Arc<Self>, item: IncomingRequest) -> Option<Delivered> {
+impl Offer<IncomingRequest> for EndpointQueue<IncomingRequest> {
+    fn offer(self: &Arc<Self>, item: IncomingRequest) -> Option<PendingDelivery> {
         match self.try_push(item) {
-            Err(PushError::Full(item)) => Some(Delivered::Request(Arc::clone(self), item)),
-            // Dropping the request answers NO_REPLY. [wire 10]
+            Err(PushError::Full(item)) => Some(PendingDelivery::Request(Arc::clone(self), item)),
+            // Dropping the request sends NO_REPLY.
             Ok(()) | Err(PushError::Closed(_)) => None,
         }
     }
 }
 
-impl Offer<Incoming> for Queue<Incoming> {
-    fn offer(self: &Arc<Self>, item: Incoming) -> Option<Delivered> {
+impl Offer<Incoming> for EndpointQueue<Incoming> {
+    fn offer(self: &Arc<Self>, item: Incoming) -> Option<PendingDelivery> {
         match self.try_push(item) {
-            Err(PushError::Full(item)) => Some(Delivered::Raw(Arc::clone(self), item)),
+            Err(PushError::Full(item)) => Some(PendingDelivery::Raw(Arc::clone(self), item)),
             Err(PushError::Closed(item)) => {
                 item.refuse();
                 None
@@ -134,16 +135,15 @@ impl Offer<Incoming> for Queue<Incoming> {
     }
 }
 
-/// The stream an event came on. It stays unread while the event waits for room,
-/// as that of any other arrival does, so that the stream budget bounds how many
-/// wait. `[weida FC-4, INV-14]`
+/// The stream that carried an event. It stays unread while the event waits for queue capacity, so
+/// the stream limit bounds the number of waiting events.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct EventStream {
     connection: Connection,
     recv: RecvHalf,
 }
 
-impl Told {
+impl EventStream {
     pub(super) fn new(connection: &Connection, recv: RecvHalf) -> Self {
         Self {
             connection: connection.clone(),
@@ -151,27 +151,30 @@ impl Told {
         }
     }
 
-    /// Puts `event` into `queue`, or says that it must wait.
-    pub(crate) fn offer(self, queue: Arc<Queue<Incoming>>, event: Incoming) -> Option<Delivered> {
+    /// Queues `event`, or returns a pending delivery if `queue` is full.
+    pub(crate) fn offer(
+        self,
+        queue: Arc<EndpointQueue<Incoming>>,
+        event: Incoming,
+    ) -> Option<PendingDelivery> {
         match queue.try_push(event) {
-            Err(PushError::Full(event)) => Some(Delivered::Event(queue, event, self)),
+            Err(PushError::Full(event)) => Some(PendingDelivery::Event(queue, event, self)),
             Ok(()) | Err(PushError::Closed(_)) => {
-                self.read_out();
+                self.discard_rest();
                 None
             }
         }
     }
 
-    /// The event is queued, or nobody wants it: the stream ends.
-    pub(crate) fn read_out(self) {
-        read_out(&self.connection, self.recv);
+    /// Reads the stream to its end after the event was queued or discarded.
+    pub(crate) fn discard_rest(self) {
+        discard_rest(&self.connection, self.recv);
     }
 }
 
-/// Reads the FIN of a header-only frame, which is nearly always there. Dropping
-/// the stream unread would stop it, and its sender would take that for an
-/// answer. What follows the header is ignored. `[wire 17]`
-pub(super) fn read_out(connection: &Connection, mut recv: RecvHalf) {
+/// Reads a header-only stream to its FIN, ignoring any payload. Dropping the stream unread would
+/// send STOP_SENDING, which the sender would interpret as a rejection.
+pub(super) fn discard_rest(connection: &Connection, mut recv: RecvHalf) {
     let fin = async move {
         for _ in 0..IGNORED_CHUNKS {
             if !matches!(recv.chunk(usize::MAX).await, Ok(Some(_))) {
@@ -181,7 +184,7 @@ pub(super) fn read_out(connection: &Connection, mut recv: RecvHalf) {
         recv.stop(codes::CANCELED);
     };
     let mut fin = Box::pin(fin);
-    if poll_once(fin.as_mut()).is_ready() || connection.link().is_gone() {
+    if poll_once(fin.as_mut()).is_ready() || connection.link().is_closed() {
         return;
     }
     let shared = Arc::clone(connection.shared());
@@ -191,7 +194,7 @@ pub(super) fn read_out(connection: &Connection, mut recv: RecvHalf) {
     });
 }
 
-/// Reads of ignored bytes after a header-only frame before it is stopped.
+/// Maximum number of chunks ignored after a header-only frame before the stream is stopped.
 const IGNORED_CHUNKS: usize = 16;
 
 #[cfg(test)]
@@ -201,33 +204,38 @@ mod tests {
 
     use super::*;
     use crate::config::RuntimeConfig;
-    use crate::connection::{Link, Proved};
+    use crate::connection::{Link, PeerAuth};
     use crate::exec::Exec;
-    use crate::listener::table::Table;
-    use crate::local::inproc::{Allowance, End};
-    use crate::shared::Shared;
+    use crate::listener::table::EndpointTable;
+    use crate::local::inproc::{InprocLink, LinkLimits};
+    use crate::shared::RuntimeShared;
     use crate::transfer::IncomingMeta;
 
-    /// A small message came in a large read of the socket.
+    /// A small message must not keep a large receive buffer alive.
     #[tokio::test]
-    async fn inv_1_what_waits_for_room_keeps_no_packet() {
-        let shared = Shared::new(Exec::ambient().unwrap(), RuntimeConfig::default());
-        let allowance = Allowance::of(&shared.config.limits);
-        let (near, _far) = End::pair(allowance, allowance);
-        let nobody = Proved {
+    async fn pending_delivery_releases_its_packet_buffer() {
+        let shared = RuntimeShared::new(Exec::current().unwrap(), RuntimeConfig::default());
+        let allowance = LinkLimits::from_limits(&shared.config.limits);
+        let (local, _remote) = InprocLink::pair(allowance, allowance);
+        let anonymous = PeerAuth {
             peer: None,
             chain: None,
         };
-        let connection = Connection::start(&shared, Link::Inproc(near), nobody, Table::dialled());
-        let (sender, receiver) = End::pair(allowance, allowance);
-        let mut arrivals = receiver.arrivals().unwrap();
+        let connection = Connection::start(
+            &shared,
+            Link::Inproc(local),
+            anonymous,
+            EndpointTable::for_dialed(),
+        );
+        let (sender, receiver) = InprocLink::pair(allowance, allowance);
+        let mut arrivals = receiver.take_incoming().unwrap();
         let packet = Bytes::from(vec![7; 64 << 10]);
-        let queue = Arc::new(Queue::new(1));
+        let queue = Arc::new(EndpointQueue::new(1));
         let mut offered = Vec::new();
         for _ in 0..2 {
             let _stream = sender.open_uni().await.unwrap();
             let recv = RecvHalf::Inproc(arrivals.recv().await.unwrap().recv);
-            let meta = IncomingMeta::of(&DataHeader::default(), &connection);
+            let meta = IncomingMeta::from_header(&DataHeader::default(), &connection);
             let first = packet.slice(..3);
             let transfer = IncomingTransfer::new(connection.clone(), recv, first, meta);
             offered.push(queue.offer(transfer));

@@ -1,8 +1,8 @@
-//! What a frame head means: the table of (stream kind, exact path).
+//! Dispatches an inbound stream by frame kind and path. See `docs/wire-protocol.md#dispatch`.
 //!
-//! A refusal never closes the connection; only a violation does. An accepted
-//! stream whose queue is full is not refused either: it waits, unread, and the
-//! sender feels the windows. `[wire 10, 17]`
+//! Rejecting a stream leaves the connection open; only a protocol violation closes it. If the
+//! endpoint's queue is full, the stream waits unread and flow control applies backpressure to the
+//! sender.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,32 +10,32 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use weida_core::codes;
 use weida_protocol::{
-    CreditHeader, CursorHeader, DataHeader, DecodeError, FrameKind, Head, Hello, Position,
-    ReportHead, SubscriptionHeader,
+    CreditHeader, CursorHeader, DataHeader, DecodeError, FrameHead, FrameKind, FramePosition,
+    Hello, ReportHead, SubscriptionHeader,
 };
 
-use super::arrival::Arrival;
-use super::delivery::{Delivered, Told, read_out};
+use super::delivery::{EventStream, PendingDelivery, discard_rest};
+use super::inbound_stream::InboundStream;
 use super::{Connection, hello, path_report};
 use crate::cursor;
 use crate::flow;
-use crate::listener::table::{Recorded, Served};
-use crate::queue::Queue;
+use crate::listener::table::{EndpointHandler, SubscribeOutcome};
+use crate::queue::EndpointQueue;
 use crate::stream::{Consumer, CreditGrant, Incoming};
 
 mod data;
 
-pub(crate) use data::place;
+pub(crate) use data::deliver_by_path;
 
-/// Acts on a head and never waits: gives back a delivery whose queue is full.
+/// Handles a frame head without waiting. Returns the delivery if the endpoint's queue is full.
 pub(super) fn dispatch(
     connection: &Connection,
-    arrival: Arrival,
-    head: &Head,
+    stream: InboundStream,
+    head: &FrameHead,
     rest: Bytes,
-) -> Option<Delivered> {
-    match interpret(connection, arrival, head, rest) {
-        Ok(waiting) => waiting,
+) -> Option<PendingDelivery> {
+    match try_dispatch(connection, stream, head, rest) {
+        Ok(pending) => pending,
         Err(error) => {
             connection.violation(&error.to_string());
             None
@@ -43,32 +43,32 @@ pub(super) fn dispatch(
     }
 }
 
-fn interpret(
+fn try_dispatch(
     connection: &Connection,
-    arrival: Arrival,
-    head: &Head,
+    stream: InboundStream,
+    head: &FrameHead,
     rest: Bytes,
-) -> Result<Option<Delivered>, DecodeError> {
+) -> Result<Option<PendingDelivery>, DecodeError> {
     let bytes = &head.header;
     let event = match head.kind {
         FrameKind::Data => {
             let header = DataHeader::decode(bytes)?;
-            return data::arrived(connection, arrival, &header, rest);
+            return data::handle_data(connection, stream, &header, rest);
         }
         FrameKind::Hello => {
-            let theirs = Hello::decode(bytes)?;
-            if arrival.on_a_socket {
+            let peer_hello = Hello::decode(bytes)?;
+            if stream.is_unix {
                 connection.violation("HELLO outside the control connection");
-            } else if connection.agreed().is_some() {
+            } else if connection.negotiated().is_some() {
                 connection.violation("duplicate HELLO");
             } else {
-                hello::received(connection, &theirs);
+                hello::on_received(connection, &peer_hello);
             }
             None
         }
-        // Legal on a reply half only; what it says is not looked at.
+        // ERROR is valid only on a reply half, so its header is not decoded.
         FrameKind::Error => {
-            head.kind.check_position(Position::Uni)?;
+            head.kind.check_position(FramePosition::Uni)?;
             None
         }
         FrameKind::Subscribe => subscribe(connection, &SubscriptionHeader::decode(bytes)?),
@@ -76,34 +76,35 @@ fn interpret(
         FrameKind::Credit => credit(connection, &CreditHeader::decode(bytes)?),
         FrameKind::Cursor => {
             let header = CursorHeader::decode(bytes)?;
-            cursor::arrived(connection, arrival.recv, header.report_id, &rest);
+            cursor::handle_stream(connection, stream.recv, header.report_id, &rest);
             return Ok(None);
         }
         FrameKind::Flow => {
-            return flow::arrived(connection, arrival.recv, bytes, rest);
+            return flow::handle_stream(connection, stream.recv, bytes, rest);
         }
         FrameKind::Report => {
             ReportHead::decode(bytes)?;
-            path_report::arrived(connection, arrival.recv, rest);
+            path_report::handle_stream(connection, stream.recv, rest);
             return Ok(None);
         }
     };
     let Some((queue, event)) = event else {
-        read_out(connection, arrival.recv);
+        discard_rest(connection, stream.recv);
         return Ok(None);
     };
-    Ok(Told::new(connection, arrival.recv).offer(queue, event))
+    Ok(EventStream::new(connection, stream.recv).offer(queue, event))
 }
 
-/// An event and the acceptor's queue it belongs in.
-type Event = (Arc<Queue<Incoming>>, Incoming);
+/// An event and the acceptor queue that receives it.
+type Event = (Arc<EndpointQueue<Incoming>>, Incoming);
 
 fn subscribe(connection: &Connection, header: &SubscriptionHeader<'_>) -> Option<Event> {
     match connection.table().subscribe(connection, header) {
-        Recorded::New => {}
-        Recorded::Repeated | Recorded::Ignored => return None,
-        Recorded::OverLimit { max } => {
-            // Overload only, never a verdict about a filter. [weida S17-12, S17-13]
+        SubscribeOutcome::New => {}
+        SubscribeOutcome::Repeated | SubscribeOutcome::Ignored => return None,
+        SubscribeOutcome::OverLimit { max } => {
+            // This close signals overload only. Declining a filter never closes the connection
+            // (`docs/decisions/0007-subscription-verdicts.md`).
             connection.close(
                 codes::LIMIT_EXCEEDED,
                 &format!("more than {max} subscriptions on one connection"),
@@ -111,11 +112,18 @@ fn subscribe(connection: &Connection, header: &SubscriptionHeader<'_>) -> Option
             return None;
         }
     }
-    let served = connection.table().served(header.endpoint);
-    if !matches!(served, Some(Served::Publisher | Served::Raw(_))) {
-        // The peer is never answered, so only this side can see a path that is misspelled. Said once: how often is the
-        // peer's choice. [weida S17-1]
-        if connection.0.is_astray.swap(true, Ordering::Relaxed) {
+    let handler = connection.table().get(header.endpoint);
+    if !matches!(
+        handler,
+        Some(EndpointHandler::Publisher | EndpointHandler::Raw(_))
+    ) {
+        // SUBSCRIBE has no response, so only this side can detect a misspelled path. Log it at info
+        // level once per connection, so that the peer cannot flood the log.
+        if connection
+            .0
+            .logged_missing_publisher
+            .swap(true, Ordering::Relaxed)
+        {
             tracing::debug!(path = ?header.endpoint, "subscription to a path without a publisher");
         } else {
             let peer = connection.peer().and_then(|peer| peer.key());
@@ -126,7 +134,7 @@ fn subscribe(connection: &Connection, header: &SubscriptionHeader<'_>) -> Option
             );
         }
     }
-    let queue = raw(connection, header.endpoint)?;
+    let queue = acceptor_queue(connection, header.endpoint)?;
     let consumer = Consumer::new(connection.clone(), header.endpoint, header.filter);
     Some((queue, Incoming::Subscribed(consumer)))
 }
@@ -136,7 +144,7 @@ fn unsubscribe(connection: &Connection, header: &SubscriptionHeader<'_>) -> Opti
     if !table.unsubscribe(connection, header.endpoint, header.filter) {
         return None;
     }
-    let queue = raw(connection, header.endpoint)?;
+    let queue = acceptor_queue(connection, header.endpoint)?;
     let event = Incoming::Unsubscribed {
         id: connection.id().into(),
         filter: Some(header.filter.to_owned()),
@@ -144,9 +152,9 @@ fn unsubscribe(connection: &Connection, header: &SubscriptionHeader<'_>) -> Opti
     Some((queue, event))
 }
 
-/// Ignored where no acceptor serves the path; never answered. `[wire 8.5]`
+/// Handles CREDIT. The frame has no response and is ignored unless an acceptor serves the path.
 fn credit(connection: &Connection, header: &CreditHeader<'_>) -> Option<Event> {
-    let queue = raw(connection, header.endpoint)?;
+    let queue = acceptor_queue(connection, header.endpoint)?;
     let grant = CreditGrant {
         id: connection.id().into(),
         filter: header.filter.to_owned(),
@@ -155,16 +163,16 @@ fn credit(connection: &Connection, header: &CreditHeader<'_>) -> Option<Event> {
     Some((queue, Incoming::Credit(grant)))
 }
 
-/// The queue of the raw acceptor at `path`, if that is what serves it.
-fn raw(connection: &Connection, path: &str) -> Option<Arc<Queue<Incoming>>> {
-    match connection.table().served(path) {
-        Some(Served::Raw(queue)) => Some(queue),
+/// Returns the queue of the raw acceptor at `path`, if there is one.
+fn acceptor_queue(connection: &Connection, path: &str) -> Option<Arc<EndpointQueue<Incoming>>> {
+    match connection.table().get(path) {
+        Some(EndpointHandler::Raw(queue)) => Some(queue),
         Some(
-            Served::Puller(_)
-            | Served::Pair(_)
-            | Served::Dish(_)
-            | Served::Replier(_)
-            | Served::Publisher,
+            EndpointHandler::Puller(_)
+            | EndpointHandler::Pair(_)
+            | EndpointHandler::Dish(_)
+            | EndpointHandler::Replier(_)
+            | EndpointHandler::Publisher,
         )
         | None => None,
     }

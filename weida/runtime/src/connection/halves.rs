@@ -1,9 +1,7 @@
-//! The two halves of a stream, behind one shape for every transport.
+//! Send and receive halves of a stream, independent of the transport.
 //!
-//! Handles own these outright: between an application's write and the
-//! transport there is no task and no lock of ours. Each half is an enum with
-//! one variant per transport, so that a local transport widens these types and
-//! changes nothing above them. `[weida 2.3]`
+//! Each half is an enum with one variant per transport. Application handles own their halves
+//! directly, so there is no task or lock between a write and the transport.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -14,17 +12,17 @@ use futures_util::future::{Either, FutureExt as _};
 use quinn::{ReadError, VarInt, WriteError};
 use tokio::io::ReadBuf;
 
-use super::link::Gone;
+use super::link::CloseCause;
 use crate::exec::note_message;
 use crate::local::inproc::{PipeReader, PipeWriter};
 use crate::local::unix::{UnixRecv, UnixSend};
 
-/// The sending half. Dropped before its FIN it is reset, so that a cut payload
-/// is never taken for a whole one. `[weida TX-4]`
+/// The send half of a stream. Dropping it before the FIN resets the stream, so that the peer cannot
+/// mistake a truncated payload for a complete one.
 #[derive(Debug)]
 pub(crate) struct SendHalf {
     stream: SendKind,
-    /// Finished or reset on purpose.
+    /// Whether the stream was explicitly finished or reset.
     ended: bool,
 }
 
@@ -32,20 +30,20 @@ pub(crate) struct SendHalf {
 enum SendKind {
     /// A QUIC send stream.
     Quic(quinn::SendStream),
-    /// A stream inside this process.
+    /// An in-process stream.
     Inproc(PipeWriter),
-    /// A stream on a local socket. Boxed, as its futures are, so that the others stay small.
+    /// A Unix socket stream. It and its futures are boxed to keep the other variants small.
     Unix(Box<UnixSend>),
 }
 
-/// Why a write, or the wait for its receipt, ended early.
+/// Error from a write or from waiting for a receipt.
 #[derive(Clone, Debug)]
-pub(crate) enum SendFail {
+pub(crate) enum SendError {
     /// The peer stopped the stream with this code.
     Stopped(u64),
-    /// The connection is gone.
-    Lost(Gone),
-    /// The stream was finished or reset on this side.
+    /// The connection was closed.
+    Lost(CloseCause),
+    /// The stream was already finished or reset locally.
     Closed,
 }
 
@@ -71,14 +69,16 @@ impl SendHalf {
         }
     }
 
-    /// Writes some of `buf`.
+    /// Writes a prefix of `buf` and returns its length.
     pub(crate) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         buf: &[u8],
-    ) -> Poll<Result<usize, SendFail>> {
+    ) -> Poll<Result<usize, SendError>> {
         match &mut self.stream {
-            SendKind::Quic(stream) => Pin::new(stream).poll_write(cx, buf).map_err(SendFail::from),
+            SendKind::Quic(stream) => Pin::new(stream)
+                .poll_write(cx, buf)
+                .map_err(SendError::from),
             SendKind::Inproc(pipe) => pipe.poll_write(cx, buf),
             SendKind::Unix(stream) => stream.poll_write(cx, buf),
         }
@@ -88,26 +88,25 @@ impl SendHalf {
     ///
     /// # Cancel safety
     ///
-    /// Not safe: a dropped future may have written a part. What is left stays
-    /// in `chunks`.
-    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendFail> {
+    /// This method is not cancel safe. Some data may have been written; the rest remains in
+    /// `chunks`.
+    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
         match &mut self.stream {
             SendKind::Quic(stream) => stream
                 .write_all_chunks(chunks)
                 .await
-                .map_err(SendFail::from),
+                .map_err(SendError::from),
             SendKind::Inproc(pipe) => pipe.write_chunks(chunks).await,
             SendKind::Unix(stream) => Box::pin(stream.write_chunks(chunks)).await,
         }
     }
 
-    /// [`SendHalf::write_chunks`] and [`SendHalf::finish`], in as few writes as
-    /// the transport needs.
+    /// Combines [`SendHalf::write_chunks`] and [`SendHalf::finish`] in as few writes as possible.
     ///
     /// # Cancel safety
     ///
-    /// As [`SendHalf::write_chunks`].
-    pub(crate) async fn write_last(&mut self, chunks: &mut [Bytes]) -> Result<(), SendFail> {
+    /// Same as [`SendHalf::write_chunks`].
+    pub(crate) async fn write_last(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
         if let SendKind::Unix(stream) = &mut self.stream {
             Box::pin(stream.write_last(chunks)).await?;
             self.ended = true;
@@ -118,31 +117,30 @@ impl SendHalf {
     }
 
     /// Queues the FIN.
-    pub(crate) fn finish(&mut self) -> Result<(), SendFail> {
+    pub(crate) fn finish(&mut self) -> Result<(), SendError> {
         self.ended = true;
         match &mut self.stream {
             SendKind::Quic(stream) => {
                 note_message();
-                stream.finish().map_err(|_| SendFail::Closed)
+                stream.finish().map_err(|_| SendError::Closed)
             }
             SendKind::Inproc(pipe) => pipe.finish(),
             SendKind::Unix(stream) => stream.finish(),
         }
     }
 
-    /// Abandons what is not acknowledged yet.
+    /// Resets the stream, discarding unacknowledged data.
     pub(crate) fn reset(&mut self, code: u64) {
         self.ended = true;
         match &mut self.stream {
-            // Already finished and acknowledged, or stopped: nothing to abandon.
+            // This fails only if the stream is already fully acknowledged or stopped.
             SendKind::Quic(stream) => drop(stream.reset(varint(code))),
             SendKind::Inproc(pipe) => pipe.reset(code),
             SendKind::Unix(stream) => stream.reset(code),
         }
     }
 
-    /// Orders this stream against the others of its connection; local
-    /// transports have no order to change. `[weida TX-7]`
+    /// Sets the stream's priority within its connection. Has no effect on local transports.
     pub(crate) fn set_priority(&mut self, priority: i32) {
         match &mut self.stream {
             SendKind::Quic(stream) => drop(stream.set_priority(priority)),
@@ -150,35 +148,37 @@ impl SendHalf {
         }
     }
 
-    /// Resolves once the peer's transport holds every byte and the FIN, or
-    /// never will. Independent of this half's life.
-    pub(crate) fn settled(&self) -> impl Future<Output = Result<(), SendFail>> + Send + use<> {
+    /// Returns a future that completes when the peer's transport has acknowledged all data and the
+    /// FIN, or the stream has failed. The future may outlive this half.
+    pub(crate) fn acknowledged(
+        &self,
+    ) -> impl Future<Output = Result<(), SendError>> + Send + use<> {
         match &self.stream {
             SendKind::Quic(stream) => Either::Left(stream.stopped().map(receipt)),
-            SendKind::Inproc(pipe) => Either::Right(Either::Left(pipe.settled())),
-            SendKind::Unix(stream) => Either::Right(Either::Right(Box::pin(stream.settled()))),
+            SendKind::Inproc(pipe) => Either::Right(Either::Left(pipe.acknowledged())),
+            SendKind::Unix(stream) => Either::Right(Either::Right(Box::pin(stream.acknowledged()))),
         }
     }
 }
 
 impl SendHalf {
-    /// Resolves once the peer has the finished stream in hand, so that what is
-    /// sent after cannot come before it: the receipt, where that says so.
-    pub(crate) async fn arrived(&self) -> Result<(), SendFail> {
+    /// Waits until the peer has received the finished stream, so that later streams cannot overtake
+    /// it.
+    pub(crate) async fn received_by_peer(&self) -> Result<(), SendError> {
         if let SendKind::Unix(stream) = &self.stream {
-            stream.taken().await;
+            stream.read_by_server().await;
         }
-        self.settled().await
+        self.acknowledged().await
     }
 }
 
-/// What the end of a QUIC stream says about its bytes.
-fn receipt(stopped: Result<Option<VarInt>, quinn::StoppedError>) -> Result<(), SendFail> {
+/// Converts the result of quinn's `stopped` to a receipt.
+fn receipt(stopped: Result<Option<VarInt>, quinn::StoppedError>) -> Result<(), SendError> {
     match stopped {
         Ok(None) => Ok(()),
-        Ok(Some(code)) => Err(SendFail::Stopped(code.into_inner())),
-        Err(quinn::StoppedError::ConnectionLost(error)) => Err(SendFail::Lost(error.into())),
-        Err(quinn::StoppedError::ZeroRttRejected) => Err(SendFail::Closed),
+        Ok(Some(code)) => Err(SendError::Stopped(code.into_inner())),
+        Err(quinn::StoppedError::ConnectionLost(error)) => Err(SendError::Lost(error.into())),
+        Err(quinn::StoppedError::ZeroRttRejected) => Err(SendError::Closed),
     }
 }
 
@@ -190,7 +190,7 @@ impl Drop for SendHalf {
     }
 }
 
-impl From<WriteError> for SendFail {
+impl From<WriteError> for SendError {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Stopped(code) => Self::Stopped(code.into_inner()),
@@ -200,25 +200,25 @@ impl From<WriteError> for SendFail {
     }
 }
 
-/// The receiving half.
+/// The receive half of a stream.
 #[derive(Debug)]
 pub(crate) enum RecvHalf {
     /// A QUIC receive stream.
     Quic(quinn::RecvStream),
-    /// A stream inside this process.
+    /// An in-process stream.
     Inproc(PipeReader),
-    /// A stream on a local socket. Boxed, so that the others stay small.
+    /// A Unix socket stream. Boxed to keep the other variants small.
     Unix(Box<UnixRecv>),
 }
 
-/// Why a read ended before the FIN.
+/// Error from a read that ended before the FIN.
 #[derive(Clone, Debug)]
-pub(crate) enum RecvFail {
-    /// The peer abandoned the stream with this code.
+pub(crate) enum RecvError {
+    /// The peer reset the stream with this code.
     Reset(u64),
-    /// The connection is gone and the missing bytes with it.
-    Lost(Gone),
-    /// The stream was stopped on this side.
+    /// The connection was closed before all data arrived.
+    Lost(CloseCause),
+    /// The stream was already stopped locally.
     Closed,
 }
 
@@ -227,60 +227,58 @@ impl RecvHalf {
         Self::Unix(Box::new(stream))
     }
 
-    /// The next bytes in order, at most `max`; `None` is the FIN.
+    /// Polls for the next chunk of at most `max` bytes. Returns `None` at the FIN.
     ///
-    /// Bytes that had arrived are still handed out after the connection was
-    /// lost. `[weida TX-10]`
+    /// Data that has already arrived remains readable after the connection is lost.
     pub(crate) fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
         max: usize,
-    ) -> Poll<Result<Option<Bytes>, RecvFail>> {
+    ) -> Poll<Result<Option<Bytes>, RecvError>> {
         match self {
-            // The future is stateless: it polls the stream and nothing else.
+            // The future holds no state, so it can be recreated on every poll.
             Self::Quic(stream) => pin!(stream.read_chunk(max, true))
                 .poll(cx)
                 .map_ok(|chunk| chunk.map(|chunk| chunk.bytes))
-                .map_err(RecvFail::from),
+                .map_err(RecvError::from),
             Self::Inproc(pipe) => pipe.poll_chunk(cx, max),
             Self::Unix(stream) => stream.poll_chunk(cx, max),
         }
     }
 
-    /// Fills `buf` with the next bytes, as many as there are; nothing added is
-    /// the FIN. One lock for many packets, at the price of a copy.
+    /// Copies all available data that fits into `buf`, taking the connection lock once. Adds
+    /// nothing at the FIN.
     pub(crate) fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
-    ) -> Poll<Result<(), RecvFail>> {
+    ) -> Poll<Result<(), RecvError>> {
         match self {
-            Self::Quic(stream) => stream.poll_read_buf(cx, buf).map_err(RecvFail::from),
+            Self::Quic(stream) => stream.poll_read_buf(cx, buf).map_err(RecvError::from),
             Self::Inproc(pipe) => pipe.poll_fill(cx, buf),
             Self::Unix(stream) => stream.poll_fill(cx, buf),
         }
     }
 
-    /// [`RecvHalf::poll_chunk`] as a future.
+    /// Async version of [`RecvHalf::poll_chunk`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: bytes are taken only as the future completes.
-    pub(crate) async fn chunk(&mut self, max: usize) -> Result<Option<Bytes>, RecvFail> {
+    /// This method is cancel safe.
+    pub(crate) async fn chunk(&mut self, max: usize) -> Result<Option<Bytes>, RecvError> {
         poll_fn(|cx| self.poll_chunk(cx, max)).await
     }
 
-    /// [`RecvHalf::chunk`] for a reply nothing was read of: takes up to two
-    /// chunks where that costs no second lock. A small reply is one chunk, so its
-    /// FIN is seen here and neither the next read nor the end of this half asks
-    /// the connection again. Not for a stream the peer opened: reading its FIN
-    /// gives the peer its credit back before anybody took the message.
-    /// `[weida FC-2]`
+    /// Reads up to two chunks from the start of a reply under one lock.
+    ///
+    /// A small reply is a single chunk, so this also consumes its FIN, and neither the next read
+    /// nor the drop locks the connection again. Do not use it on streams that the peer opened:
+    /// reading their FIN returns stream credit before the application has received the message.
     ///
     /// # Cancel safety
     ///
-    /// As [`RecvHalf::chunk`].
-    pub(crate) async fn reply_chunk(&mut self) -> Result<Option<Bytes>, RecvFail> {
+    /// Same as [`RecvHalf::chunk`].
+    pub(crate) async fn reply_chunk(&mut self) -> Result<Option<Bytes>, RecvError> {
         let Self::Quic(stream) = self else {
             return self.chunk(usize::MAX).await;
         };
@@ -294,11 +292,11 @@ impl RecvHalf {
         })
     }
 
-    /// Tells the peer that nothing more is wanted; on a socket, where nothing
-    /// can say so, reads the rest out.
+    /// Asks the peer to stop sending. Unix sockets have no such signal, so there the remaining data
+    /// is read and discarded.
     pub(crate) fn stop(&mut self, code: u64) {
         match self {
-            // Already finished or reset: there is nothing left to refuse.
+            // This fails only if the stream is already finished or reset.
             Self::Quic(stream) => drop(stream.stop(varint(code))),
             Self::Inproc(pipe) => pipe.stop(code),
             Self::Unix(stream) => stream.stop(code),
@@ -306,7 +304,7 @@ impl RecvHalf {
     }
 }
 
-impl From<ReadError> for RecvFail {
+impl From<ReadError> for RecvError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Reset(code) => Self::Reset(code.into_inner()),
@@ -318,7 +316,7 @@ impl From<ReadError> for RecvFail {
     }
 }
 
-/// A code as QUIC carries it; one that does not fit is INTERNAL.
+/// Converts an error code to a QUIC varint. Out-of-range codes become INTERNAL.
 pub(crate) fn varint(code: u64) -> VarInt {
     VarInt::from_u64(code).unwrap_or(VarInt::from_u32(weida_core::codes::INTERNAL as u32))
 }

@@ -1,112 +1,113 @@
-//! Frame heads: reading one off a stream, and encoding the ones we send.
+//! Reads and encodes frame heads (preamble and header).
 
 use bytes::{Bytes, BytesMut};
 use weida_core::{Error, ErrorCode, Result};
 use weida_protocol::{
-    DataHeader, DecodeError, ErrorHeader, FrameHeader, FrameKind, Head, HeadDecoder,
-    MAX_PREAMBLE_LEN, Position, encode_frame,
+    DataHeader, DecodeError, ErrorHeader, FrameHead, FrameHeader, FrameKind, FramePosition,
+    HeadDecoder, MAX_PREAMBLE_LEN, encode_frame,
 };
 
 use super::RecvHalf;
-use super::arrival::Failure;
-use super::halves::RecvFail;
+use super::halves::RecvError;
+use super::inbound_stream::HeadError;
 
-/// Where reading a head stands.
+/// Result of feeding data to a [`HeadReader`].
 #[derive(Debug)]
-pub(crate) enum Parsed {
-    /// The head, and the payload bytes that came with it.
-    Done(Head, Bytes),
+pub(crate) enum ParseResult {
+    /// The complete head and the payload bytes read with it.
+    Done(FrameHead, Bytes),
     /// More bytes are needed.
-    More,
-    /// There will be no head.
-    Failed(Failure),
+    Incomplete,
+    /// The head cannot be read.
+    Failed(HeadError),
 }
 
-/// Reads one head off the front of a stream half.
+/// Incremental reader for the frame head at the start of a stream.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct HeadReader {
     decoder: HeadDecoder,
-    /// The raw head once it is whole, and what came after it.
-    whole: Option<(Head, Bytes)>,
+    /// The complete head and the bytes that followed it.
+    complete: Option<(FrameHead, Bytes)>,
 }
 
-impl Reader {
+impl HeadReader {
     pub(crate) fn new(max_header_bytes: u64) -> Self {
         Self {
             decoder: HeadDecoder::new(max_header_bytes),
-            whole: None,
+            complete: None,
         }
     }
 
-    /// Takes one read's worth of an initiating half.
+    /// Processes the result of one read from a stream that the peer opened.
     pub(super) fn feed(
         &mut self,
-        chunk: std::result::Result<Option<Bytes>, RecvFail>,
+        chunk: std::result::Result<Option<Bytes>, RecvError>,
         exchange: bool,
-    ) -> Parsed {
-        if let Err(failure) = self.take(chunk) {
-            return Parsed::Failed(failure);
+    ) -> ParseResult {
+        if let Err(error) = self.push_chunk(chunk) {
+            return ParseResult::Failed(error);
         }
         if self.kind().is_none() {
-            return Parsed::More;
+            return ParseResult::Incomplete;
         }
-        if let Err(failure) = self.check_opening(exchange) {
-            return Parsed::Failed(failure);
+        if let Err(error) = self.check_opening(exchange) {
+            return ParseResult::Failed(error);
         }
-        match self.whole.take() {
-            None => Parsed::More,
-            Some((head, rest)) => Parsed::Done(head, rest),
+        match self.complete.take() {
+            None => ParseResult::Incomplete,
+            Some((head, rest)) => ParseResult::Done(head, rest),
         }
     }
 
-    fn take(
+    fn push_chunk(
         &mut self,
-        chunk: std::result::Result<Option<Bytes>, RecvFail>,
-    ) -> std::result::Result<(), Failure> {
+        chunk: std::result::Result<Option<Bytes>, RecvError>,
+    ) -> std::result::Result<(), HeadError> {
         match chunk {
             Ok(Some(mut chunk)) => {
                 if let Some(head) = self.decoder.feed(&mut chunk).map_err(violation)? {
-                    self.whole = Some((head, chunk));
+                    self.complete = Some((head, chunk));
                 }
                 Ok(())
             }
             Ok(None) => match self.decoder.at_fin() {
-                Ok(()) => Err(Failure::Cut),
+                Ok(()) => Err(HeadError::Truncated),
                 Err(error) => Err(violation(error)),
             },
-            Err(fail) => Err(Failure::Gone(fail)),
+            Err(error) => Err(HeadError::Recv(error)),
         }
     }
 
     fn kind(&self) -> Option<FrameKind> {
-        match &self.whole {
+        match &self.complete {
             Some((head, _)) => Some(head.kind),
             None => self.decoder.preamble().map(|preamble| preamble.kind),
         }
     }
 
-    /// Whether the frame is HELLO; meaningful once the preamble is read.
+    /// Returns whether the frame is HELLO. Valid once the preamble has been read.
     pub(super) fn is_hello(&self) -> bool {
         self.kind() == Some(FrameKind::Hello)
     }
 
-    /// Judges the kind by what it opens, as far as that is done before HELLO:
-    /// an exchange opens with DATA. `[wire 17]`
-    pub(super) fn check_opening(&self, exchange: bool) -> std::result::Result<(), Failure> {
+    /// Checks that an exchange starts with DATA. This is the only check made before HELLO.
+    pub(super) fn check_opening(&self, exchange: bool) -> std::result::Result<(), HeadError> {
         match self.kind() {
-            Some(kind) if exchange => kind.check_position(Position::Exchange).map_err(violation),
+            Some(kind) if exchange => kind
+                .check_position(FramePosition::Exchange)
+                .map_err(violation),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Reads until the preamble is there and checked.
+    /// Reads and validates the preamble.
     pub(super) async fn read_preamble(
         &mut self,
         stream: &mut RecvHalf,
-    ) -> std::result::Result<(), Failure> {
+    ) -> std::result::Result<(), HeadError> {
         while self.kind().is_none() {
             let chunk = stream.chunk(MAX_PREAMBLE_LEN).await;
-            self.take(chunk)?;
+            self.push_chunk(chunk)?;
         }
         Ok(())
     }
@@ -115,13 +116,12 @@ impl Reader {
     pub(super) async fn read_header(
         &mut self,
         stream: &mut RecvHalf,
-    ) -> std::result::Result<(Head, Bytes), Failure> {
+    ) -> std::result::Result<(FrameHead, Bytes), HeadError> {
         loop {
-            if let Some(whole) = self.whole.take() {
-                return Ok(whole);
+            if let Some(complete) = self.complete.take() {
+                return Ok(complete);
             }
-            // Only what the header lacks, so that nothing of the payload is
-            // taken out of the stream's window here.
+            // Read only the rest of the header, so that the payload stays under flow control.
             let missing = self
                 .decoder
                 .preamble()
@@ -130,38 +130,38 @@ impl Reader {
                     len.saturating_sub(self.decoder.buffered_bytes()).max(1)
                 });
             let chunk = stream.chunk(missing).await;
-            self.take(chunk)?;
+            self.push_chunk(chunk)?;
         }
     }
 }
 
-/// What opens a reply half. `[wire 6]`
+/// The first frame on a reply half.
 #[derive(Debug)]
 pub(crate) enum ReplyHead {
-    /// The reply: its header's bytes, and the payload that came with them.
+    /// A reply: the encoded header and the payload bytes read with it.
     Data(Bytes, Bytes),
-    /// A typed refusal.
+    /// An ERROR frame.
     Error(Error),
 }
 
-/// Reads the head of a reply half.
+/// Reads the frame head of a reply half.
 ///
 /// # Errors
 ///
-/// Everything wrong fails this exchange and nothing else. `[wire 17]`
+/// Any error fails only this exchange, not the connection.
 pub(crate) async fn read_reply(
     stream: &mut RecvHalf,
     max_header_bytes: u64,
-) -> std::result::Result<ReplyHead, Failure> {
-    let mut reader = Reader::new(max_header_bytes);
-    while reader.whole.is_none() {
-        // The head of a reply nearly always comes with the first bytes.
+) -> std::result::Result<ReplyHead, HeadError> {
+    let mut reader = HeadReader::new(max_header_bytes);
+    while reader.complete.is_none() {
+        // The first read almost always contains the whole head.
         let chunk = stream.reply_chunk().await;
-        reader.take(chunk)?;
+        reader.push_chunk(chunk)?;
     }
     let (head, rest) = reader.read_header(stream).await?;
     head.kind
-        .check_position(Position::Reply)
+        .check_position(FramePosition::Reply)
         .map_err(violation)?;
     if head.kind == FrameKind::Data {
         return Ok(ReplyHead::Data(head.header, rest));
@@ -173,22 +173,23 @@ pub(crate) async fn read_reply(
     }))
 }
 
-pub(crate) fn violation(error: DecodeError) -> Failure {
-    Failure::Violation(error.to_string())
+pub(crate) fn violation(error: DecodeError) -> HeadError {
+    HeadError::Violation(error.to_string())
 }
 
-/// An encoded head, ready to be written as often as needed.
+/// An encoded frame head, which can be written to any number of streams.
 #[derive(Clone, Debug)]
-pub(crate) struct Frame {
+pub(crate) struct EncodedHead {
     bytes: Bytes,
     header_bytes: usize,
 }
 
-impl Frame {
+impl EncodedHead {
+    /// Encodes a frame head.
+    ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] when a field is above its cap, before anything
-    /// is sent.
+    /// Returns [`Error::LimitExceeded`] if a field exceeds its size limit.
     pub(crate) fn encode(kind: FrameKind, header: &impl FrameHeader) -> Result<Self> {
         let mut bytes = BytesMut::with_capacity(128);
         encode_frame(kind, header, &mut bytes).map_err(|_| Error::LimitExceeded(None))?;
@@ -206,12 +207,12 @@ impl Frame {
         Self::encode(FrameKind::Data, header)
     }
 
-    /// The same DATA head with a sequence number. `[wire 13]`
+    /// Returns a copy of this DATA head with a sequence number.
     ///
     /// # Errors
     ///
-    /// None for a head this build encoded as DATA.
-    pub(crate) fn numbered(&self, number: u64) -> Result<Self> {
+    /// Fails only if this is not a DATA head.
+    pub(crate) fn with_sequence(&self, number: u64) -> Result<Self> {
         let header = &self.bytes[self.bytes.len() - self.header_bytes..];
         let mut header =
             DataHeader::decode(header).map_err(|error| Error::Protocol(error.to_string()))?;
@@ -232,7 +233,7 @@ impl Frame {
         self.bytes
     }
 
-    /// Length of the CBOR header, which the peer's cap counts.
+    /// Returns the length of the CBOR header, to which the peer's size limit applies.
     pub(crate) fn header_bytes(&self) -> usize {
         self.header_bytes
     }

@@ -1,4 +1,5 @@
-//! HELLO both ways, and what it settles. `[wire 5, 8.1]`
+//! Exchanges HELLO frames and applies the negotiated parameters. See
+//! `docs/wire-protocol.md#connection-setup`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,14 +8,14 @@ use std::task::Poll;
 use bytes::Bytes;
 use weida_protocol::{Agreed, CAPABILITY_DATAGRAM, CAPABILITY_PATH_REPORT, FrameKind, Hello};
 
-use super::{Connection, Link, Phase, SendFail, SendHalf, head, path_report};
+use super::{Connection, ConnectionPhase, Link, SendError, SendHalf, head, path_report};
 use crate::config::RuntimeConfig;
 use crate::exec::poll_once;
-use crate::flow::{self, Flows};
-use crate::sequence::Sequence;
+use crate::flow::{self, FlowTable};
+use crate::sequence::Sequencer;
 
-/// What this side says in HELLO on a link of this kind.
-pub(super) fn ours(config: &RuntimeConfig, link: &Link) -> Hello {
+/// Builds the local HELLO for `link`.
+pub(super) fn local_hello(config: &RuntimeConfig, link: &Link) -> Hello {
     let limits = &config.limits;
     let mut capabilities = Vec::new();
     if limits.flows_enabled() {
@@ -35,68 +36,68 @@ pub(super) fn ours(config: &RuntimeConfig, link: &Link) -> Hello {
     }
 }
 
-/// Our HELLO, begun before its connection is served.
-pub(crate) struct Begun {
+/// A local HELLO that was started before the connection is served.
+pub(crate) struct PendingHello {
     stream: SendHalf,
-    /// What is not written yet.
-    left: [Bytes; 1],
+    /// Bytes not written yet.
+    unsent: [Bytes; 1],
 }
 
-/// Begins our HELLO on a connection whose peer is not through with its
-/// handshake, so that it comes with what completes that: a dial takes one round
-/// trip less. `None` if that would have to wait for anything.
-pub(crate) fn begin(config: &RuntimeConfig, link: &Link) -> Option<Begun> {
-    let frame = head::Frame::encode(FrameKind::Hello, &ours(config, link)).ok()?;
+/// Starts sending HELLO before the peer has completed the handshake, so that it travels with the
+/// last handshake flight and saves a round trip. Returns `None` if no stream can be opened
+/// immediately.
+pub(crate) fn begin(config: &RuntimeConfig, link: &Link) -> Option<PendingHello> {
+    let frame = head::EncodedHead::encode(FrameKind::Hello, &local_hello(config, link)).ok()?;
     let Poll::Ready(Ok(stream)) = poll_once(link.open_uni()) else {
         return None;
     };
-    let left = [frame.into_bytes()];
-    let mut begun = Begun { stream, left };
-    match poll_once(begun.say()) {
+    let unsent = [frame.into_bytes()];
+    let mut pending = PendingHello { stream, unsent };
+    match poll_once(pending.write()) {
         Poll::Ready(Err(_)) => None,
-        Poll::Ready(Ok(())) | Poll::Pending => Some(begun),
+        Poll::Ready(Ok(())) | Poll::Pending => Some(pending),
     }
 }
 
-impl Begun {
-    async fn say(&mut self) -> Result<(), SendFail> {
-        let Self { stream, left } = self;
-        if !left[0].is_empty() {
-            stream.write_last(left).await?;
+impl PendingHello {
+    async fn write(&mut self) -> Result<(), SendError> {
+        let Self { stream, unsent } = self;
+        if !unsent[0].is_empty() {
+            stream.write_last(unsent).await?;
         }
         Ok(())
     }
 }
 
-/// Sends our HELLO and gives the peer its time to send one; then reports the
-/// path, where that was agreed on.
-pub(super) async fn greet(connection: Connection, begun: Option<Begun>) {
+/// Sends the local HELLO and waits for the peer's with a timeout. Then sends path reports, if they
+/// were negotiated.
+pub(super) async fn exchange(connection: Connection, pending: Option<PendingHello>) {
     let config = &connection.shared().config;
     let sent = async {
-        let mut hello = match begun {
-            Some(begun) => begun,
+        let mut hello = match pending {
+            Some(pending) => pending,
             None => {
-                let hello = ours(config, connection.link());
-                let frame = head::Frame::encode(FrameKind::Hello, &hello)?;
-                Begun {
+                let hello = local_hello(config, connection.link());
+                let frame = head::EncodedHead::encode(FrameKind::Hello, &hello)?;
+                PendingHello {
                     stream: connection.open_uni().await?,
-                    left: [frame.into_bytes()],
+                    unsent: [frame.into_bytes()],
                 }
             }
         };
         hello
-            .say()
+            .write()
             .await
-            .map_err(|fail| connection.send_error(fail))
+            .map_err(|error| connection.send_error(error))
     };
     let exchanged = async {
-        // A loss while writing is explained by the close; what had arrived may
-        // still be interpreted.
+        // A write error is reported through the connection close. Data that has already arrived can
+        // still be processed.
         let _: weida_core::Result<()> = sent.await;
-        said(&connection);
+        on_sent(&connection);
         let mut phase = connection.phase();
         tokio::select! {
-            _ = phase.wait_for(|phase| !matches!(phase, Phase::Greeting)) => {}
+            _ = phase.wait_for(|phase| !matches!(phase, ConnectionPhase::Handshake)) => {}
             _ = connection.link().closed() => {}
         }
     };
@@ -108,61 +109,61 @@ pub(super) async fn greet(connection: Connection, begun: Option<Begun>) {
         .await
         .is_none()
     {
-        connection.late("timed out waiting for HELLO");
+        connection.close_timed_out("timed out waiting for HELLO");
     }
     if let Some(reports) = connection.path_reports() {
         path_report::send(&connection, reports).await;
     }
 }
 
-/// Our own HELLO is written.
-pub(super) fn said(connection: &Connection) {
-    connection.0.greeted.store(true, Ordering::Release);
+/// Records that the local HELLO has been written.
+pub(super) fn on_sent(connection: &Connection) {
+    connection.0.hello_sent.store(true, Ordering::Release);
     connection
         .0
         .phase
         .send_if_modified(|phase| advance(connection, phase));
 }
 
-/// Takes the peer's HELLO.
-pub(super) fn received(connection: &Connection, theirs: &Hello) {
+/// Handles the peer's HELLO.
+pub(super) fn on_received(connection: &Connection, peer_hello: &Hello) {
     let config = &connection.shared().config;
-    let ours = ours(config, connection.link());
-    match weida_protocol::negotiate(&ours, theirs) {
-        Ok(agreed) => {
+    let local = local_hello(config, connection.link());
+    match weida_protocol::negotiate(&local, peer_hello) {
+        Ok(negotiated) => {
             let code = config.private_capability;
-            let shared = code.is_some_and(|code| theirs.capabilities.contains(&code));
+            let shared = code.is_some_and(|code| peer_hello.capabilities.contains(&code));
             connection.0.has_capability.store(shared, Ordering::Release);
-            settle(connection, agreed);
+            apply_negotiated(connection, negotiated);
         }
         Err(error) => connection.negotiation_failed(&error.to_string()),
     }
 }
 
-fn settle(connection: &Connection, agreed: Agreed) {
-    // Before `agreed`, which is what lets frames be interpreted.
+fn apply_negotiated(connection: &Connection, negotiated: Agreed) {
+    // Set these first: frames are dispatched as soon as `negotiated` is set.
     let limits = &connection.shared().config.limits;
-    let streams = connection.link().streams_toward_here(limits);
-    if let Some(sequence) = Sequence::negotiated(&agreed.guarantees, limits, streams) {
-        // Set already: then so is `agreed`.
+    let streams = connection.link().guaranteed_inbound_streams(limits);
+    if let Some(sequence) = Sequencer::negotiated(&negotiated.guarantees, limits, streams) {
+        // If this is already set, the duplicate HELLO is detected below.
         let _: Result<(), _> = connection.0.sequence.set(sequence);
     }
-    if agreed.path_report {
+    if negotiated.path_report {
         let _: Result<(), _> = connection.0.path_reports.set(Arc::default());
     }
-    let datagrams = agreed.datagrams;
+    let datagrams = negotiated.datagrams;
     if datagrams {
-        let flows = Box::new(Flows::new(&connection.shared().config.limits));
+        let flows = Box::new(FlowTable::new(&connection.shared().config.limits));
         let _: Result<(), _> = connection.0.flows.set(flows);
     }
-    if connection.0.agreed.set(agreed).is_err() {
+    if connection.0.negotiated.set(negotiated).is_err() {
         return connection.violation("duplicate HELLO");
     }
     if datagrams {
         connection
             .shared()
             .tasks
-            .spawn(flow::read(connection.clone()));
+            .spawn(flow::read_datagrams(connection.clone()));
     }
     connection
         .0
@@ -170,12 +171,11 @@ fn settle(connection: &Connection, agreed: Agreed) {
         .send_if_modified(|phase| advance(connection, phase));
 }
 
-/// Greeting becomes ready once our HELLO is written and theirs negotiated.
-fn advance(connection: &Connection, phase: &mut Phase) -> bool {
-    let both = connection.agreed().is_some() && connection.0.greeted.load(Ordering::Acquire);
-    // The connection is handed out only when both are through. [wire 5.1]
-    if both && *phase == Phase::Greeting {
-        *phase = Phase::Ready;
+/// Moves to `Ready` once the local HELLO is written and the peer's is negotiated.
+fn advance(connection: &Connection, phase: &mut ConnectionPhase) -> bool {
+    let both = connection.negotiated().is_some() && connection.0.hello_sent.load(Ordering::Acquire);
+    if both && *phase == ConnectionPhase::Handshake {
+        *phase = ConnectionPhase::Ready;
         return true;
     }
     false

@@ -1,4 +1,4 @@
-//! What the application has open on a connection, whoever dialled it for that.
+//! Tracks whether the application has streams open on a connection.
 
 use std::ops::Deref;
 use std::sync::PoisonError;
@@ -6,26 +6,25 @@ use std::sync::atomic::Ordering;
 
 use super::Connection;
 
-/// A connection that a stream in somebody's hands is on. An endpoint may be
-/// dropped before its streams, and a peer may take its time: neither makes the
-/// connection unused. `[weida CN-5, TX-1]`
+/// A connection handle that marks the connection as in use. A stream holds one, so that its
+/// connection is not closed as idle when the endpoint is dropped first or the peer is slow.
 #[derive(Debug)]
-pub(crate) struct InUse(Connection);
+pub(crate) struct InUseGuard(Connection);
 
-impl InUse {
-    pub(crate) fn of(connection: Connection) -> Self {
+impl InUseGuard {
+    pub(crate) fn new(connection: Connection) -> Self {
         connection.0.in_use.fetch_add(1, Ordering::Relaxed);
         Self(connection)
     }
 }
 
-impl Clone for InUse {
+impl Clone for InUseGuard {
     fn clone(&self) -> Self {
-        Self::of(self.0.clone())
+        Self::new(self.0.clone())
     }
 }
 
-impl Deref for InUse {
+impl Deref for InUseGuard {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
@@ -33,15 +32,14 @@ impl Deref for InUse {
     }
 }
 
-impl Drop for InUse {
+impl Drop for InUseGuard {
     fn drop(&mut self) {
         self.0.0.in_use.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Connection {
-    /// Whether somebody has a stream on it, or the peer has not taken all that
-    /// was finished.
+    /// Returns whether the application holds a stream, or a finished stream is unacknowledged.
     pub(crate) fn is_in_use(&self) -> bool {
         let receipts = || {
             self.0
@@ -49,6 +47,6 @@ impl Connection {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        self.0.in_use.load(Ordering::Relaxed) > 0 || receipts().are_awaited()
+        self.0.in_use.load(Ordering::Relaxed) > 0 || receipts().any_pending()
     }
 }

@@ -1,13 +1,12 @@
-//! Accepting what the peer opens, for the life of one connection.
+//! The accept loop of a connection.
 //!
-//! One task per connection accepts streams and, on the fast path, does the rest
-//! itself: the frame head usually arrived with the stream's first packet, so it
-//! is read and dispatched without a task of its own. Only a stream whose head is
-//! not there yet, or that must wait for HELLO, gets one; those are bounded by
-//! the stream budgets, and the heads being read by `max_header_streams`.
+//! One task per connection accepts streams. The frame head usually arrives in a stream's first
+//! packet, so the task reads and dispatches it inline. A stream gets its own task only if its head
+//! is incomplete or it must wait for HELLO. The stream limits bound these tasks, and
+//! `max_header_streams` bounds the heads being read.
 //!
-//! After a loss the loop goes on until every stream that had arrived was seen:
-//! a transfer that is here in full is still delivered. `[weida TX-10]`
+//! After the connection is lost, the loop continues until it has accepted every stream that had
+//! arrived, so complete transfers are still delivered.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -18,79 +17,84 @@ use std::time::Duration;
 
 use quinn::{ConnectionError, RecvStream, SendStream};
 
-use super::arrival::Arrival;
 use super::backlog::Backlog;
-use super::delivery::Delivered;
-use super::link::{Gone, Link};
-use super::{Connection, Phase, RecvHalf, SendHalf, closing, control, hello};
-use crate::exec::{Scope, poll_once};
-use crate::local::inproc::End;
-use crate::local::unix::{Group, Inbound};
+use super::delivery::PendingDelivery;
+use super::inbound_stream::InboundStream;
+use super::link::{CloseCause, Link};
+use super::{Connection, ConnectionPhase, RecvHalf, SendHalf, closing, control, hello};
+use crate::exec::{TaskScope, poll_once};
+use crate::local::inproc::InprocLink;
+use crate::local::unix::{GroupEvent, SocketGroup};
 use crate::transport;
 
-/// How long the HELLO of a lost connection may take to be read.
-const GREET_AFTER_LOSS: Duration = Duration::from_millis(100);
+/// Time allowed for reading a buffered HELLO after the connection is lost.
+const HELLO_TIMEOUT_AFTER_LOSS: Duration = Duration::from_millis(100);
 
-/// Streams accepted in a row before other tasks get a turn.
+/// Number of streams accepted before yielding to other tasks.
 const BATCH: u32 = 64;
 
-/// Serves `connection` until it is gone and what had arrived is dispatched.
-pub(super) async fn serve(connection: Connection, begun: Option<hello::Begun>) {
-    let _held = Held(&connection);
+/// Serves `connection` until it is closed and all received streams are dispatched.
+pub(super) async fn serve(connection: Connection, pending_hello: Option<hello::PendingHello>) {
+    let _cleanup = CleanupGuard(&connection);
     let mut scope = connection.shared().exec.scope();
     match connection.link() {
         Link::Unix(group) => scope.spawn(control::run(connection.clone(), group.clone())),
         Link::Quic(_) | Link::Inproc(_) => {
-            let mut greeting = Box::pin(hello::greet(connection.clone(), begun));
-            if poll_once(greeting.as_mut()).is_pending() {
-                scope.spawn(greeting);
+            let mut exchange = Box::pin(hello::exchange(connection.clone(), pending_hello));
+            if poll_once(exchange.as_mut()).is_pending() {
+                scope.spawn(exchange);
             }
         }
     }
     let mut backlog = Backlog::default();
-    let gone = match connection.link() {
-        Link::Quic(quic) => Gone::Quic(accept(&connection, quic, &mut scope, &mut backlog).await),
+    let close_cause = match connection.link() {
+        Link::Quic(quic) => {
+            CloseCause::Quic(accept(&connection, quic, &mut scope, &mut backlog).await)
+        }
         Link::Inproc(end) => accept_inproc(&connection, end, &mut scope, &mut backlog).await,
         Link::Unix(group) => accept_unix(&connection, group, &mut scope, &mut backlog).await,
     };
-    let cause = closing::loss_cause(&gone);
+    let cause = closing::loss_cause(&close_cause);
     tracing::debug!(connection = %connection.id(), %cause, "connection closed");
-    if matches!(*connection.0.phase.borrow(), Phase::Greeting) {
-        // HELLO itself may be among what arrived; without it nothing may be
-        // interpreted.
-        scope.wait_within(GREET_AFTER_LOSS).await;
+    if matches!(*connection.0.phase.borrow(), ConnectionPhase::Handshake) {
+        // HELLO may be among the buffered streams, and the others cannot be processed without it.
+        scope.wait_within(HELLO_TIMEOUT_AFTER_LOSS).await;
     }
-    connection.0.phase.send_replace(Phase::Closed(cause));
-    connection.orders().close();
+    connection
+        .0
+        .phase
+        .send_replace(ConnectionPhase::Closed(cause));
+    connection.report_requests().close();
     if let Some(flows) = connection.flows() {
         connection.shared().count_strays(flows.close());
     }
-    for departure in connection.table().connection_closed(&connection) {
-        depart(&connection, departure, &mut scope);
+    for notification in connection.table().connection_closed(&connection) {
+        notify_disconnect(&connection, notification, &mut scope);
     }
     connection.shared().untrack(&connection);
-    backlog.hand_over(&mut scope);
-    deliver_the_rest(&connection, scope).await;
+    backlog.spawn_remaining(&mut scope);
+    deliver_remaining(&connection, scope).await;
     if let Some(sequence) = connection.sequence() {
         sequence.release_all(&connection);
     }
 }
 
-/// Waits until the arrivals of a lost connection are queued: their sender may have the receipts.
-/// The connection counts against its binding's limits until then, which bounds the memory.
-async fn deliver_the_rest(connection: &Connection, mut scope: Scope) {
+/// Waits until the messages of a lost connection are queued, because their sender may already have
+/// the receipts. The connection counts against its binding's limits until then, which bounds the
+/// memory.
+async fn deliver_remaining(connection: &Connection, mut scope: TaskScope) {
     let shared = connection.shared();
     shared.stop.run_until_cancelled(scope.wait()).await;
     let cut = scope.finish_within(Duration::ZERO).await;
     if cut > 0 {
-        shared.given_up.fetch_add(cut as u64, Ordering::Relaxed);
+        shared.undelivered.fetch_add(cut as u64, Ordering::Relaxed);
         tracing::warn!(connection = %connection.id(), cut, "dropped unread messages of a lost connection");
     }
 }
 
 impl Connection {
-    /// Delivers in a task of its own, which outlives the accept loop. The connection counts
-    /// against its binding's limits until the task ends.
+    /// Runs `delivery` in a task that outlives the accept loop. The connection counts against its
+    /// binding's limits until the task ends.
     pub(crate) fn deliver_later(&self, delivery: impl Future<Output = ()> + Send + 'static) {
         let stop = self.shared().stop.clone();
         let undelivered = self.0.undelivered.token();
@@ -101,26 +105,30 @@ impl Connection {
     }
 }
 
-/// Waits until an acceptor can be told that a consumer is gone: as long as it
-/// takes, since nothing else tells it. Those that find no room in
-/// [`Shared::departures`](crate::shared::Shared::departures) wait as the other
-/// arrivals of their connection do, with its place.
-fn depart(connection: &Connection, departure: Delivered, scope: &mut Scope) {
+/// Notifies an acceptor that a consumer disconnected. There is no timeout, because the acceptor
+/// gets no other notification. Without a permit from
+/// [`RuntimeShared::disconnect_permits`](crate::shared::RuntimeShared::disconnect_permits), the
+/// notification waits in the connection's scope and keeps its slot at the binding.
+fn notify_disconnect(
+    connection: &Connection,
+    notification: PendingDelivery,
+    scope: &mut TaskScope,
+) {
     let shared = connection.shared();
-    match Arc::clone(&shared.departures).try_acquire_owned() {
-        Ok(room) => shared.tasks.spawn(async move {
-            departure.deliver().await;
-            drop(room);
+    match Arc::clone(&shared.disconnect_permits).try_acquire_owned() {
+        Ok(permit) => shared.tasks.spawn(async move {
+            notification.deliver().await;
+            drop(permit);
         }),
-        Err(_) => departure.forward(scope),
+        Err(_) => notification.spawn(scope),
     }
 }
 
-/// Lets go of what is held for its turn, and says that nothing of the
-/// connection is left, whatever ends the task.
-struct Held<'a>(&'a Connection);
+/// Drops the reorder buffer and closes the delivery tracker when the accept task ends, even if it
+/// is aborted.
+struct CleanupGuard<'a>(&'a Connection);
 
-impl Drop for Held<'_> {
+impl Drop for CleanupGuard<'_> {
     fn drop(&mut self) {
         if let Some(sequence) = self.0.sequence() {
             sequence.abandon();
@@ -129,63 +137,63 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Accepts until both kinds of stream are exhausted; returns why.
+/// Accepts QUIC streams until both kinds are exhausted, then returns the connection error.
 async fn accept(
     connection: &Connection,
     quic: &quinn::Connection,
-    scope: &mut Scope,
+    scope: &mut TaskScope,
     backlog: &mut Backlog,
 ) -> ConnectionError {
     let mut uni = pin!(quic.accept_uni());
     let mut bi = pin!(quic.accept_bi());
-    let mut uni_over = None;
-    let mut bi_over = None;
+    let mut uni_error = None;
+    let mut bi_error = None;
     let mut batch = 0;
     let mut opened: u32 = 0;
     loop {
         let next = poll_fn(|cx| {
-            in_turn(
+            poll_fairly(
                 batch,
                 cx,
-                |cx| match uni_over {
-                    None => uni.as_mut().poll(cx).map(Opened::Uni),
+                |cx| match uni_error {
+                    None => uni.as_mut().poll(cx).map(Accepted::Uni),
                     Some(_) => Poll::Pending,
                 },
-                |cx| match bi_over {
-                    None => bi.as_mut().poll(cx).map(Opened::Bi),
+                |cx| match bi_error {
+                    None => bi.as_mut().poll(cx).map(Accepted::Bi),
                     Some(_) => Poll::Pending,
                 },
             )
         })
         .await;
-        let waiting = match next {
-            Opened::Uni(Ok(recv)) => {
+        let pending = match next {
+            Accepted::Uni(Ok(recv)) => {
                 uni.set(quic.accept_uni());
-                Arrival::one_way(RecvHalf::Quic(recv)).enter(connection, scope)
+                InboundStream::one_way(RecvHalf::Quic(recv)).accept(connection, scope)
             }
-            Opened::Bi(Ok((send, recv))) => {
+            Accepted::Bi(Ok((send, recv))) => {
                 bi.set(quic.accept_bi());
-                Arrival::exchange(SendHalf::quic(send), RecvHalf::Quic(recv))
-                    .enter(connection, scope)
+                InboundStream::exchange(SendHalf::quic(send), RecvHalf::Quic(recv))
+                    .accept(connection, scope)
             }
-            Opened::Uni(Err(error)) => {
-                uni_over = Some(error);
+            Accepted::Uni(Err(error)) => {
+                uni_error = Some(error);
                 None
             }
-            Opened::Bi(Err(error)) => {
-                bi_over = Some(error);
+            Accepted::Bi(Err(error)) => {
+                bi_error = Some(error);
                 None
             }
         };
         opened = opened.saturating_add(1);
-        if opened == transport::STREAMS_OF_A_USED_CONNECTION {
+        if opened == transport::FULL_LIMIT_THRESHOLD {
             transport::grant_all_streams(quic, &connection.shared().config.limits);
         }
-        backlog.keep(waiting, scope).await;
+        backlog.add(pending, scope).await;
         if connection.has_capability() {
-            wait_for_line(connection, quic).await;
+            wait_for_dispatch(connection, quic).await;
         }
-        if let (Some(_), Some(error)) = (&uni_over, &bi_over) {
+        if let (Some(_), Some(error)) = (&uni_error, &bi_error) {
             return error.clone();
         }
         batch += 1;
@@ -198,8 +206,8 @@ async fn accept(
 
 /// Waits until the accepted streams are dispatched, so that the next one needs no task to wait
 /// for them.
-async fn wait_for_line(connection: &Connection, quic: &quinn::Connection) {
-    let Some(emptied) = connection.0.line.emptied() else {
+async fn wait_for_dispatch(connection: &Connection, quic: &quinn::Connection) {
+    let Some(emptied) = connection.0.dispatch_order.emptied() else {
         return;
     };
     let shared = connection.shared();
@@ -207,13 +215,13 @@ async fn wait_for_line(connection: &Connection, quic: &quinn::Connection) {
     let limit = shared.config.limits.header_timeout();
     // Later streams may occupy the flow-control window that the missing head needs.
     if Box::pin(shared.exec.timeout(limit, wait)).await.is_none() {
-        connection.0.line.skip();
+        connection.0.dispatch_order.skip();
     }
 }
 
-/// What is there of the two kinds of stream. One-way ones go first, but for the last
-/// of each batch: a peer that pushes without a pause would never be answered.
-fn in_turn<T>(
+/// Polls for a stream of either kind. Unidirectional streams have priority except in the last
+/// iteration of a batch, so that continuous pushes cannot starve requests.
+fn poll_fairly<T>(
     batch: u32,
     cx: &mut Context<'_>,
     mut one_way: impl FnMut(&mut Context<'_>) -> Poll<T>,
@@ -231,36 +239,37 @@ fn in_turn<T>(
     }
 }
 
-/// Accepts what the other end of an in-process link opens, until it is gone;
-/// returns why.
+/// Accepts in-process streams until the link is closed, then returns the cause.
 async fn accept_inproc(
     connection: &Connection,
-    end: &End,
-    scope: &mut Scope,
+    end: &InprocLink,
+    scope: &mut TaskScope,
     backlog: &mut Backlog,
-) -> Gone {
-    let Some(mut arrivals) = end.arrivals() else {
-        return Gone::Local;
+) -> CloseCause {
+    let Some(mut incoming) = end.take_incoming() else {
+        return CloseCause::Local;
     };
     let mut closed = pin!(end.closed());
     let mut batch = 0;
     loop {
-        let arrived = tokio::select! {
+        let stream = tokio::select! {
             biased;
-            arrived = arrivals.recv() => arrived,
-            // Everything that had arrived was taken first.
+            stream = incoming.recv() => stream,
+            // The bias ensures that queued streams are accepted first.
             () = closed.as_mut() => None,
         };
-        let Some(arrived) = arrived else {
-            end.vanished();
-            return end.gone().unwrap_or(Gone::Local);
+        let Some(stream) = stream else {
+            end.mark_peer_dropped();
+            return end.close_cause().unwrap_or(CloseCause::Local);
         };
-        let recv = RecvHalf::Inproc(arrived.recv);
-        let arrival = match arrived.reply {
-            None => Arrival::one_way(recv),
-            Some(reply) => Arrival::exchange(SendHalf::inproc(reply), recv),
+        let recv = RecvHalf::Inproc(stream.recv);
+        let inbound_stream = match stream.reply {
+            None => InboundStream::one_way(recv),
+            Some(reply) => InboundStream::exchange(SendHalf::inproc(reply), recv),
         };
-        backlog.keep(arrival.enter(connection, scope), scope).await;
+        backlog
+            .add(inbound_stream.accept(connection, scope), scope)
+            .await;
         batch += 1;
         if batch == BATCH {
             batch = 0;
@@ -269,50 +278,52 @@ async fn accept_inproc(
     }
 }
 
-/// Serves the sockets of a group until it is over; returns why.
+/// Accepts the sockets of a group until it is closed, then returns the cause.
 ///
-/// A socket that has no place waits unread, in the order it came; its sender
-/// feels the kernel's buffer. `[weida FC-4, INV-9]`
+/// Sockets beyond the stream limit wait unread in accept order, so the kernel buffer applies
+/// backpressure to their senders.
 async fn accept_unix(
     connection: &Connection,
-    group: &Group,
-    scope: &mut Scope,
+    group: &SocketGroup,
+    scope: &mut TaskScope,
     backlog: &mut Backlog,
-) -> Gone {
-    let Some(mut arrivals) = group.arrivals() else {
-        return Gone::Local;
+) -> CloseCause {
+    let Some(mut incoming) = group.take_incoming() else {
+        return CloseCause::Local;
     };
     let mut closed = pin!(group.closed());
     let mut batch = 0;
     loop {
         let next = async {
-            let place = group.serving_place().await?;
-            Some((place, arrivals.recv().await?))
+            let permit = group.acquire_inbound_permit().await?;
+            Some((permit, incoming.recv().await?))
         };
         let next = tokio::select! {
             biased;
-            gone = closed.as_mut() => return gone,
+            close_cause = closed.as_mut() => return close_cause,
             next = next => next,
         };
-        let Some((place, inbound)) = next else {
-            return group.gone().unwrap_or(Gone::Local);
+        let Some((permit, inbound)) = next else {
+            return group.close_cause().unwrap_or(CloseCause::Local);
         };
         match inbound {
-            Inbound::Stream(socket, early) => {
-                let (recv, answer) = group.serve(socket, early, place);
+            GroupEvent::Stream(socket, early) => {
+                let (recv, reply) = group.serve(socket, early, permit);
                 let recv = RecvHalf::unix(recv);
-                let arrival = Arrival::on_a_socket(recv, answer.map(SendHalf::unix));
-                backlog.keep(arrival.enter(connection, scope), scope).await;
+                let inbound_stream = InboundStream::unix(recv, reply.map(SendHalf::unix));
+                backlog
+                    .add(inbound_stream.accept(connection, scope), scope)
+                    .await;
             }
-            Inbound::Left => {
-                drop(place);
-                // Admitted transfers finish; the control task sets the limit.
+            GroupEvent::Disconnected => {
+                drop(permit);
+                // Let admitted transfers finish. The control task enforces the timeout.
                 tokio::select! {
                     biased;
-                    gone = closed.as_mut() => return gone,
+                    close_cause = closed.as_mut() => return close_cause,
                     () = group.all_served() => {}
                 }
-                group.end(Gone::Peer(None));
+                group.close(CloseCause::Peer(None));
             }
         }
         batch += 1;
@@ -323,7 +334,7 @@ async fn accept_unix(
     }
 }
 
-enum Opened {
+enum Accepted {
     Uni(Result<RecvStream, ConnectionError>),
     Bi(Result<(SendStream, RecvStream), ConnectionError>),
 }
@@ -335,16 +346,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exchange_has_its_turn_however_many_pushes_there_are() {
+    fn continuous_pushes_do_not_starve_exchanges() {
         let mut cx = Context::from_waker(Waker::noop());
-        let mut batch = |pushes: Poll<char>, asked: Poll<char>| {
-            let taken = (0..BATCH).map(|at| in_turn(at, &mut cx, |_| pushes, |_| asked));
-            let taken = taken.map(|opened| matches!(opened, Poll::Ready('?')));
-            taken.filter(|is_exchange| *is_exchange).count()
+        let mut batch = |pushes: Poll<char>, requests: Poll<char>| {
+            let polled =
+                (0..BATCH).map(|index| poll_fairly(index, &mut cx, |_| pushes, |_| requests));
+            let polled = polled.map(|opened| matches!(opened, Poll::Ready('?')));
+            polled.filter(|is_exchange| *is_exchange).count()
         };
-        let (push, ask) = (Poll::Ready('!'), Poll::Ready('?'));
-        assert_eq!(batch(push, ask), 1);
+        let (push, request) = (Poll::Ready('!'), Poll::Ready('?'));
+        assert_eq!(batch(push, request), 1);
         assert_eq!(batch(push, Poll::Pending), 0);
-        assert_eq!(batch(Poll::Pending, ask), BATCH as usize);
+        assert_eq!(batch(Poll::Pending, request), BATCH as usize);
     }
 }

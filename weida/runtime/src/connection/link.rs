@@ -1,8 +1,7 @@
-//! What carries a connection: one variant per transport, one shape above them.
+//! The transport underneath a connection.
 //!
-//! A [`Link`] opens and ends streams and says when and why it is gone; what the
-//! streams mean is decided elsewhere. It is an enum and not a trait object, so
-//! the QUIC path costs one predictable branch. `[weida 13]`
+//! A [`Link`] opens streams and reports when and why it closed; it does not interpret stream data.
+//! It is an enum rather than a trait object, so the QUIC path costs one predictable branch.
 
 use std::net::SocketAddr;
 
@@ -10,64 +9,64 @@ use quinn::ConnectionError;
 use weida_core::{CloseReason, Limits};
 
 use super::halves::{RecvHalf, SendHalf, varint};
-use crate::local::inproc::End;
-use crate::local::unix::Group;
+use crate::local::inproc::InprocLink;
+use crate::local::unix::SocketGroup;
 use crate::stats::TransportStats;
 
-/// One live transport.
+/// An established transport connection.
 #[derive(Clone, Debug)]
 pub(crate) enum Link {
     /// A QUIC connection.
     Quic(quinn::Connection),
-    /// One end of a link inside this process.
-    Inproc(End),
-    /// A group of local sockets. Its futures are boxed, or those of every other link would be as large.
-    Unix(Group),
+    /// One end of an in-process link.
+    Inproc(InprocLink),
+    /// A group of Unix sockets. Its futures are boxed to keep those of the other variants small.
+    Unix(SocketGroup),
 }
 
-/// Why a link is gone.
+/// Reason why a link closed.
 #[derive(Clone, Debug)]
-pub(crate) enum Gone {
-    /// QUIC says so in its own words.
+pub(crate) enum CloseCause {
+    /// A QUIC connection error.
     Quic(ConnectionError),
-    /// This side ended a local link.
+    /// This side closed a local link.
     Local,
-    /// The other side of a local link ended it, or is no more.
+    /// The peer closed or dropped a local link.
     Peer(Option<CloseReason>),
 }
 
-/// Why no stream was opened.
+/// Error from opening a stream.
 #[derive(Clone, Debug)]
-pub(crate) enum OpenFail {
-    /// The link is gone.
-    Gone(Gone),
-    /// The peer of a socket has parked no connection. `[weida TR-5]`
-    NoneParked,
+pub(crate) enum OpenError {
+    /// The link is closed.
+    Closed(CloseCause),
+    /// The peer on a Unix socket has no parked connection available.
+    NoParkedConnection,
 }
 
 impl Link {
-    /// Why the link is gone; `None` while it is up.
-    pub(crate) fn gone(&self) -> Option<Gone> {
+    /// Returns the close cause, or `None` while the link is open.
+    pub(crate) fn close_cause(&self) -> Option<CloseCause> {
         match self {
-            Self::Quic(quic) => quic.close_reason().map(Gone::Quic),
-            Self::Inproc(end) => end.gone(),
-            Self::Unix(group) => group.gone(),
+            Self::Quic(quic) => quic.close_reason().map(CloseCause::Quic),
+            Self::Inproc(end) => end.close_cause(),
+            Self::Unix(group) => group.close_cause(),
         }
     }
 
-    pub(crate) fn is_gone(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         match self {
             Self::Quic(quic) => quic.close_reason().is_some(),
-            Self::Inproc(end) => end.is_gone(),
-            Self::Unix(group) => group.is_gone(),
+            Self::Inproc(end) => end.is_closed(),
+            Self::Unix(group) => group.is_closed(),
         }
     }
 
-    /// Resolves once the link is gone.
+    /// Waits until the link is closed.
     ///
     /// # Cancel safety
     ///
-    /// Safe.
+    /// This method is cancel safe.
     pub(crate) async fn closed(&self) {
         match self {
             Self::Quic(quic) => drop(quic.closed().await),
@@ -76,29 +75,28 @@ impl Link {
         }
     }
 
-    /// Ends the link; the first call decides what the peer hears.
+    /// Closes the link. Only the code and reason of the first call reach the peer.
     pub(crate) fn close(&self, code: u64, reason: &str) {
         match self {
-            // The stack would forget why it ended, and say that we closed it.
-            Self::Quic(_) if self.is_gone() => {}
+            // Closing again would make quinn replace the original reason with `LocallyClosed`.
+            Self::Quic(_) if self.is_closed() => {}
             Self::Quic(quic) => quic.close(varint(code), reason.as_bytes()),
             Self::Inproc(end) => end.close(code, reason),
-            // Sockets carry no code: they close. [wire 20.4]
-            Self::Unix(group) => group.end(Gone::Local),
+            // Unix sockets cannot carry a close code.
+            Self::Unix(group) => group.close(CloseCause::Local),
         }
     }
 
-    /// Whether this is a group of sockets, which end without a word.
-    /// `[wire 20.4]`
-    pub(crate) fn ends_in_silence(&self) -> bool {
+    /// Returns whether the link closes without a code or reason, as Unix sockets do.
+    pub(crate) fn lacks_close_reason(&self) -> bool {
         matches!(self, Self::Unix(_))
     }
 
-    /// How many one-way streams the peer can be sure to have open at once.
-    pub(crate) fn streams_toward_here(&self, limits: &Limits) -> usize {
+    /// Returns the number of concurrent unidirectional streams that the peer is guaranteed.
+    pub(crate) fn guaranteed_inbound_streams(&self, limits: &Limits) -> usize {
         match self {
             Self::Quic(_) => {
-                // The stack grants those that ended again an eighth at a time.
+                // quinn returns the credit of closed streams in batches of one eighth of the limit.
                 let streams = limits.max_concurrent_uni_streams as usize;
                 streams - streams / 8
             }
@@ -106,28 +104,28 @@ impl Link {
         }
     }
 
-    /// Opens a one-way stream, waiting for the stream budget.
+    /// Opens a unidirectional stream, waiting for stream credit if necessary.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped wait opens nothing.
-    pub(crate) async fn open_uni(&self) -> Result<SendHalf, OpenFail> {
+    /// This method is cancel safe.
+    pub(crate) async fn open_uni(&self) -> Result<SendHalf, OpenError> {
         match self {
             Self::Quic(quic) => match quic.open_uni().await {
                 Ok(stream) => Ok(SendHalf::quic(stream)),
-                Err(error) => Err(OpenFail::Gone(Gone::Quic(error))),
+                Err(error) => Err(OpenError::Closed(CloseCause::Quic(error))),
             },
             Self::Inproc(end) => end.open_uni().await.map(SendHalf::inproc),
             Self::Unix(group) => Box::pin(group.open_uni()).await.map(SendHalf::unix),
         }
     }
 
-    /// Opens an exchange; see [`Link::open_uni`].
-    pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), OpenFail> {
+    /// Opens a bidirectional stream. See [`Link::open_uni`].
+    pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), OpenError> {
         match self {
             Self::Quic(quic) => match quic.open_bi().await {
                 Ok((send, recv)) => Ok((SendHalf::quic(send), RecvHalf::Quic(recv))),
-                Err(error) => Err(OpenFail::Gone(Gone::Quic(error))),
+                Err(error) => Err(OpenError::Closed(CloseCause::Quic(error))),
             },
             Self::Inproc(end) => {
                 let (send, recv) = end.open_bi().await?;
@@ -140,31 +138,31 @@ impl Link {
         }
     }
 
-    /// The stream one copy goes out on, where it must be there when the copy is
-    /// published: the oldest connection the peer parked. `None` where a stream
-    /// is opened when the copy's turn comes. `[weida TR-5]`
+    /// Reserves a stream for a published message. The server side of a Unix socket group must take
+    /// the peer's oldest parked connection at publish time. Other links return `None` and open the
+    /// stream when the message is written.
     ///
     /// # Errors
     ///
-    /// [`OpenFail::NoneParked`].
-    pub(crate) fn reserve(&self) -> Result<Option<SendHalf>, OpenFail> {
+    /// Returns [`OpenError::NoParkedConnection`] if the peer has no parked connection.
+    pub(crate) fn reserve(&self) -> Result<Option<SendHalf>, OpenError> {
         match self {
             Self::Quic(_) | Self::Inproc(_) => Ok(None),
-            // The dialler opens a socket of its own.
+            // The client can open sockets itself.
             Self::Unix(group) if !group.is_server() => Ok(None),
             Self::Unix(group) => match group.take_parked() {
                 Some(parked) => Ok(Some(SendHalf::unix(parked))),
-                None => Err(OpenFail::NoneParked),
+                None => Err(OpenError::NoParkedConnection),
             },
         }
     }
 
-    /// Waits until a stream can be opened, where the peer must have parked a
-    /// connection first, or the link is gone.
+    /// Waits until the peer has parked a connection or the link is closed. Returns immediately on
+    /// links that do not need parked connections.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is taken.
+    /// This method is cancel safe.
     pub(crate) async fn parked(&self) {
         match self {
             Self::Quic(_) | Self::Inproc(_) => {}
@@ -172,7 +170,7 @@ impl Link {
         }
     }
 
-    /// A number that moves with every use; unchanged means unused.
+    /// Returns a counter that changes with any stream traffic.
     pub(crate) fn activity(&self) -> u64 {
         match self {
             Self::Quic(quic) => {
@@ -184,7 +182,7 @@ impl Link {
         }
     }
 
-    /// Where the peer's packets come from, where they come from an address.
+    /// Returns the peer's UDP address, or `None` for local transports.
     pub(crate) fn remote_address(&self) -> Option<SocketAddr> {
         match self {
             Self::Quic(quic) => Some(quic.remote_address()),
@@ -192,17 +190,17 @@ impl Link {
         }
     }
 
-    /// The transport's own numbers, where it has any.
+    /// Returns QUIC statistics, or `None` for local transports.
     pub(crate) fn stats(&self) -> Option<TransportStats> {
         match self {
-            Self::Quic(quic) => Some(TransportStats::of(quic)),
+            Self::Quic(quic) => Some(TransportStats::from_quinn(quic)),
             Self::Inproc(_) | Self::Unix(_) => None,
         }
     }
 }
 
-impl Gone {
-    /// What the peer closed with, if it is the peer that did and it said.
+impl CloseCause {
+    /// Returns the code and reason with which the peer closed the link, if any.
     pub(super) fn peer_reason(&self) -> Option<CloseReason> {
         match self {
             Self::Quic(ConnectionError::ApplicationClosed(close)) => Some(CloseReason::new(
@@ -214,7 +212,7 @@ impl Gone {
         }
     }
 
-    /// Whether this side ended the link.
+    /// Returns whether this side closed the link.
     pub(super) fn is_local(&self) -> bool {
         match self {
             Self::Quic(error) => matches!(error, ConnectionError::LocallyClosed),
@@ -224,7 +222,7 @@ impl Gone {
     }
 }
 
-impl From<ConnectionError> for Gone {
+impl From<ConnectionError> for CloseCause {
     fn from(error: ConnectionError) -> Self {
         Self::Quic(error)
     }

@@ -1,17 +1,15 @@
-//! One live connection: its proved peer, its namespace, and what ends with it.
+//! State of one established connection.
 //!
-//! A [`Connection`] is what every other part holds. It opens streams that
-//! already carry their frame head and knows who the peer proved to be. Reading
-//! what the peer sends is `inbound.rs`, what a head means `dispatch.rs`, how far
-//! it got `phase.rs`, and why it ended `closing.rs`.
+//! A [`Connection`] is a shared handle that opens streams and exposes the authenticated peer.
+//! `inbound.rs` accepts the peer's streams, `dispatch.rs` routes them by frame head, `phase.rs`
+//! tracks the lifecycle, and `closing.rs` maps close codes to errors.
 //!
 //! ```text
-//! greeting ──HELLO negotiated──▶ ready ──close or loss──▶ closed
-//!     └───────────violation, timeout, loss──────────────────▲
+//! Handshake ──HELLO negotiated──▶ Ready ──close or loss──▶ Closed
+//!     └────────────violation, timeout, loss──────────────────▲
 //! ```
 //!
-//! Nothing of it survives the close: no session, no subscription, no counter.
-//! `[weida S8-21]`
+//! Subscriptions, sequence numbers and all other state end with the connection.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -23,56 +21,55 @@ use tokio_util::task::TaskTracker;
 use weida_core::{Error, PeerIdentity, Result};
 use weida_protocol::Agreed;
 
-use crate::cursor::Orders;
+use crate::cursor::ReportRequests;
 use crate::exec::poll_once;
-use crate::flow::Flows;
-use crate::listener::table::Table;
-use crate::radio::{Newest, Outgoing};
-use crate::sequence::{Sequence, numbers_messages};
-use crate::shared::Shared;
+use crate::flow::FlowTable;
+use crate::listener::table::EndpointTable;
+use crate::radio::{LatestSegments, OutgoingSegments};
+use crate::sequence::{Sequencer, uses_sequence_numbers};
+use crate::shared::RuntimeShared;
 use crate::stats::RemoteStats;
 use crate::tls::PeerChain;
 use crate::transfer::TransferMeta;
 
-mod arrival;
 mod backlog;
 mod chunks;
 pub(crate) mod closing;
 mod control;
 mod delivery;
 pub(crate) mod dispatch;
+mod dispatch_order;
 pub(crate) mod halves;
 pub(crate) mod head;
 pub(crate) mod hello;
 mod in_use;
 mod inbound;
-mod intake;
-mod line;
+mod inbound_stream;
 pub(crate) mod link;
 mod parking;
 mod path_report;
+mod peer_auth;
 mod phase;
-mod proved;
+mod read_limits;
 mod receipts;
 
-pub(crate) use arrival::Failure as ArrivalFailure;
 pub(crate) use chunks::{shared_transfer, whole_transfer};
 pub(crate) use closing::LocalClose;
-pub(crate) use delivery::{Delivered, Offer};
-pub(crate) use halves::{RecvFail, RecvHalf, SendFail, SendHalf};
-pub(crate) use in_use::InUse;
-use intake::Intake;
-pub(crate) use link::{Gone, Link, OpenFail};
+pub(crate) use delivery::{Offer, PendingDelivery};
+pub(crate) use halves::{RecvError, RecvHalf, SendError, SendHalf};
+pub(crate) use in_use::InUseGuard;
+pub(crate) use inbound_stream::HeadError as ArrivalFailure;
+pub(crate) use link::{CloseCause, Link, OpenError};
 use path_report::PathReports;
-pub(crate) use phase::Phase;
-pub(crate) use proved::Proved;
-pub(crate) use receipts::Receipts;
+pub(crate) use peer_auth::PeerAuth;
+pub(crate) use phase::ConnectionPhase;
+use read_limits::ReadLimits;
+pub(crate) use receipts::PendingReceipts;
 
-/// Identifies one connection of this process.
+/// Process-wide unique identifier of a connection.
 ///
-/// A serial the process gave the connection, never reused while it lives. It
-/// tells connections apart without saying where they are or who is on them;
-/// that is [`IncomingMeta::peer`](crate::IncomingMeta::peer).
+/// Identifiers are never reused within a process and carry no information about the peer. Use
+/// [`IncomingMeta::peer`](crate::IncomingMeta::peer) for the peer's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(u64);
 
@@ -89,104 +86,103 @@ impl fmt::Display for ConnectionId {
     }
 }
 
-/// A handle on one live connection; clones are the same connection.
+/// A cloneable handle to a connection.
 #[derive(Clone)]
 pub(crate) struct Connection(Arc<Inner>);
 
 struct Inner {
     id: ConnectionId,
     link: Link,
-    proved: Proved,
-    shared: Arc<Shared>,
-    /// The namespace this connection serves: a listener's, or the dialler's own
-    /// (empty until a subscriber registers its path on it).
-    table: Arc<Table>,
+    auth: PeerAuth,
+    shared: Arc<RuntimeShared>,
+    /// Endpoints served on this connection: the listener's, or on a dialed connection its own
+    /// table, which is empty until a subscriber registers a path.
+    table: Arc<EndpointTable>,
     established: Instant,
-    agreed: OnceLock<Agreed>,
-    /// Numbers both ways; unset without an ordering guarantee. `[weida GS-7]`
-    sequence: OnceLock<Box<Sequence>>,
-    /// Arrivals of the first moment, where their order matters.
-    line: line::Line,
-    /// Datagram flows; unset without the capability.
-    flows: OnceLock<Box<Flows>>,
-    /// The newest segments the peer sent; unset until it sends one.
-    newest: OnceLock<Box<Newest>>,
-    /// Segments sent to it; unset until there is one.
-    outgoing: OnceLock<Box<Outgoing>>,
-    /// Our own HELLO is written.
-    greeted: AtomicBool,
-    /// Both sides listed the same private capability.
+    negotiated: OnceLock<Agreed>,
+    /// Sequence number state for both directions. Set if an ordering guarantee was negotiated.
+    sequence: OnceLock<Box<Sequencer>>,
+    /// Keeps inbound streams in accept order while some of them cannot be dispatched yet.
+    dispatch_order: dispatch_order::DispatchOrder,
+    /// Datagram flows. Set if the datagram capability was negotiated.
+    flows: OnceLock<Box<FlowTable>>,
+    /// Latest segment numbers received. Allocated on first use.
+    latest_segments: OnceLock<Box<LatestSegments>>,
+    /// Segments sent to the peer. Allocated on first use.
+    outgoing_segments: OnceLock<Box<OutgoingSegments>>,
+    /// Whether the local HELLO has been written.
+    hello_sent: AtomicBool,
+    /// Whether both sides listed the same private capability.
     has_capability: AtomicBool,
-    /// The log names a path where the peer subscribed for nothing.
-    is_astray: AtomicBool,
-    phase: watch::Sender<Phase>,
-    /// Whatever waits to be delivered; closed when nothing more can come.
+    /// Whether a subscription to a path without a publisher has been logged.
+    logged_missing_publisher: AtomicBool,
+    phase: watch::Sender<ConnectionPhase>,
+    /// Tasks that still deliver inbound messages. Closed when the accept loop ends.
     undelivered: TaskTracker,
     local_close: OnceLock<LocalClose>,
-    intake: Intake,
-    receipts: Mutex<Receipts>,
-    /// Streams in the application's hands.
+    read_limits: ReadLimits,
+    receipts: Mutex<PendingReceipts>,
+    /// Number of streams that the application holds.
     in_use: AtomicUsize,
-    /// Reports ordered here and not answered yet.
-    orders: Orders,
-    /// What the peer says about the path; unset unless both sides report it.
+    /// Requested reports whose CURSOR stream has not arrived yet.
+    report_requests: ReportRequests,
+    /// The peer's path statistics. Set if path reports were negotiated.
     path_reports: OnceLock<Arc<PathReports>>,
 }
 
 impl Connection {
-    /// Takes over an established link and starts serving it: HELLO
-    /// goes out, arrivals are read. Returns before the peer's HELLO is in; see
-    /// [`Connection::ready`].
+    /// Starts serving an established link: sends HELLO and accepts streams. Does not wait for the
+    /// peer's HELLO; see [`Connection::ready`].
     pub(crate) fn start(
-        shared: &Arc<Shared>,
+        shared: &Arc<RuntimeShared>,
         link: Link,
-        proved: Proved,
-        table: Arc<Table>,
+        auth: PeerAuth,
+        table: Arc<EndpointTable>,
     ) -> Self {
-        Self::start_greeting(shared, link, proved, table, None)
+        Self::start_with_hello(shared, link, auth, table, None)
     }
 
-    /// [`Connection::start`] where HELLO is on its way already.
-    pub(crate) fn start_greeting(
-        shared: &Arc<Shared>,
+    /// Like [`Connection::start`], but continues a HELLO that was already started.
+    pub(crate) fn start_with_hello(
+        shared: &Arc<RuntimeShared>,
         link: Link,
-        proved: Proved,
-        table: Arc<Table>,
-        begun: Option<hello::Begun>,
+        auth: PeerAuth,
+        table: Arc<EndpointTable>,
+        pending_hello: Option<hello::PendingHello>,
     ) -> Self {
         let limits = &shared.config.limits;
         let connection = Self(Arc::new(Inner {
             id: ConnectionId::next(),
             link,
-            proved,
+            auth,
             shared: Arc::clone(shared),
             table,
             established: shared.exec.now(),
-            agreed: OnceLock::new(),
+            negotiated: OnceLock::new(),
             sequence: OnceLock::new(),
             flows: OnceLock::new(),
-            newest: OnceLock::new(),
-            outgoing: OnceLock::new(),
-            line: line::Line::default(),
-            greeted: AtomicBool::new(false),
+            latest_segments: OnceLock::new(),
+            outgoing_segments: OnceLock::new(),
+            dispatch_order: dispatch_order::DispatchOrder::default(),
+            hello_sent: AtomicBool::new(false),
             has_capability: AtomicBool::new(false),
-            is_astray: AtomicBool::new(false),
-            phase: watch::Sender::new(Phase::Greeting),
+            logged_missing_publisher: AtomicBool::new(false),
+            phase: watch::Sender::new(ConnectionPhase::Handshake),
             undelivered: TaskTracker::new(),
             local_close: OnceLock::new(),
-            intake: Intake::new(limits),
-            receipts: Mutex::new(Receipts::new(
+            read_limits: ReadLimits::new(limits),
+            receipts: Mutex::new(PendingReceipts::new(
                 limits.max_concurrent_uni_streams as usize
                     + limits.max_concurrent_bidi_streams as usize,
             )),
             in_use: AtomicUsize::new(0),
-            orders: Orders::default(),
+            report_requests: ReportRequests::default(),
             path_reports: OnceLock::new(),
         }));
         shared.track(&connection);
         let on_quic = matches!(connection.0.link, Link::Quic(_));
-        let mut serving = Box::pin(inbound::serve(connection.clone(), begun));
-        // The peer's HELLO is often here already: then nobody is woken for it.
+        let mut serving = Box::pin(inbound::serve(connection.clone(), pending_hello));
+        // The peer's HELLO has often arrived already, so polling once here avoids a task wakeup.
         if !on_quic || poll_once(serving.as_mut()).is_pending() {
             shared.tasks.spawn(serving);
         }
@@ -197,23 +193,22 @@ impl Connection {
         self.0.id
     }
 
-    /// Whom the handshake proved; fixed for the connection's life.
-    /// `[weida S8-5]`
+    /// Returns the authenticated peer, which never changes during the connection.
     pub(crate) fn peer(&self) -> Option<PeerIdentity> {
-        self.0.proved.peer
+        self.0.auth.peer
     }
 
-    /// The certificate chain behind [`Connection::peer`].
+    /// Returns the certificate chain of [`Connection::peer`].
     pub(crate) fn chain(&self) -> Option<PeerChain> {
-        self.0.proved.chain.clone()
+        self.0.auth.chain.clone()
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<RuntimeShared> {
         &self.0.shared
     }
 
-    /// The namespace served on this connection.
-    pub(crate) fn table(&self) -> &Arc<Table> {
+    /// Returns the endpoints served on this connection.
+    pub(crate) fn table(&self) -> &Arc<EndpointTable> {
         &self.0.table
     }
 
@@ -221,40 +216,39 @@ impl Connection {
         self.0.established
     }
 
-    /// What carries this connection.
+    /// Returns the underlying transport.
     pub(crate) fn link(&self) -> &Link {
         &self.0.link
     }
 
-    /// What may be read of arrivals nobody dispatched yet.
-    fn intake(&self) -> &Intake {
-        &self.0.intake
+    fn read_limits(&self) -> &ReadLimits {
+        &self.0.read_limits
     }
 
-    /// Counts payload that was read with its head.
+    /// Records payload bytes that were read together with a frame head.
     pub(crate) fn read_ahead(&self, bytes: usize) {
-        self.0.intake.read_ahead(bytes);
+        self.0.read_limits.read_ahead(bytes);
     }
 
-    /// Payload read ahead was consumed or dropped.
+    /// Records that read-ahead bytes were consumed or dropped.
     pub(crate) fn consumed_ahead(&self, bytes: usize) {
-        self.0.intake.consumed_ahead(bytes);
+        self.0.read_limits.consumed_ahead(bytes);
     }
 
-    /// What HELLO settled; `None` before it did.
-    pub(crate) fn agreed(&self) -> Option<&Agreed> {
-        self.0.agreed.get()
+    /// Returns the negotiated parameters, or `None` before the peer's HELLO.
+    pub(crate) fn negotiated(&self) -> Option<&Agreed> {
+        self.0.negotiated.get()
     }
 
-    /// The numbers of this connection, if an ordering guarantee was negotiated.
-    pub(crate) fn sequence(&self) -> Option<&Sequence> {
+    /// Returns the sequence number state, if an ordering guarantee was negotiated.
+    pub(crate) fn sequence(&self) -> Option<&Sequencer> {
         self.0.sequence.get().map(|sequence| &**sequence)
     }
 
-    /// Whether arrivals are, or will be, numbered: what is agreed on is what is
-    /// configured. `[weida GS-4]`
-    fn orders_arrivals(&self) -> bool {
-        numbers_messages(&self.0.shared.config.guarantees)
+    /// Returns whether inbound messages are numbered. This is valid before HELLO too, because
+    /// negotiation either yields the configured guarantees or fails.
+    fn is_sequenced(&self) -> bool {
+        uses_sequence_numbers(&self.0.shared.config.guarantees)
     }
 
     /// Returns whether both sides listed the same private capability in their HELLO.
@@ -270,32 +264,35 @@ impl Connection {
         Ok(())
     }
 
-    /// The flows of this connection, if datagrams were agreed on.
-    pub(crate) fn flows(&self) -> Option<&Flows> {
+    /// Returns the flow table, if datagrams were negotiated.
+    pub(crate) fn flows(&self) -> Option<&FlowTable> {
         self.0.flows.get().map(|flows| &**flows)
     }
 
-    /// The newest segments the peer sent here.
-    pub(crate) fn newest(&self) -> &Newest {
+    /// Returns the latest segment numbers received on this connection.
+    pub(crate) fn latest_segments(&self) -> &LatestSegments {
         let max = self.0.shared.config.limits.max_sequence_scopes;
-        self.0.newest.get_or_init(|| Box::new(Newest::new(max)))
+        self.0
+            .latest_segments
+            .get_or_init(|| Box::new(LatestSegments::new(max)))
     }
 
-    /// The segments sent to the peer here.
-    pub(crate) fn outgoing(&self) -> &Outgoing {
+    /// Returns the segments sent on this connection.
+    pub(crate) fn outgoing_segments(&self) -> &OutgoingSegments {
         let max = self.0.shared.config.limits.max_sequence_scopes;
-        self.0.outgoing.get_or_init(|| Box::new(Outgoing::new(max)))
+        self.0
+            .outgoing_segments
+            .get_or_init(|| Box::new(OutgoingSegments::new(max)))
     }
 
-    /// Refuses a frame the peer would not read. `[wire 5.2]`
+    /// Checks a header size against the peer's limit.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] when `header_bytes` passes the peer's cap,
-    /// before anything is sent.
+    /// Returns [`Error::LimitExceeded`] if `header_bytes` exceeds the limit.
     pub(crate) fn check_header(&self, header_bytes: usize) -> Result<()> {
-        match self.agreed() {
-            Some(agreed) if header_bytes as u64 > agreed.send_max_header_bytes => {
+        match self.negotiated() {
+            Some(negotiated) if header_bytes as u64 > negotiated.send_max_header_bytes => {
                 Err(Error::LimitExceeded(None))
             }
             Some(_) => Ok(()),
@@ -303,58 +300,57 @@ impl Connection {
         }
     }
 
-    /// Opens a one-way stream, waiting for the peer's stream credit.
+    /// Opens a unidirectional stream, waiting for stream credit if necessary.
     ///
-    /// Nothing is written: the peer learns of the stream from its first bytes,
-    /// so the caller writes a whole frame head first.
+    /// The peer sees the stream only once data is written. The caller must write a complete frame
+    /// head first.
     ///
     /// # Cancel safety
     ///
-    /// Safe: dropping the wait opens nothing. `[weida FC-2, FC-5]`
+    /// This method is cancel safe.
     pub(crate) async fn open_uni(&self) -> Result<SendHalf> {
         let opened = self.0.link.open_uni().await;
-        opened.map_err(|fail| self.open_error(fail))
+        opened.map_err(|error| self.open_error(error))
     }
 
-    /// Opens an exchange; see [`Connection::open_uni`].
+    /// Opens a bidirectional stream. See [`Connection::open_uni`].
     pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf)> {
         let opened = self.0.link.open_bi().await;
-        opened.map_err(|fail| self.open_error(fail))
+        opened.map_err(|error| self.open_error(error))
     }
 
-    fn open_error(&self, fail: OpenFail) -> Error {
-        match fail {
-            OpenFail::Gone(gone) => self.send_error(SendFail::Lost(gone)),
-            OpenFail::NoneParked => Error::NoParkedConnection,
+    fn open_error(&self, error: OpenError) -> Error {
+        match error {
+            OpenError::Closed(gone) => self.send_error(SendError::Lost(gone)),
+            OpenError::NoParkedConnection => Error::NoParkedConnection,
         }
     }
 
-    /// Sends one header-only frame on a stream of its own and finishes it.
-    /// Returns the stream for whoever wants its receipt.
+    /// Sends a header-only frame on a new stream and finishes it. Returns the stream so that the
+    /// caller can wait for its receipt.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a header above the peer's cap; otherwise
-    /// what ended the connection.
-    pub(crate) async fn send_frame(&self, frame: head::Frame) -> Result<SendHalf> {
+    /// Returns [`Error::LimitExceeded`] if the header exceeds the peer's limit, or the connection
+    /// error.
+    pub(crate) async fn send_frame(&self, frame: head::EncodedHead) -> Result<SendHalf> {
         self.check_header(frame.header_bytes())?;
         let mut stream = self.open_uni().await?;
         let written = stream.write_last(&mut [frame.into_bytes()]).await;
-        written.map_err(|fail| self.send_error(fail))?;
+        written.map_err(|error| self.send_error(error))?;
         Ok(stream)
     }
 
-    /// Keeps a finished stream so that a drain can wait for its receipt.
-    /// `[weida DR-6]`
-    pub(crate) fn park_receipt(&self, stream: SendHalf) {
+    /// Stores a finished stream so that a drain can wait for its receipt.
+    pub(crate) fn track_receipt(&self, stream: SendHalf) {
         self.0
             .receipts
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .park(stream);
+            .push(stream);
     }
 
-    /// Hands over every parked receipt, and how many were evicted unsettled.
+    /// Removes and returns the unacknowledged streams, and the number evicted earlier.
     pub(crate) fn take_receipts(&self) -> (Vec<SendHalf>, u64) {
         self.0
             .receipts
@@ -363,19 +359,18 @@ impl Connection {
             .take()
     }
 
-    /// What this side ordered reports for. `[wire 14]`
-    pub(crate) fn orders(&self) -> &Orders {
-        &self.0.orders
+    /// Returns the reports requested on this connection.
+    pub(crate) fn report_requests(&self) -> &ReportRequests {
+        &self.0.report_requests
     }
 
-    /// Moves with every use of the link; unchanged means unused. Path reports
-    /// are no use.
+    /// Returns a counter that changes with any traffic other than path reports.
     pub(crate) fn activity(&self) -> u64 {
         let reports = self.path_reports().map_or(0, |reports| reports.traffic());
         self.0.link.activity().wrapping_sub(reports)
     }
 
-    /// The peer's view of the path, when both sides report it. `[wire 8.8]`
+    /// Returns the peer's path statistics, if path reports were negotiated.
     pub(crate) fn remote(&self) -> Option<RemoteStats> {
         self.path_reports()?.remote(self.0.shared.exec.now())
     }
@@ -384,8 +379,8 @@ impl Connection {
         self.0.path_reports.get()
     }
 
-    /// Whether two handles are the same connection.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    /// Returns whether both handles refer to the same connection.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
@@ -398,12 +393,12 @@ impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection")
             .field("id", &self.0.id)
-            .field("peer", &self.0.proved.peer)
+            .field("peer", &self.0.auth.peer)
             .finish_non_exhaustive()
     }
 }
 
-/// A handle that does not keep its connection.
+/// A handle that does not keep its connection alive.
 #[derive(Clone)]
 pub(crate) struct WeakConnection(std::sync::Weak<Inner>);
 

@@ -1,5 +1,8 @@
-//! Connections a subscriber parks at a publisher on a local socket, for the
-//! copies to come. `[wire 20.4]`, `[weida TR-5, TR-6]`
+//! Parked connections on Unix sockets.
+//!
+//! A server cannot connect to its client. A client that expects messages therefore opens spare
+//! ("parked") sockets in advance, and the server uses one per message. See
+//! `docs/wire-protocol.md#local-transports`.
 
 use std::io;
 use std::time::Duration;
@@ -8,25 +11,24 @@ use weida_core::{Error, Result};
 
 use super::Connection;
 use super::link::Link;
-use crate::local::unix::{Group, Inbound, Socket};
+use crate::local::unix::{GroupEvent, LazyUnixSocket, SocketGroup};
 use crate::transfer::TransferMeta;
 
-/// Waits before a connection that was closed unused is replaced.
-const FIRST_WAIT: Duration = Duration::from_millis(20);
-const LAST_WAIT: Duration = Duration::from_secs(1);
-/// What the first read of a copy takes.
+/// Initial backoff before replacing a parked connection that was closed unused.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Size of the first read on a parked connection.
 const READ_BYTES: usize = 4 << 10;
 
 impl Connection {
-    /// Makes sure that copies can reach this side. Where the peer opens streams
-    /// itself there is nothing to do.
+    /// Ensures that the peer can open streams to this side. Does nothing on transports that allow
+    /// this natively.
     ///
     /// # Errors
     ///
-    /// [`Error::Unsupported`] when this side parks none, before anything
-    /// crosses the socket `[weida S17-24]`; the system's when none could be
-    /// parked.
-    pub(crate) async fn make_way_for_copies(&self) -> Result<()> {
+    /// Returns [`Error::Unsupported`], without sending anything, if parking is disabled. Returns
+    /// the I/O error if no connection could be parked.
+    pub(crate) async fn enable_reverse_streams(&self) -> Result<()> {
         let Link::Unix(group) = self.link() else {
             return Ok(());
         };
@@ -37,14 +39,13 @@ impl Connection {
         let Some(parking) = group.parking() else {
             return Ok(());
         };
-        // One caller does it and the others wait for that. Given up half way, it is
-        // the next one's to do.
+        // Concurrent callers wait for the first. If that one is cancelled, the next takes over.
         let parked = parking.get_or_try_init(|| self.park(group, max)).await;
         parked.copied()
     }
 
     /// Parks up to `max` connections, at least one.
-    async fn park(&self, group: &Group, max: usize) -> Result<()> {
+    async fn park(&self, group: &SocketGroup, max: usize) -> Result<()> {
         let mut parked = Vec::new();
         while parked.len() < max {
             match group.park_one().await {
@@ -57,73 +58,72 @@ impl Connection {
                 }
             }
         }
-        // Not before all are there: a caller that gives up takes its own along.
+        // Spawn only after the last await, so that a cancelled call closes the sockets it opened.
         for socket in parked {
-            let keep = keep(group.clone(), Some(socket));
-            self.shared().tasks.spawn(keep);
+            let task = keep_parked(group.clone(), Some(socket));
+            self.shared().tasks.spawn(task);
         }
         Ok(())
     }
 
-    /// Makes sure that the reports `meta` orders can reach this side, as far as
-    /// that is possible: an order is not a guarantee.
-    pub(crate) async fn make_way_for_reports(&self, meta: &TransferMeta) {
+    /// Ensures, on a best-effort basis, that the reports requested in `meta` can reach this side.
+    pub(crate) async fn enable_reports(&self, meta: &TransferMeta) {
         if !meta.report.is_empty()
-            && let Err(error) = Box::pin(self.make_way_for_copies()).await
+            && let Err(error) = Box::pin(self.enable_reverse_streams()).await
         {
             tracing::debug!(%error, "failed to open a spare connection for reports");
         }
     }
 }
 
-/// Keeps one connection parked until the group is over.
-async fn keep(group: Group, parked: Option<Socket>) {
+/// Keeps one connection parked until the group is closed.
+async fn keep_parked(group: SocketGroup, parked: Option<LazyUnixSocket>) {
     tokio::select! {
         biased;
         _ = group.closed() => {}
-        () = park_again(&group, parked) => {}
+        () = replenish(&group, parked) => {}
     }
 }
 
-/// At the first byte on a connection it is handed on and another one parked.
-async fn park_again(group: &Group, mut parked: Option<Socket>) {
+/// Passes each parked connection to the accept loop when data arrives, and parks a new one.
+async fn replenish(group: &SocketGroup, mut parked: Option<LazyUnixSocket>) {
     let exec = &group.shared().exec;
-    let mut wait = FIRST_WAIT;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let socket = match parked.take() {
             Some(socket) => Ok(socket),
             None => group.park_one().await,
         };
-        let taken = match socket {
+        let used = match socket {
             Ok(socket) => first_bytes(socket).await,
             Err(error) => Err(error),
         };
-        match taken {
-            Ok(copy) => {
-                wait = FIRST_WAIT;
-                // Waits while too many copies wait to be read: then the
-                // publisher finds none parked, and counts its drops.
-                if group.inbox().send(copy).await.is_err() {
+        match used {
+            Ok(inbound) => {
+                backoff = INITIAL_BACKOFF;
+                // Waits while too many messages are unread. The publisher then finds no parked
+                // connection and counts a drop.
+                if group.inbox().send(inbound).await.is_err() {
                     return;
                 }
             }
             Err(error) => {
                 tracing::debug!(%error, "spare connection lost");
-                exec.sleep(wait).await;
-                wait = (wait * 2).min(LAST_WAIT);
+                exec.sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
 }
 
-async fn first_bytes(socket: Socket) -> io::Result<Inbound> {
-    // Not before something is there: it may be parked for long.
+async fn first_bytes(socket: LazyUnixSocket) -> io::Result<GroupEvent> {
+    // Allocate the buffer only once the socket is readable, because it may stay parked for long.
     loop {
         socket.readable().await?;
         let mut early = Vec::with_capacity(READ_BYTES);
         match socket.try_read(&mut early) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(_) => return Ok(Inbound::Stream(socket, early.into())),
+            Ok(_) => return Ok(GroupEvent::Stream(socket, early.into())),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }

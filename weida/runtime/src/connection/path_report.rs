@@ -1,9 +1,8 @@
-//! What each side tells the other about the path: a REPORT stream per
-//! direction, a record at once and then one every 2 s. `[wire 8.8]`
+//! Exchanges network path statistics: one REPORT stream per direction, with a record at the start
+//! and then every 2 s.
 //!
-//! Only on QUIC, and only when both sides list the capability; otherwise a
-//! connection holds nothing of this. A broken report stream fails nothing: the
-//! latest record just gets older.
+//! Used only on QUIC, and only if both sides list the capability. If a report stream fails, the
+//! connection is unaffected and the last record remains available.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,34 +15,34 @@ use weida_protocol::{DecodeError, Decoded, FrameKind, PathRecord, ReportHead};
 use super::{Connection, RecvHalf, head};
 use crate::stats::{RemoteStats, TransportStats};
 
-/// Time between two records of one side.
+/// Interval between records.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Most bytes of records taken at a time.
+/// Maximum number of bytes per read.
 const READ_BYTES: usize = 4 << 10;
 
-/// Reads in a row before other tasks get a turn: records may come without end.
+/// Number of reads before yielding, because the peer may send records continuously.
 const BATCH: u32 = 16;
 
-/// The reports of one connection: the peer's latest record and nothing older.
+/// Path report state of one connection. Only the peer's latest record is kept.
 #[derive(Debug, Default)]
 pub(super) struct PathReports {
     latest: Mutex<Option<(PathRecord, Instant)>>,
-    /// The peer's one stream is there.
-    taken: AtomicBool,
-    /// Records written and reads of records, which are no use of the connection.
+    /// Whether the peer has opened its REPORT stream.
+    stream_opened: AtomicBool,
+    /// Number of record writes and reads, which do not count as connection activity.
     traffic: AtomicU64,
 }
 
 impl PathReports {
-    /// The peer's view of the path, `None` before its first record.
+    /// Returns the peer's statistics, or `None` before its first record.
     pub(super) fn remote(&self, now: Instant) -> Option<RemoteStats> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let (record, at) = latest.as_ref()?;
-        Some(RemoteStats::of(record, now - *at))
+        let (record, received_at) = latest.as_ref()?;
+        Some(RemoteStats::from_record(record, now - *received_at))
     }
 
-    /// How much of the connection's stream traffic is reports.
+    /// Returns the share of the connection's activity counter that is due to reports.
     pub(super) fn traffic(&self) -> u64 {
         self.traffic.load(Ordering::Relaxed)
     }
@@ -53,7 +52,7 @@ impl PathReports {
     }
 }
 
-/// Sends this side's view for as long as the connection lives.
+/// Sends local statistics periodically until the connection closes.
 ///
 /// # Cancel safety
 ///
@@ -62,21 +61,21 @@ pub(super) async fn send(connection: &Connection, reports: &PathReports) {
     let Ok(mut stream) = connection.open_uni().await else {
         return;
     };
-    let Ok(head) = head::Frame::encode(FrameKind::Report, &ReportHead) else {
+    let Ok(head) = head::EncodedHead::encode(FrameKind::Report, &ReportHead) else {
         return;
     };
     let mut head = Some(head.into_bytes());
     while let Some(stats) = connection.link().stats() {
         let mut record = BytesMut::with_capacity(RECORD_BYTES);
-        record_of(&stats).encode(&mut record);
+        to_record(&stats).encode(&mut record);
         reports.count();
         let mut chunks = [head.take().unwrap_or_default(), record.freeze()];
-        // A peer that reads none of it is told nothing more; the next record
-        // says what the lost ones would have.
+        // This blocks if the peer does not read. Records are cumulative, so skipping some loses
+        // nothing.
         if stream.write_chunks(&mut chunks).await.is_err() {
             return;
         }
-        // The connection keeps its place at the binding as long as this.
+        // End promptly on close: the connection holds its slot at the binding until this returns.
         tokio::select! {
             biased;
             () = connection.link().closed() => return,
@@ -85,10 +84,10 @@ pub(super) async fn send(connection: &Connection, reports: &PathReports) {
     }
 }
 
-/// Room for a record of ordinary numbers.
+/// Buffer capacity for a typical record.
 const RECORD_BYTES: usize = 64;
 
-fn record_of(stats: &TransportStats) -> PathRecord {
+fn to_record(stats: &TransportStats) -> PathRecord {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let TransportStats { path, tx, rx } = stats;
     PathRecord {
@@ -107,13 +106,13 @@ fn record_of(stats: &TransportStats) -> PathRecord {
     }
 }
 
-/// Takes in a REPORT stream after its head. `[wire 17]`
-pub(super) fn arrived(connection: &Connection, recv: RecvHalf, first: Bytes) {
+/// Handles a REPORT stream whose head has been read.
+pub(super) fn handle_stream(connection: &Connection, recv: RecvHalf, first: Bytes) {
     let Some(reports) = connection.path_reports() else {
         connection.violation("REPORT without the path-report capability");
         return;
     };
-    if reports.taken.swap(true, Ordering::Relaxed) {
+    if reports.stream_opened.swap(true, Ordering::Relaxed) {
         connection.violation("duplicate REPORT stream");
         return;
     }
@@ -123,13 +122,13 @@ pub(super) fn arrived(connection: &Connection, recv: RecvHalf, first: Bytes) {
 
 /// Reads until the stream or the connection ends.
 async fn read(connection: Connection, reports: Arc<PathReports>, mut recv: RecvHalf, first: Bytes) {
-    // What is left of a record that is not whole; shorter than one.
+    // Holds an incomplete record between reads.
     let mut rest = BytesMut::new();
     let mut chunk = first;
     for reads in 1u32.. {
         reports.count();
         rest.extend_from_slice(&chunk);
-        if let Err(error) = take(&connection, &reports, &mut rest) {
+        if let Err(error) = consume_records(&connection, &reports, &mut rest) {
             return connection.violation(&error.to_string());
         }
         if reads.is_multiple_of(BATCH) {
@@ -139,14 +138,14 @@ async fn read(connection: Connection, reports: Arc<PathReports>, mut recv: RecvH
             Ok(Some(chunk)) => chunk,
             Ok(None) if rest.is_empty() => return,
             Ok(None) => return connection.violation(&DecodeError::EndInsideRecord.to_string()),
-            // Reset, or lost with the connection.
+            // The stream was reset or the connection lost.
             Err(_) => return,
         };
     }
 }
 
-/// Keeps the last whole record of `bytes`, and what follows it in there.
-fn take(
+/// Consumes all complete records in `bytes` and stores the last one.
+fn consume_records(
     connection: &Connection,
     reports: &PathReports,
     bytes: &mut BytesMut,
@@ -161,11 +160,11 @@ fn take(
     }
     if let Some(record) = latest {
         let now = connection.shared().exec.now();
-        let mut kept = reports
+        let mut stored = reports
             .latest
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        *kept = Some((record, now));
+        *stored = Some((record, now));
     }
     Ok(())
 }

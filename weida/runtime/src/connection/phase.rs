@@ -1,72 +1,75 @@
-//! How far a connection got, and waiting for that.
+//! Lifecycle phases of a connection.
 
 use tokio::sync::watch;
 use weida_core::{LossCause, Result};
 
 use super::Connection;
 
-/// How far a connection got.
+/// Lifecycle phase of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum ConnectionPhase {
     /// Waiting for the peer's HELLO.
-    Greeting,
-    /// HELLO negotiated: frames may be interpreted.
+    Handshake,
+    /// HELLO has been negotiated and frames can be processed.
     Ready,
-    /// Gone, and every stream that had arrived has been dispatched.
+    /// The connection is closed and all received streams have been dispatched.
     Closed(LossCause),
 }
 
 impl Connection {
-    /// Follows this connection's phase.
-    pub(crate) fn phase(&self) -> watch::Receiver<Phase> {
+    /// Subscribes to phase changes.
+    pub(crate) fn phase(&self) -> watch::Receiver<ConnectionPhase> {
         self.0.phase.subscribe()
     }
 
-    /// Whether frames may still be sent: negotiated, and not lost or closed.
+    /// Returns whether the connection is negotiated and still open.
     pub(crate) fn is_live(&self) -> bool {
-        matches!(*self.0.phase.borrow(), Phase::Ready) && !self.0.link.is_gone()
+        matches!(*self.0.phase.borrow(), ConnectionPhase::Ready) && !self.0.link.is_closed()
     }
 
-    /// Whether it has ended, or its transport has.
-    pub(crate) fn is_gone(&self) -> bool {
-        matches!(*self.0.phase.borrow(), Phase::Closed(_)) || self.0.link.is_gone()
+    /// Returns whether the connection or its transport is closed.
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(*self.0.phase.borrow(), ConnectionPhase::Closed(_)) || self.0.link.is_closed()
     }
 
     /// Waits until HELLO is negotiated in both directions.
     ///
     /// # Errors
     ///
-    /// What ended the connection instead. `[weida CN-1]`
+    /// Fails if the connection closes first.
     pub(crate) async fn ready(&self) -> Result<()> {
         let mut phase = self.phase();
-        let settled = phase
-            .wait_for(|phase| !matches!(phase, Phase::Greeting))
+        let reached = phase
+            .wait_for(|phase| !matches!(phase, ConnectionPhase::Handshake))
             .await
             .map(|phase| phase.clone());
-        match settled {
-            Ok(Phase::Ready) if !self.0.link.is_gone() => Ok(()),
-            Ok(Phase::Greeting | Phase::Ready | Phase::Closed(_)) | Err(_) => {
-                Err(self.loss_error())
+        match reached {
+            Ok(ConnectionPhase::Ready) if !self.0.link.is_closed() => Ok(()),
+            Ok(
+                ConnectionPhase::Handshake | ConnectionPhase::Ready | ConnectionPhase::Closed(_),
+            )
+            | Err(_) => Err(self.loss_error()),
+        }
+    }
+
+    /// Waits until the connection is closed and returns the cause.
+    pub(crate) async fn closed(&self) -> LossCause {
+        let mut phase = self.phase();
+        let reached = phase
+            .wait_for(|phase| matches!(phase, ConnectionPhase::Closed(_)))
+            .await
+            .map(|phase| phase.clone());
+        match reached {
+            Ok(ConnectionPhase::Closed(cause)) => cause,
+            Ok(ConnectionPhase::Handshake | ConnectionPhase::Ready) | Err(_) => {
+                LossCause::LocallyClosed
             }
         }
     }
 
-    /// Waits until the connection is gone; resolves with the cause.
-    pub(crate) async fn closed(&self) -> LossCause {
-        let mut phase = self.phase();
-        let settled = phase
-            .wait_for(|phase| matches!(phase, Phase::Closed(_)))
-            .await
-            .map(|phase| phase.clone());
-        match settled {
-            Ok(Phase::Closed(cause)) => cause,
-            Ok(Phase::Greeting | Phase::Ready) | Err(_) => LossCause::LocallyClosed,
-        }
-    }
-
-    /// Waits until the connection is gone and what arrived on it is delivered, or
-    /// given up: until then it keeps its place at a binding.
-    pub(crate) async fn served(&self) {
+    /// Waits until the connection is closed and all its messages are delivered or discarded. The
+    /// connection holds its slot at the binding until then.
+    pub(crate) async fn fully_delivered(&self) {
         self.0.undelivered.wait().await;
     }
 }

@@ -1,4 +1,4 @@
-//! The reader's end of one report.
+//! The sender's handle for receiving a progress report.
 
 use std::fmt;
 
@@ -8,16 +8,14 @@ use weida_core::CursorLevel;
 use super::CursorSet;
 use crate::connection::WeakConnection;
 
-/// The reader's end of one transfer's report.
+/// Receives the progress report for one outgoing transfer.
 ///
-/// Independent of the transfer it came from: a verdict such as "accepted"
-/// arrives after the payload's FIN. Dropping it releases the report's number,
-/// and the peer is told to stop reporting. It keeps no connection alive, so hold
-/// the endpoint the transfer was sent with.
+/// The handle is independent of the transfer, because levels such as "accepted" are reported after
+/// the payload's FIN. Dropping it releases the report ID and stops the peer's report stream. It
+/// does not keep the connection alive, so keep the sending endpoint while you wait.
 pub struct Cursors {
     id: u64,
     latest: watch::Receiver<CursorSet>,
-    /// Weak: waiting for a report keeps no connection alive.
     connection: WeakConnection,
 }
 
@@ -34,46 +32,45 @@ impl Cursors {
         }
     }
 
-    /// The number this report has in the transfer's head.
+    /// Returns the report ID that is sent in the transfer's header.
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
-    /// The latest set, without waiting.
+    /// Returns the latest offsets without waiting.
     pub fn snapshot(&self) -> CursorSet {
         *self.latest.borrow()
     }
 
-    /// The latest offset for `level` in payload bytes, without waiting.
+    /// Returns the latest offset for `level` in payload bytes, without waiting.
     pub fn offset(&self, level: CursorLevel) -> Option<u64> {
         self.latest.borrow().offset(level)
     }
 
-    /// Waits for the next change and returns the new set. Changes that came
-    /// while nobody waited are one change.
+    /// Waits for the next change and returns the new offsets. Changes since the last call are
+    /// merged into one.
     ///
-    /// `None` means that no more cursors are coming: the reporter ended the
-    /// report, it was reset, or the connection is gone. The three look alike,
-    /// and none says that the transfer failed. A peer that never reports says
-    /// nothing at all, so bound the wait.
+    /// Returns `None` when the report has ended: the reporter finished or reset it, or the
+    /// connection closed. These cases are indistinguishable, and none implies that the transfer
+    /// failed. A peer may never report at all, so use a timeout.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a change that was not returned is returned by the next call.
+    /// This method is cancel safe. No change is lost.
     pub async fn changed(&mut self) -> Option<CursorSet> {
         self.latest.changed().await.ok()?;
         Some(*self.latest.borrow_and_update())
     }
 
-    /// Waits until the transfer's connection has ended. It is ready at once if that is what ended
-    /// the report.
+    /// Waits until the transfer's connection is closed. Returns immediately if a close ended the
+    /// report.
     ///
     /// # Cancel safety
     ///
-    /// Safe.
+    /// This method is cancel safe.
     pub async fn connection_lost(&self) {
         if let Some(connection) = self.connection.upgrade()
-            && !connection.is_gone()
+            && !connection.is_closed()
         {
             connection.closed().await;
         }
@@ -83,7 +80,7 @@ impl Cursors {
 impl Drop for Cursors {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.upgrade() {
-            connection.orders().release(self.id);
+            connection.report_requests().release(self.id);
         }
     }
 }

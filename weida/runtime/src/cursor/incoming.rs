@@ -1,4 +1,4 @@
-//! Reading the CURSOR streams a peer answers our orders with.
+//! Reads the CURSOR streams that a peer sends for requested reports.
 
 use std::sync::Arc;
 
@@ -7,42 +7,47 @@ use weida_core::codes;
 use weida_protocol::{DecodeError, Decoded, MAX_CURSOR_RECORD_LEN, decode_cursor_record};
 
 use super::CursorSet;
-use super::orders::Order;
+use super::requests::ReportRequest;
 use crate::connection::{Connection, RecvHalf};
 use crate::exec::poll_once;
 
-/// Reads done on the accepting task before a stream gets one of its own: a
-/// report of one record per level came with its head.
+/// Number of reads attempted on the accept task before spawning a task. A short report usually
+/// arrives together with its head.
 const INLINE_READS: usize = 2;
 
-/// Most bytes of records taken at a time.
+/// Maximum number of bytes per read.
 const READ_BYTES: usize = 4 << 10;
 
-/// Reads in a row before other tasks get a turn: records may come without end.
+/// Number of reads before yielding, because the peer may send records continuously.
 const BATCH: u32 = 16;
 
-/// Takes in a CURSOR stream whose head named `report_id`.
+/// Handles a CURSOR stream for `report_id`.
 ///
-/// A number that is unknown or released stops the stream, whatever records it
-/// carries, and the connection lives. `[wire 14, 17]`
-pub(crate) fn arrived(connection: &Connection, mut recv: RecvHalf, report_id: u64, first: &Bytes) {
-    let Some(order) = connection.orders().claim(report_id) else {
+/// If the ID is unknown or released, the stream is stopped without reading its records. The
+/// connection stays open.
+pub(crate) fn handle_stream(
+    connection: &Connection,
+    mut recv: RecvHalf,
+    report_id: u64,
+    first: &Bytes,
+) {
+    let Some(request) = connection.report_requests().claim(report_id) else {
         recv.stop(codes::CANCELED);
         return;
     };
-    let mut report = Report {
+    let mut report = ReportReader {
         recv,
-        order,
-        cut: Vec::new(),
+        request,
+        partial: Vec::new(),
     };
-    if report.take(connection, first).is_err() {
+    if report.apply_records(connection, first).is_err() {
         return;
     }
     for _ in 0..INLINE_READS {
         match poll_once(report.recv.chunk(READ_BYTES)) {
-            std::task::Poll::Ready(chunk) => match report.step(connection, chunk) {
+            std::task::Poll::Ready(chunk) => match report.handle_read(connection, chunk) {
                 Ok(()) => {}
-                Err(Over) => return,
+                Err(ReportEnded) => return,
             },
             std::task::Poll::Pending => break,
         }
@@ -51,35 +56,34 @@ pub(crate) fn arrived(connection: &Connection, mut recv: RecvHalf, report_id: u6
     shared.tasks.spawn(report.read(connection.clone()));
 }
 
-/// One report being read. It owns its order: dropping it ends the report for
-/// whoever holds the [`Cursors`](super::Cursors).
+/// Reader for one report. Dropping it ends the report for the corresponding
+/// [`Cursors`](super::Cursors).
 #[derive(Debug)]
-struct Report {
+struct ReportReader {
     recv: RecvHalf,
-    order: Order,
-    /// The front of a record whose rest did not come yet; shorter than one.
-    cut: Vec<u8>,
+    request: ReportRequest,
+    /// An incomplete record carried over between reads.
+    partial: Vec<u8>,
 }
 
-/// The report is over.
-struct Over;
+/// Signals that the report has ended.
+struct ReportEnded;
 
-impl Report {
-    /// Reads until the report ends, the reader gives it up or the connection
-    /// goes.
+impl ReportReader {
+    /// Reads until the report ends, its handle is dropped, or the connection closes.
     async fn read(mut self, connection: Connection) {
         let mut reads = 0;
         loop {
             let chunk = tokio::select! {
                 biased;
-                () = self.order.latest.closed() => {
-                    // Released: nobody is left to tell. [wire 14]
+                () = self.request.latest.closed() => {
+                    // The `Cursors` handle was dropped.
                     self.recv.stop(codes::CANCELED);
                     return;
                 }
                 chunk = self.recv.chunk(READ_BYTES) => chunk,
             };
-            if self.step(&connection, chunk).is_err() {
+            if self.handle_read(&connection, chunk).is_err() {
                 return;
             }
             reads += 1;
@@ -90,65 +94,66 @@ impl Report {
         }
     }
 
-    /// Acts on one read.
-    fn step<E>(
+    /// Handles the result of one read.
+    fn handle_read<E>(
         &mut self,
         connection: &Connection,
         chunk: Result<Option<Bytes>, E>,
-    ) -> Result<(), Over> {
+    ) -> Result<(), ReportEnded> {
         match chunk {
-            Ok(Some(records)) => self.take(connection, &records),
+            Ok(Some(records)) => self.apply_records(connection, &records),
             Ok(None) => {
-                if !self.cut.is_empty() {
+                if !self.partial.is_empty() {
                     connection.violation(&DecodeError::EndInsideRecord.to_string());
                 }
-                Err(Over)
+                Err(ReportEnded)
             }
-            // Reset, or lost with the connection: the report ends, and that is
-            // all there is to it.
-            Err(_) => Err(Over),
+            // A reset or connection loss only ends the report.
+            Err(_) => Err(ReportEnded),
         }
     }
 
-    /// Applies the records in `bytes`; one notification however many they are.
-    fn take(&mut self, connection: &Connection, bytes: &[u8]) -> Result<(), Over> {
-        let Self { order, cut, .. } = self;
+    /// Applies the records in `bytes` and sends at most one change notification.
+    fn apply_records(&mut self, connection: &Connection, bytes: &[u8]) -> Result<(), ReportEnded> {
+        let Self {
+            request, partial, ..
+        } = self;
         let mut parsed = Ok(());
-        order.latest.send_if_modified(|set| {
-            let mut news = false;
-            parsed = apply(bytes, cut, &order.levels, set, &mut news);
-            news
+        request.latest.send_if_modified(|set| {
+            let mut changed = false;
+            parsed = apply(bytes, partial, &request.levels, set, &mut changed);
+            changed
         });
         parsed.map_err(|error| {
             connection.violation(&error.to_string());
-            Over
+            ReportEnded
         })
     }
 }
 
-/// Reads whole records off `cut` followed by `bytes` and leaves the rest in
-/// `cut`. Levels nobody ordered are harmless and not kept.
+/// Applies the complete records in `partial` followed by `bytes`, and leaves the remainder in
+/// `partial`. Levels that were not requested are ignored.
 pub(super) fn apply(
     mut bytes: &[u8],
-    cut: &mut Vec<u8>,
+    partial: &mut Vec<u8>,
     levels: &[weida_core::CursorLevel],
     set: &mut CursorSet,
-    news: &mut bool,
+    changed: &mut bool,
 ) -> Result<(), DecodeError> {
     let mut advance = |record: weida_protocol::CursorRecord| {
         if levels.binary_search(&record.level).is_ok() {
-            *news |= set.advance(record.level, record.offset);
+            *changed |= set.advance(record.level, record.offset);
         }
     };
-    while !cut.is_empty() {
+    while !partial.is_empty() {
         let Some((next, rest)) = bytes.split_first() else {
             return Ok(());
         };
-        cut.push(*next);
+        partial.push(*next);
         bytes = rest;
-        if let Decoded::Value { value, .. } = decode_cursor_record(cut)? {
+        if let Decoded::Value { value, .. } = decode_cursor_record(partial)? {
             advance(value);
-            cut.clear();
+            partial.clear();
         }
     }
     loop {
@@ -159,7 +164,7 @@ pub(super) fn apply(
             }
             Decoded::NeedMore(_) => {
                 debug_assert!(bytes.len() < MAX_CURSOR_RECORD_LEN, "a record is bounded");
-                cut.extend_from_slice(bytes);
+                partial.extend_from_slice(bytes);
                 return Ok(());
             }
         }

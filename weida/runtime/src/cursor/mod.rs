@@ -1,4 +1,4 @@
-//! The back channel: how far the receiver of a transfer says it got.
+//! Progress reports from the receiver of a transfer to its sender.
 //!
 //! ```text
 //! sender                                    receiver
@@ -6,35 +6,33 @@
 //! Cursors ◀──CURSOR stream: (level, offset)…── Reporter
 //! ```
 //!
-//! A report is ordered per transfer and promises nothing: no transfer waits on
-//! it, and a broken cursor stream fails nothing but the report. `orders.rs` is
-//! the sender's table of what it ordered, `incoming.rs` reads the streams that
-//! answer, `outgoing.rs` is the reporter on the stream `line.rs` opens. A connection on which nothing was
-//! ordered holds no table. `[wire 14]`, `[weida 7.5]`
+//! The sender requests a report per transfer. Reports are best effort: no transfer waits for one,
+//! and a failed CURSOR stream affects only its report. `requests.rs` tracks requested reports,
+//! `incoming.rs` reads CURSOR streams, and `outgoing.rs` writes them through `report_stream.rs`.
+//! See `docs/wire-protocol.md#cursors`.
 
 mod cursors;
 mod incoming;
-mod line;
-mod orders;
 mod outgoing;
+mod report_stream;
+mod requests;
 mod set;
 
 #[cfg(test)]
 mod tests;
 
 pub use cursors::Cursors;
-pub(crate) use incoming::arrived;
-pub(crate) use orders::{Ordered, Orders};
+pub(crate) use incoming::handle_stream;
 pub use outgoing::Reporter;
+pub(crate) use requests::{ReportRequests, RequestedReport};
 pub use set::CursorSet;
 
-/// The report level at which a receiver states why it did not take a transfer.
+/// The report level at which a receiver reports why it rejected a transfer.
 ///
-/// A short transfer has its receipt before the receiver can stop it, so its sender does not see a
-/// refusal. If the sender orders this level, a receiver of this runtime reports the
-/// [stop code](crate::codes) as the offset when no endpoint takes the transfer. Applications may
-/// report codes of their own.
+/// A short transfer is acknowledged before the receiver can stop it, so its sender does not see the
+/// rejection. If the sender requests this level and no endpoint accepts the transfer, this runtime
+/// reports the [stop code](crate::codes) as the offset. Applications may report their own codes.
 ///
-/// Ordering it also declares that the sender waits for the report. If [`Reporter::finish`] cannot
-/// send the report, it closes the connection, which ends that wait.
+/// Requesting this level also declares that the sender waits for the report. If
+/// [`Reporter::finish`] cannot send the report, it closes the connection to end that wait.
 pub const REFUSED_LEVEL: weida_core::CursorLevel = weida_core::CursorLevel::Application(0x3e00);

@@ -1,4 +1,4 @@
-//! The writer's end: reporting on a transfer this side received.
+//! The receiver's handle for reporting progress on a transfer.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -10,51 +10,49 @@ use weida_core::{CursorLevel, Error, ReportMode, Result, codes};
 use weida_protocol::{CursorRecord, varint};
 
 use super::REFUSED_LEVEL;
-use super::line::ReportStream;
+use super::report_stream::ReportStream;
 use crate::connection::Connection;
 use crate::transfer::IncomingMeta;
 
-/// The writer's end: what a receiver reports on a transfer it got.
+/// Reports progress on an incoming transfer to its sender.
 ///
-/// Everything here is best effort. A peer that stops the cursor stream, grants
-/// no stream for it within [`Limits::header_timeout_ms`](crate::Limits), or is
-/// gone makes the reporter go quiet and nothing else: reporting never fails for
-/// a reason of the transport, and [`Reporter::report`] never waits for one.
+/// Reporting is best effort. If the peer stops the CURSOR stream, grants no stream within
+/// [`Limits::header_timeout_ms`](crate::Limits), or disconnects, further reports are silently
+/// discarded. Transport problems never cause an error, and [`Reporter::report`] never waits for the
+/// transport.
 ///
-/// How finely progress is told is this side's own choice and is not negotiated:
-/// a level is written when it advanced by [`Reporter::DEFAULT_BYTES`] or was
-/// last written [`Reporter::DEFAULT_INTERVAL`] ago, whichever comes first.
-/// What is left out is not lost, because offsets are absolute and
-/// [`Reporter::finish`] writes the last one of each level.
+/// The reporter chooses the granularity. By default, a level is written when it has advanced by
+/// [`Reporter::DEFAULT_BYTES`] or was last written [`Reporter::DEFAULT_INTERVAL`] ago. Skipped
+/// updates lose no information, because offsets are absolute and [`Reporter::finish`] writes the
+/// final offset of each level.
 ///
-/// Take one reporter per transfer: the sender stops a second stream. Dropping it
-/// without [`Reporter::finish`] abandons what was not written.
+/// Use one reporter per transfer, because the sender stops a second stream. Dropping the reporter
+/// without calling [`Reporter::finish`] discards unwritten records.
 pub struct Reporter {
     connection: Connection,
     mode: ReportMode,
     bytes: u64,
     interval: Duration,
     levels: Box<[CursorLevel]>,
-    /// One for each of `levels`.
-    steps: Box<[Step]>,
-    line: ReportStream,
+    /// Progress of each entry in `levels`.
+    progress: Box<[LevelProgress]>,
+    stream: ReportStream,
 }
 
-/// Where one level stands.
+/// Progress of one level.
 #[derive(Clone, Copy, Debug, Default)]
-struct Step {
+struct LevelProgress {
     reached: Option<u64>,
     written: Option<(u64, Instant)>,
 }
 
 impl Reporter {
-    /// Bytes a level advances before another record of it is worth writing:
-    /// 1 MiB.
+    /// Default number of bytes by which a level must advance before it is written again: 1 MiB.
     pub const DEFAULT_BYTES: u64 = 1 << 20;
-    /// Time after which a level is written again however little it advanced.
+    /// Default time after which any advance of a level is written.
     pub const DEFAULT_INTERVAL: Duration = Duration::from_millis(100);
 
-    /// The reporter for what `meta` ordered, if it did.
+    /// Creates a reporter if `meta` requests a report.
     pub(crate) fn for_transfer(connection: &Connection, meta: &IncomingMeta) -> Option<Self> {
         let report_id = meta.report_id.filter(|_| !meta.report.is_empty())?;
         let levels: Box<[CursorLevel]> = meta.report.clone().into();
@@ -63,14 +61,14 @@ impl Reporter {
             mode: meta.report_mode,
             bytes: Self::DEFAULT_BYTES,
             interval: Self::DEFAULT_INTERVAL,
-            steps: vec![Step::default(); levels.len()].into(),
+            progress: vec![LevelProgress::default(); levels.len()].into(),
             levels,
-            line: ReportStream::new(report_id),
+            stream: ReportStream::new(report_id),
         })
     }
 
-    /// Sets how often progress is written: every `bytes` or every `interval`,
-    /// whichever comes first. Nothing under [`ReportMode::FinalOnly`].
+    /// Sets how often progress is written: after `bytes` or after `interval`, whichever comes
+    /// first. Has no effect in [`ReportMode::FinalOnly`].
     #[must_use]
     pub fn with_granularity(mut self, bytes: u64, interval: Duration) -> Self {
         self.bytes = bytes;
@@ -78,31 +76,29 @@ impl Reporter {
         self
     }
 
-    /// The levels the sender ordered, ascending.
+    /// Returns the levels that the sender requested, in ascending order.
     pub fn levels(&self) -> &[CursorLevel] {
         &self.levels
     }
 
-    /// How the sender asked to be told.
+    /// Returns the report mode that the sender requested.
     pub fn mode(&self) -> ReportMode {
         self.mode
     }
 
-    /// Says that `level` reached `offset`, in payload bytes from the start.
+    /// Reports that `level` has reached `offset`, in bytes from the start of the payload.
     ///
-    /// A level that was not ordered is ignored, and so is a step back. Under
-    /// [`ReportMode::Progress`] a record is written if one is due and the
-    /// transport takes it at once; under [`ReportMode::FinalOnly`] the offset
-    /// is kept for [`Reporter::finish`].
+    /// Levels that were not requested and decreasing offsets are ignored. In
+    /// [`ReportMode::Progress`], a record is written if one is due and the transport accepts it
+    /// immediately. In [`ReportMode::FinalOnly`], the offset is stored until [`Reporter::finish`].
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for an offset above 2^62 - 1, which no record
-    /// can carry. Never for a reason of the transport.
+    /// Returns [`Error::LimitExceeded`] if `offset` exceeds 2^62 - 1.
     ///
     /// # Cancel safety
     ///
-    /// Safe: it does not wait.
+    /// This method is cancel safe. It never waits.
     #[expect(
         clippy::unused_async,
         reason = "the published API declares this method async"
@@ -111,102 +107,102 @@ impl Reporter {
         if offset > varint::MAX {
             return Err(Error::LimitExceeded(None));
         }
-        let Ok(at) = self.levels.binary_search(&level) else {
+        let Ok(index) = self.levels.binary_search(&level) else {
             return Ok(());
         };
-        let reached = &mut self.steps[at].reached;
+        let reached = &mut self.progress[index].reached;
         *reached = (*reached).max(Some(offset));
-        if self.mode == ReportMode::FinalOnly || self.line.is_quiet() {
+        if self.mode == ReportMode::FinalOnly || self.stream.is_closed() {
             return Ok(());
         }
         let now = self.connection.shared().exec.now();
-        if self.steps[at].is_due(now, self.bytes, self.interval) {
-            self.write_some(now);
+        if self.progress[index].is_due(now, self.bytes, self.interval) {
+            self.write_due(now);
         }
         Ok(())
     }
 
-    /// Writes the last offset of every level and ends the report.
+    /// Writes the final offset of every level and ends the report.
     ///
-    /// A level that was never reported has no record: the sender sees it
-    /// missing. Waits at most [`Limits::header_timeout_ms`](crate::Limits) for
-    /// the peer to take the records, then abandons them.
+    /// Levels that were never reported are omitted. Waits at most
+    /// [`Limits::header_timeout_ms`](crate::Limits) for the transport to accept the records, then
+    /// discards them.
     ///
     /// # Errors
     ///
-    /// None for now: a report that does not arrive is not a failure.
+    /// Currently never fails, because reporting is best effort.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future abandons the report.
     pub async fn finish(mut self) -> Result<()> {
         let now = self.connection.shared().exec.now();
-        self.push_records(now, Step::is_news);
+        self.push_records(now, LevelProgress::has_advanced);
         let Self {
             connection,
-            line,
+            stream,
             levels,
             ..
         } = &mut self;
         let exec = &connection.shared().exec;
         let limit = connection.shared().config.limits.header_timeout();
-        let mut awaited = Awaited(levels.contains(&REFUSED_LEVEL).then_some(&*connection));
+        let mut guard = CloseOnAbandon(levels.contains(&REFUSED_LEVEL).then_some(&*connection));
         let flushed = exec
-            .timeout(limit, poll_fn(|cx| line.poll_flush(cx, connection)))
+            .timeout(limit, poll_fn(|cx| stream.poll_flush(cx, connection)))
             .await;
         if flushed.is_some() {
-            awaited.0 = None;
+            guard.0 = None;
         }
         if matches!(flushed, Some(Ok(()))) {
-            line.finish(connection);
+            stream.finish(connection);
         } else {
-            line.quiet(connection);
+            stream.abandon(connection);
         }
         Ok(())
     }
 
-    /// Writes what is due as far as the transport takes it now. What it does
-    /// not take stays one record a level, and the next call tries again.
-    fn write_some(&mut self, now: Instant) {
+    /// Writes due records without waiting. At most one record per level stays buffered for the next
+    /// call.
+    fn write_due(&mut self, now: Instant) {
         let mut cx = Context::from_waker(Waker::noop());
-        let mut taken = Poll::Ready(Ok(()));
-        if !self.line.is_empty() {
-            taken = self.line.poll_flush(&mut cx, &self.connection);
+        let mut flush = Poll::Ready(Ok(()));
+        if !self.stream.is_empty() {
+            flush = self.stream.poll_flush(&mut cx, &self.connection);
         }
-        if matches!(taken, Poll::Ready(Ok(()))) {
+        if matches!(flush, Poll::Ready(Ok(()))) {
             let (bytes, interval) = (self.bytes, self.interval);
-            self.push_records(now, |step| step.is_due(now, bytes, interval));
-            taken = self.line.poll_flush(&mut cx, &self.connection);
+            self.push_records(now, |entry| entry.is_due(now, bytes, interval));
+            flush = self.stream.poll_flush(&mut cx, &self.connection);
         }
         let limit = self.connection.shared().config.limits.header_timeout();
-        let over = match taken {
+        let failed = match flush {
             Poll::Ready(flushed) => flushed.is_err(),
-            Poll::Pending => now - self.line.stalled_since(now) >= limit,
+            Poll::Pending => now - self.stream.stalled_since(now) >= limit,
         };
-        if over {
-            self.line.quiet(&self.connection);
+        if failed {
+            self.stream.abandon(&self.connection);
         }
     }
 
-    /// Puts one record on the line for every step that `which` picks.
-    fn push_records(&mut self, now: Instant, which: impl Fn(&Step) -> bool) {
-        self.line.begin(&self.connection);
-        for (level, step) in self.levels.iter().zip(&mut self.steps) {
-            if let Some(offset) = step.reached
-                && which(step)
+    /// Queues a record for every level that matches `predicate`.
+    fn push_records(&mut self, now: Instant, predicate: impl Fn(&LevelProgress) -> bool) {
+        self.stream.begin(&self.connection);
+        for (level, entry) in self.levels.iter().zip(&mut self.progress) {
+            if let Some(offset) = entry.reached
+                && predicate(entry)
             {
-                step.written = Some((offset, now));
+                entry.written = Some((offset, now));
                 let level = *level;
-                self.line.push(CursorRecord { level, offset });
+                self.stream.push(CursorRecord { level, offset });
             }
         }
     }
 }
 
 /// Closes the connection when a report that its sender waits for is abandoned.
-struct Awaited<'a>(Option<&'a Connection>);
+struct CloseOnAbandon<'a>(Option<&'a Connection>);
 
-impl Drop for Awaited<'_> {
+impl Drop for CloseOnAbandon<'_> {
     fn drop(&mut self) {
         if let Some(connection) = self.0 {
             connection.close(codes::CANCELED, "a delivery report could not be sent");
@@ -214,19 +210,19 @@ impl Drop for Awaited<'_> {
     }
 }
 
-impl Step {
-    /// Whether something was reached that no record said.
-    fn is_news(&self) -> bool {
+impl LevelProgress {
+    /// Returns whether the level has advanced since its last record.
+    fn has_advanced(&self) -> bool {
         self.reached > self.written.map(|(offset, _)| offset)
     }
 
-    /// Whether it is also worth a record before the end.
+    /// Returns whether an intermediate record should be written now.
     fn is_due(&self, now: Instant, bytes: u64, interval: Duration) -> bool {
-        let (Some(reached), Some((offset, at))) = (self.reached, self.written) else {
-            // The first word about a level is never late.
-            return self.is_news();
+        let (Some(reached), Some((offset, written_at))) = (self.reached, self.written) else {
+            // The first offset of a level is always written immediately.
+            return self.has_advanced();
         };
-        reached > offset && (reached - offset >= bytes || now - at >= interval)
+        reached > offset && (reached - offset >= bytes || now - written_at >= interval)
     }
 }
 

@@ -1,55 +1,53 @@
-//! What was reported so far, per level.
+//! The latest reported offset per level.
 
 use std::fmt;
 
 use weida_core::CursorLevel;
 use weida_protocol::caps::MAX_REPORT_LEVELS;
 
-/// The latest offset reported per level, for one transfer.
+/// The latest reported offset of each level for one transfer.
 ///
-/// Offsets are absolute, so the newest set says everything the ones before it
-/// said. At most 16 levels, which is what one transfer may order.
+/// Offsets are absolute, so a newer set supersedes all earlier ones. A set holds at most 16 levels.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct CursorSet {
-    /// Ascending by level; the used ones are in front.
-    steps: [Option<(CursorLevel, u64)>; MAX_REPORT_LEVELS],
+    /// Sorted by level, with unused entries at the end.
+    entries: [Option<(CursorLevel, u64)>; MAX_REPORT_LEVELS],
 }
 
 impl CursorSet {
-    /// The offset reported for `level`, in payload bytes; `None` if it never
-    /// was.
+    /// Returns the offset of `level` in payload bytes, or `None` if it has not been reported.
     pub fn offset(&self, level: CursorLevel) -> Option<u64> {
         self.iter()
             .find_map(|(known, offset)| (known == level).then_some(offset))
     }
 
-    /// Every reported level with its offset, in ascending level order.
+    /// Iterates over the reported levels and their offsets in ascending level order.
     pub fn iter(&self) -> impl Iterator<Item = (CursorLevel, u64)> + '_ {
-        self.steps.iter().map_while(|step| *step)
+        self.entries.iter().map_while(|entry| *entry)
     }
 
-    /// How many levels were reported.
+    /// Returns the number of reported levels.
     pub fn len(&self) -> usize {
         self.iter().count()
     }
 
-    /// Whether nothing was reported.
+    /// Returns `true` if no level has been reported.
     pub fn is_empty(&self) -> bool {
-        self.steps[0].is_none()
+        self.entries[0].is_none()
     }
 
-    /// Moves `level` forward to `offset`; whether that changed anything. A
-    /// repeat and a step back are no news. `[wire 14]`
+    /// Advances `level` to `offset` and returns whether the set changed. Offsets never decrease.
     pub(super) fn advance(&mut self, level: CursorLevel, offset: u64) -> bool {
         let used = self.len();
-        let at = self.steps[..used].partition_point(|step| step.is_some_and(|(l, _)| l < level));
-        match &mut self.steps[at..] {
+        let index =
+            self.entries[..used].partition_point(|entry| entry.is_some_and(|(l, _)| l < level));
+        match &mut self.entries[index..] {
             [Some((known, reached)), ..] if *known == level => {
-                let news = offset > *reached;
+                let advanced = offset > *reached;
                 *reached = offset.max(*reached);
-                news
+                advanced
             }
-            // Only ordered levels get here, and those fit.
+            // Only requested levels reach this point, and they always fit.
             rest if used < MAX_REPORT_LEVELS => {
                 rest.rotate_right(1);
                 rest[0] = Some((level, offset));

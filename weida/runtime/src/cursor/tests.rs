@@ -1,3 +1,5 @@
+//! Tests for cursor sets and record decoding.
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use weida_core::{Acknowledgement, CursorLevel};
@@ -13,9 +15,8 @@ fn stage(value: u64) -> CursorLevel {
     CursorLevel::application(value).unwrap()
 }
 
-/// Forward moves are news; repeats and steps back are none. `[wire 14]`
 #[test]
-fn wire_14_a_level_only_moves_forward() {
+fn offsets_only_advance() {
     let mut set = CursorSet::default();
     assert!(set.is_empty());
     assert!(
@@ -29,7 +30,7 @@ fn wire_14_a_level_only_moves_forward() {
     assert_eq!(set.offset(ACCEPTED), Some(8));
     assert_eq!(set.offset(stage(20)), Some(0));
     assert_eq!(set.offset(stage(21)), None);
-    // Ascending, whatever order they came in.
+    // Levels are sorted regardless of insertion order.
     assert_eq!(
         set.iter().collect::<Vec<_>>(),
         [(ACCEPTED, 8), (stage(20), 0)]
@@ -40,12 +41,11 @@ fn wire_14_a_level_only_moves_forward() {
     );
 }
 
-/// The set is a fixed table of 16 levels. `[weida INV-11]`
 #[test]
-fn inv_11_a_set_holds_what_one_transfer_may_order() {
+fn set_holds_at_most_16_levels() {
     let mut set = CursorSet::default();
-    for at in 0..MAX_REPORT_LEVELS as u64 {
-        assert!(set.advance(stage(40 - at), at));
+    for index in 0..MAX_REPORT_LEVELS as u64 {
+        assert!(set.advance(stage(40 - index), index));
     }
     assert!(!set.advance(stage(99), 1));
     assert!(set.advance(stage(40), 50));
@@ -60,22 +60,27 @@ fn encoded(records: &[(CursorLevel, u64)]) -> Vec<u8> {
     bytes
 }
 
-/// What was not ordered is harmless and not kept.
 #[test]
-fn wire_14_unordered_levels_are_harmless() {
+fn unrequested_levels_are_ignored() {
     let bytes = encoded(&[(stage(16), 5), (ACCEPTED, 6), (stage(u64::MAX >> 2), 7)]);
-    let (mut set, mut cut, mut news) = (CursorSet::default(), Vec::new(), false);
-    apply(&bytes, &mut cut, &[ACCEPTED], &mut set, &mut news).unwrap();
-    assert!(news);
+    let (mut set, mut partial, mut changed) = (CursorSet::default(), Vec::new(), false);
+    apply(&bytes, &mut partial, &[ACCEPTED], &mut set, &mut changed).unwrap();
+    assert!(changed);
     assert_eq!(set.iter().collect::<Vec<_>>(), [(ACCEPTED, 6)]);
 }
 
-/// A reserved level is a violation as soon as it is there, whole or cut.
+/// A reserved level is rejected even if its record is incomplete.
 #[test]
-fn wire_14_reserved_levels_are_violations() {
+fn reserved_levels_are_violations() {
     for level in 6..=15 {
-        let (mut set, mut cut, mut news) = (CursorSet::default(), Vec::new(), false);
-        let found = apply(&[2, 3, level], &mut cut, &[ACCEPTED], &mut set, &mut news);
+        let (mut set, mut partial, mut changed) = (CursorSet::default(), Vec::new(), false);
+        let found = apply(
+            &[2, 3, level],
+            &mut partial,
+            &[ACCEPTED],
+            &mut set,
+            &mut changed,
+        );
         let level = u64::from(level);
         assert_eq!(found, Err(DecodeError::ReservedLevel { level }));
     }
@@ -90,9 +95,8 @@ fn any_level() -> impl Strategy<Value = CursorLevel> {
 }
 
 proptest! {
-    /// Where reads happen to split is invisible to whoever reads the report.
     #[test]
-    fn chunking_is_invisible(
+    fn decoding_is_independent_of_chunk_boundaries(
         records in proptest::collection::vec((any_level(), 0_u64..(1 << 62)), 0..20),
         cuts in proptest::collection::vec(0_usize..20, 0..60),
     ) {
@@ -104,15 +108,15 @@ proptest! {
             }
         }
         let mut bytes = Bytes::from(encoded(&records));
-        let (mut set, mut cut, mut news) = (CursorSet::default(), Vec::new(), false);
-        for at in cuts {
-            let piece = bytes.split_to(at.min(bytes.len()));
-            apply(&piece, &mut cut, &levels, &mut set, &mut news).unwrap();
-            prop_assert!(cut.len() < weida_protocol::MAX_CURSOR_RECORD_LEN);
+        let (mut set, mut partial, mut changed) = (CursorSet::default(), Vec::new(), false);
+        for len in cuts {
+            let chunk = bytes.split_to(len.min(bytes.len()));
+            apply(&chunk, &mut partial, &levels, &mut set, &mut changed).unwrap();
+            prop_assert!(partial.len() < weida_protocol::MAX_CURSOR_RECORD_LEN);
         }
-        apply(&bytes, &mut cut, &levels, &mut set, &mut news).unwrap();
-        prop_assert!(cut.is_empty());
-        prop_assert_eq!(news, !expected.is_empty());
+        apply(&bytes, &mut partial, &levels, &mut set, &mut changed).unwrap();
+        prop_assert!(partial.is_empty());
+        prop_assert_eq!(changed, !expected.is_empty());
         prop_assert_eq!(set, expected);
     }
 }

@@ -1,13 +1,12 @@
-//! Bus: every member binds a path and dials the others; no relay. `[weida 12]`
+//! BUS pattern: each member binds a path and dials the others. Messages are not relayed.
 //!
 //! ```text
-//!  send ─▶ members ─┬─▶ Writer ─▶ one stream per copy ─▶ the path of member b
-//!                   └─▶ Writer ─▶ ...                 ─▶ the path of member c
+//!  send ─▶ members ─┬─▶ writer ─▶ one stream per copy ─▶ path of member b
+//!                   └─▶ writer ─▶ ...                 ─▶ path of member c
 //! ```
 //!
-//! A copy goes to the connections this member dialled and a member does not dial
-//! itself, so nothing comes back. There is no membership beside the connections:
-//! joining is a dial, leaving is its end. `[wire 11]`
+//! A member sends only on the connections that it dialed, so it does not receive its own messages.
+//! There is no membership protocol: a member joins by connecting and leaves by disconnecting.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,59 +17,59 @@ use weida_core::{Error, Result, codes};
 
 use super::BusMember;
 use crate::connection::{Connection, shared_transfer};
-use crate::cursor::Ordered;
-use crate::listener::table::{Registered, Served, Table};
-use crate::pubsub::{Budget, Copy, DropCause, Numbered, Writer};
-use crate::queue::Queue;
-use crate::shared::Life;
-use crate::slot::{Dialler, Installing, Registration, dialling};
+use crate::cursor::RequestedReport;
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::pubsub::{ByteBudget, CopyWriter, DropCause, MessageCopy, UnnumberedHead};
+use crate::queue::EndpointQueue;
+use crate::shared::RuntimeGuard;
+use crate::slot::{ConnectionHook, Dialer, InstallFuture, dialing};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, TransferMeta};
 
-/// What a bus member holds.
+/// Internal state of a [`BusMember`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct BusState {
-    registered: Registered,
-    queue: Arc<Queue<IncomingTransfer>>,
-    dialler: Dialler,
+    registration: PathRegistration,
+    queue: Arc<EndpointQueue<IncomingTransfer>>,
+    dialer: Dialer,
     members: Arc<Members>,
-    life: Arc<Life>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for BusState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BusState")
-            .field("path", &self.registered.path())
+            .field("path", &self.registration.path())
             .finish_non_exhaustive()
     }
 }
 
 impl Drop for BusState {
     fn drop(&mut self) {
-        for left in self.queue.close() {
-            left.refuse(codes::UNKNOWN_ENDPOINT);
+        for transfer in self.queue.close() {
+            transfer.refuse(codes::UNKNOWN_ENDPOINT);
         }
     }
 }
 
-/// Copies of a bus member that did not reach another one, by cause.
+/// Numbers of messages that a bus member failed to send to another member, by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BusDrops {
-    /// The queue toward a member was full: 1024 copies.
+    /// Dropped because the member's send queue was full (1024 messages).
     pub member_queue: u64,
-    /// The byte budget toward a member was exhausted:
+    /// Dropped because the member's send queue reached
     /// [`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes).
     pub member_budget: u64,
-    /// The frame head is larger than the member reads.
+    /// Dropped because the header exceeded the member's size limit.
     pub too_large: u64,
-    /// Queued, and then refused by the member or lost with its connection.
+    /// Queued, but then rejected by the member or lost with its connection.
     pub lost: u64,
 }
 
 impl BusDrops {
-    /// Every cause summed.
+    /// Returns the sum over all causes.
     pub fn total(&self) -> u64 {
         self.member_queue + self.member_budget + self.too_large + self.lost
     }
@@ -78,95 +77,92 @@ impl BusDrops {
 
 impl BusMember {
     pub(crate) fn register(
-        life: Arc<Life>,
-        table: &Arc<Table>,
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
         path: &str,
         tls: ClientTls,
     ) -> Result<Self> {
-        let config = &life.shared.config;
-        let queue = Arc::new(Queue::new(config.endpoint_queue));
-        let registered = table.register(path, Served::Puller(Arc::clone(&queue)))?;
+        let config = &runtime.shared.config;
+        let queue = Arc::new(EndpointQueue::new(config.endpoint_queue));
+        let registration = table.register(path, EndpointHandler::Puller(Arc::clone(&queue)))?;
         let members = Arc::new(Members {
             list: Mutex::default(),
             budget_bytes: config.limits.subscriber_buffer_bytes,
-            counts: Counts::default(),
+            counts: DropCounters::default(),
         });
-        let registration = Arc::clone(&members) as Arc<dyn Registration>;
-        let dialler = Dialler::new(&life.shared, tls, Some(registration));
+        let hook = Arc::clone(&members) as Arc<dyn ConnectionHook>;
+        let dialer = Dialer::new(&runtime.shared, tls, Some(hook));
         Ok(Self {
             state: BusState {
-                registered,
+                registration,
                 queue,
-                dialler,
+                dialer,
                 members,
-                life,
+                runtime,
             },
         })
     }
 
-    /// The path this member accepts on.
+    /// Returns the path on which this member receives.
     pub fn path(&self) -> &str {
-        self.state.registered.path()
+        self.state.registration.path()
     }
 
-    fn dialler(&self) -> &Dialler {
-        &self.state.dialler
+    fn dialer(&self) -> &Dialer {
+        &self.state.dialer
     }
 
-    dialling! {
-        /// Joins another member at its `url` and keeps the address; see
+    dialing! {
+        /// Connects to another member at `url` and reconnects if the connection is lost. See
         /// [`Peer::connect`](crate::Peer::connect).
         ///
-        /// One way only: copies from here reach that member, and its copies reach
-        /// this one once it has joined this one. A member that is joined twice gets
-        /// one copy. Leave the own address out of the list: it is a member like any
-        /// other, and what is sent would come back.
+        /// The link is one-way: the other member must also connect to this one to send to it. A
+        /// member that is connected twice gets one copy of each message. Do not connect a member to
+        /// its own address, or it receives its own messages.
         ///
         /// # Errors
         ///
-        /// As [`Peer::connect`](crate::Peer::connect).
+        /// Same as [`Peer::connect`](crate::Peer::connect).
         connect;
-        /// Leaves a member that was joined at `url`; whether it was. What is queued
-        /// for it is still written.
+        /// Disconnects from the member at `url` and returns whether the address was known. Messages
+        /// already queued for it are still sent.
         disconnect;
     }
 
-    /// Members joined whose connection is open.
+    /// Returns the number of connected members.
     pub fn peer_count(&self) -> usize {
         let members = self.state.members.lock();
         members.iter().filter(|member| member.is_live()).count()
     }
 
-    /// Queues one copy of `body` for every member joined and connected, and
-    /// returns how many.
+    /// Queues a copy of `body` for every connected member and returns the number of copies.
     ///
-    /// It never waits for a member: one whose queue (1024 messages) or byte
-    /// budget ([`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes))
-    /// is exhausted loses this copy, counted by cause, and the others do not
-    /// notice. What was queued is on its way, not received. Nobody joined is no
-    /// error.
+    /// This never waits for a member. If a member's queue is full (1024 messages or
+    /// [`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes)), its copy is
+    /// dropped and counted; other members are unaffected. A queued copy is not guaranteed to
+    /// arrive. Having no members is not an error.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a body above that budget; nothing is sent.
+    /// Returns [`Error::LimitExceeded`], without sending anything, if `body` exceeds the byte
+    /// limit.
     ///
     /// # Cancel safety
     ///
-    /// Safe: it does not wait.
+    /// This method is cancel safe. It never waits.
     pub async fn send(&self, body: &[u8]) -> Result<usize> {
         self.send_with(TransferMeta::default(), body).await
     }
 
-    /// [`BusMember::send`] with metadata. Reports are not ordered: nobody could
-    /// read them.
+    /// Like [`BusMember::send`], with metadata. Report requests in `meta` are ignored.
     ///
     /// # Errors
     ///
-    /// As [`BusMember::send`], and for metadata above a cap.
+    /// Same as [`BusMember::send`]. Also fails if the metadata exceeds a size limit.
     ///
     /// # Cancel safety
     ///
-    /// As [`BusMember::send`].
+    /// Same as [`BusMember::send`].
     #[expect(
         clippy::unused_async,
         reason = "the published API declares this method async"
@@ -177,33 +173,33 @@ impl BusMember {
             return Err(Error::LimitExceeded(None));
         }
         meta.report.clear();
-        drop(meta.frame("/", &Ordered::Nothing)?);
+        drop(meta.frame("/", &RequestedReport::None)?);
         let body = Bytes::copy_from_slice(body);
         members.fan_out(&meta, &body)
     }
 
-    /// Waits for the next message of another member. Messages of one member may
-    /// arrive in any order.
+    /// Receives the next message from another member. Messages may arrive in any order, even from
+    /// the same member.
     ///
     /// # Errors
     ///
-    /// [`Error::ConnectionLost`] once the runtime is closed.
+    /// Returns [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        stream::next(&self.state.queue, &self.state.life).await
+        stream::recv_from(&self.state.queue, &self.state.runtime).await
     }
 
-    /// Copies that did not reach a member, over all causes.
+    /// Returns the total number of dropped copies.
     pub fn dropped(&self) -> u64 {
         self.drops().total()
     }
 
-    /// Copies that did not reach a member, by cause.
+    /// Returns the number of dropped copies by cause.
     pub fn drops(&self) -> BusDrops {
-        let Counts {
+        let DropCounters {
             queue,
             budget,
             too_large,
@@ -218,28 +214,28 @@ impl BusMember {
     }
 }
 
-/// The members this one dialled.
+/// The members that this one has dialed.
 struct Members {
     list: Mutex<Vec<Member>>,
     budget_bytes: usize,
-    counts: Counts,
+    counts: DropCounters,
 }
 
 #[derive(Default)]
-struct Counts {
+struct DropCounters {
     queue: AtomicU64,
     budget: AtomicU64,
     too_large: AtomicU64,
-    /// Also the writers'.
+    /// Shared with the writers.
     lost: Arc<AtomicU64>,
 }
 
-/// One member: a path at the end of a connection.
+/// A remote member, identified by connection and path.
 struct Member {
     path: Arc<str>,
-    writer: Arc<Writer>,
-    /// Addresses that lead to it.
-    uses: usize,
+    writer: Arc<CopyWriter>,
+    /// Number of dialed addresses that refer to this member.
+    ref_count: usize,
 }
 
 impl Member {
@@ -251,8 +247,8 @@ impl Member {
         self.connection().is_live()
     }
 
-    fn is(&self, connection: &Connection, path: &str) -> bool {
-        self.connection().is(connection) && *self.path == *path
+    fn matches(&self, connection: &Connection, path: &str) -> bool {
+        self.connection().is_same(connection) && *self.path == *path
     }
 }
 
@@ -261,25 +257,25 @@ impl Members {
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues one copy for each live member; returns how many.
+    /// Queues a copy for each connected member and returns the number of copies.
     fn fan_out(&self, meta: &TransferMeta, body: &Bytes) -> Result<usize> {
         let mut copies = 0;
-        // Members commonly share a path; then they share the frame.
-        let mut encoded: Option<(Arc<str>, bool, usize, Copy)> = None;
+        // Members usually use the same path, so reuse the encoded frame.
+        let mut encoded: Option<(Arc<str>, bool, usize, MessageCopy)> = None;
         for member in self.lock().iter().filter(|member| member.is_live()) {
-            let numbers = member.connection().sequence().is_some();
+            let sequenced = member.connection().sequence().is_some();
             let (_, _, header_bytes, copy) = match &mut encoded {
-                Some(same) if *same.0 == *member.path && same.1 == numbers => &*same,
+                Some(same) if *same.0 == *member.path && same.1 == sequenced => &*same,
                 other => {
-                    let head = meta.frame(&member.path, &Ordered::Nothing)?;
+                    let head = meta.frame(&member.path, &RequestedReport::None)?;
                     let header_bytes = head.header_bytes();
-                    let copy = if numbers {
-                        // Each connection numbers its own. [wire 13]
-                        Copy::numbered(Numbered::new(head, &member.path), body)
+                    let copy = if sequenced {
+                        // Sequence numbers are assigned per connection.
+                        MessageCopy::numbered(UnnumberedHead::new(head, &member.path), body)
                     } else {
-                        Copy::shared(shared_transfer(head, body), body.len())
+                        MessageCopy::shared(shared_transfer(head, body), body.len())
                     };
-                    other.insert((Arc::clone(&member.path), numbers, header_bytes, copy))
+                    other.insert((Arc::clone(&member.path), sequenced, header_bytes, copy))
                 }
             };
             let sent = match member.connection().check_header(*header_bytes) {
@@ -295,14 +291,14 @@ impl Members {
     }
 }
 
-impl Counts {
+impl DropCounters {
     fn add(&self, cause: DropCause) {
         let count = match cause {
             DropCause::Queue => &self.queue,
             DropCause::Budget => &self.budget,
             DropCause::TooLarge => &self.too_large,
-            // None happens to a whole message, or on a connection this side dialled.
-            DropCause::NoneParked
+            // These causes do not occur for complete messages on dialed connections.
+            DropCause::NoParkedConnection
             | DropCause::Declined
             | DropCause::Superseded
             | DropCause::Expired
@@ -313,45 +309,45 @@ impl Counts {
     }
 }
 
-impl Registration for Members {
-    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> Installing<'a> {
+impl ConnectionHook for Members {
+    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> InstallFuture<'a> {
         let mut members = self.lock();
         match members
             .iter_mut()
-            .find(|member| member.is(connection, path))
+            .find(|member| member.matches(connection, path))
         {
-            Some(known) => known.uses += 1,
+            Some(known) => known.ref_count += 1,
             None => {
-                let budget = Arc::new(Budget::new(self.budget_bytes));
+                let budget = Arc::new(ByteBudget::new(self.budget_bytes));
                 let lost = Arc::clone(&self.counts.lost);
                 members.push(Member {
                     path: path.into(),
-                    writer: Writer::counting(connection, &budget, lost),
-                    uses: 1,
+                    writer: CopyWriter::with_loss_counter(connection, &budget, lost),
+                    ref_count: 1,
                 });
             }
         }
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn removed(&self, connection: &Connection, path: &str, live: bool) {
+    fn uninstall(&self, connection: &Connection, path: &str, live: bool) {
         let mut members = self.lock();
-        let Some(at) = members
+        let Some(index) = members
             .iter()
-            .position(|member| member.is(connection, path))
+            .position(|member| member.matches(connection, path))
         else {
             return;
         };
-        members[at].uses -= 1;
-        if members[at].uses > 0 && live {
+        members[index].ref_count -= 1;
+        if members[index].ref_count > 0 && live {
             return;
         }
-        let gone = members.swap_remove(at);
+        let removed = members.swap_remove(index);
         drop(members);
         if live {
-            gone.writer.leave();
+            removed.writer.close();
         } else {
-            gone.writer.abandon();
+            removed.writer.abandon();
         }
     }
 
@@ -366,9 +362,9 @@ impl Registration for Members {
 
 impl Drop for Members {
     fn drop(&mut self) {
-        // Their tasks end with what is queued, not with the connections.
+        // Let the writer tasks exit once their queues are empty, even if the connections stay open.
         for member in self.lock().drain(..) {
-            member.writer.leave();
+            member.writer.close();
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Dish: joins topics at radios, and receives the newest segment of each.
-//! `[weida 12]`
+//! Receiving side of RADIO/DISH: joins topics and receives the latest segment of each.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,141 +6,138 @@ use std::sync::Arc;
 use weida_core::{Error, LossCause, Result};
 
 use super::Dish;
-use crate::listener::table::Served;
-use crate::pubsub::Interest;
-use crate::radio::{JoinTerms, Received, Tuned};
-use crate::shared::Life;
-use crate::slot::{Dialler, Registration, dialling};
+use crate::listener::table::EndpointHandler;
+use crate::pubsub::FilterSet;
+use crate::radio::{DishInbox, JoinTerms, Received};
+use crate::shared::RuntimeGuard;
+use crate::slot::{ConnectionHook, Dialer, dialing};
 use crate::tls::ClientTls;
 
-/// What a dish holds.
+/// Internal state of a [`Dish`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
-pub struct TuneState {
-    dialler: Dialler,
-    tuned: Arc<Tuned>,
-    interest: Arc<Interest>,
-    life: Arc<Life>,
+pub struct DishState {
+    dialer: Dialer,
+    inbox: Arc<DishInbox>,
+    filters: Arc<FilterSet>,
+    runtime: Arc<RuntimeGuard>,
 }
 
-impl fmt::Debug for TuneState {
+impl fmt::Debug for DishState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TuneState").finish_non_exhaustive()
     }
 }
 
-impl Drop for TuneState {
+impl Drop for DishState {
     fn drop(&mut self) {
-        self.tuned.close();
+        self.inbox.close();
     }
 }
 
 impl Dish {
-    pub(crate) fn new(life: Arc<Life>, tls: ClientTls) -> Self {
-        let tuned = Arc::new(Tuned::new(life.shared.config.endpoint_queue));
-        let target = Served::Dish(Arc::clone(&tuned));
-        let interest = Arc::new(Interest::new(target, &life.shared.config.limits));
-        let registration = Arc::clone(&interest) as Arc<dyn Registration>;
-        let dialler = Dialler::new(&life.shared, tls, Some(registration));
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let inbox = Arc::new(DishInbox::new(runtime.shared.config.endpoint_queue));
+        let target = EndpointHandler::Dish(Arc::clone(&inbox));
+        let filters = Arc::new(FilterSet::new(target, &runtime.shared.config.limits));
+        let hook = Arc::clone(&filters) as Arc<dyn ConnectionHook>;
+        let dialer = Dialer::new(&runtime.shared, tls, Some(hook));
         Self {
-            state: TuneState {
-                dialler,
-                tuned,
-                interest,
-                life,
+            state: DishState {
+                dialer,
+                inbox,
+                filters,
+                runtime,
             },
         }
     }
 
-    fn dialler(&self) -> &Dialler {
-        &self.state.dialler
+    fn dialer(&self) -> &Dialer {
+        &self.state.dialer
     }
 
-    dialling! {
-        /// Dials a radio at `url`, joins every filter joined so far, and keeps the
-        /// address: after a loss it is redialled and joined again. What was sent in
-        /// between is gone, and numbers start over. `[weida RD-5]`
+    dialing! {
+        /// Connects to a radio at `url` and joins all current filters.
         ///
-        /// `Ok` says that the joins were written, and no more: see
+        /// If the connection is lost, the dish reconnects and joins again. Segments sent in between
+        /// are lost, and segment numbers restart. `Ok` means only that the joins were written; see
         /// [`Subscriber::connect`](crate::Subscriber::connect).
         ///
         /// # Errors
         ///
-        /// As [`Subscriber::connect`](crate::Subscriber::connect).
+        /// Same as [`Subscriber::connect`](crate::Subscriber::connect).
         connect;
-        /// Forgets a dialled address and leaves there; whether it was known.
+        /// Leaves all filters at `url` and removes the address. Returns whether it was known.
         disconnect;
         peer_count;
     }
 
-    /// Joins every topic `filter` matches, at every radio connected now or later.
-    /// Joining it again replaces its terms. The grammar is that of
-    /// [`Subscriber::subscribe`](crate::Subscriber::subscribe).
+    /// Joins all topics that match `filter`, at current and future radios. Joining a filter again
+    /// replaces its `terms`. See [`Subscriber::subscribe`](crate::Subscriber::subscribe) for the
+    /// filter syntax.
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`] for a filter outside the grammar;
-    /// [`Error::LimitExceeded`] for a layer above 15, and with the radio's reason
-    /// if it closed the connection over the number of filters and no other peer
-    /// is left; a radio on a local socket cannot say so, see
-    /// [`Subscriber::subscribe`](crate::Subscriber::subscribe).
+    /// - [`Error::Protocol`] if the filter is invalid.
+    /// - [`Error::LimitExceeded`] if the layer exceeds 15, or if the last remaining radio closed
+    ///   the connection because of too many filters. A radio on a Unix socket cannot report this;
+    ///   see [`Subscriber::subscribe`](crate::Subscriber::subscribe).
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped call has done all or nothing.
+    /// This method is cancel safe. It takes effect completely or not at all.
     pub async fn join(&self, filter: &str, terms: JoinTerms) -> Result<()> {
-        let terms = terms.checked()?;
-        self.over_limit()?;
-        let on_socket = self.state.dialler.dials_a_socket();
-        let interest = &self.state.interest;
-        interest.subscribe(filter, terms, on_socket).await
+        let terms = terms.validate()?;
+        self.check_filter_limit()?;
+        let has_unix_peer = self.state.dialer.has_unix_address();
+        let filters = &self.state.filters;
+        filters.subscribe(filter, terms, has_unix_peer).await
     }
 
-    /// Leaves a filter everywhere; one that is not joined is ignored. What was on
-    /// its way may still arrive.
+    /// Leaves `filter` at all radios. Does nothing if it is not joined. Segments in flight may
+    /// still arrive.
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`] for a filter outside the grammar.
+    /// Returns [`Error::Protocol`] if the filter is invalid.
     ///
     /// # Cancel safety
     ///
-    /// As [`Dish::join`].
+    /// Same as [`Dish::join`].
     pub async fn leave(&self, filter: &str) -> Result<()> {
-        self.state.interest.unsubscribe(filter).await
+        self.state.filters.unsubscribe(filter).await
     }
 
-    /// Waits for the next segment.
+    /// Receives the next segment.
     ///
-    /// Only what is newer than what came before on its topic and connection is
-    /// handed out; a lost connection is waited out. A stream is handed out when
-    /// it begins, and may be reset while it is read: then it is not whole and
-    /// must be thrown away.
+    /// Returns only segments that are newer than all earlier ones on the same topic and connection.
+    /// Keeps waiting across reconnects. A streamed segment is returned as soon as it starts and may
+    /// be reset while it is read; in that case it is incomplete and must be discarded.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] with the radio's reason once it closed the
-    /// connection over the number of filters and no other peer is left;
-    /// [`Error::ConnectionLost`] once the runtime is closed.
+    /// - [`Error::LimitExceeded`] if the last remaining radio closed the connection because of too
+    ///   many filters.
+    /// - [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: no segment is lost.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Result<Received> {
-        let tuned = &self.state.tuned;
-        if let Some(received) = tuned.try_next() {
+        let inbox = &self.state.inbox;
+        if let Some(received) = inbox.try_next() {
             return Ok(received);
         }
-        let mut changes = self.state.dialler.changes();
+        let mut changes = self.state.dialer.changes();
         loop {
             changes.borrow_and_update();
-            if let Err(error) = self.over_limit() {
-                // What arrived before the end is still handed out.
-                return tuned.try_next().ok_or(error);
+            if let Err(error) = self.check_filter_limit() {
+                // Deliver segments that arrived before the close.
+                return inbox.try_next().ok_or(error);
             }
             tokio::select! {
                 biased;
-                received = tuned.next() => return received.ok_or(Error::NotConnected),
-                () = self.state.life.shared.stop.cancelled() => {
+                received = inbox.next() => return received.ok_or(Error::NotConnected),
+                () = self.state.runtime.shared.stop.cancelled() => {
                     return Err(Error::ConnectionLost(LossCause::LocallyClosed));
                 }
                 Ok(()) = changes.changed() => {}
@@ -149,25 +145,22 @@ impl Dish {
         }
     }
 
-    /// Segments discarded as they came, because one as new or newer on the same
-    /// topic and connection had been here.
+    /// Returns the number of segments discarded because the same or a newer one had already arrived
+    /// on that topic and connection.
     pub fn stale(&self) -> u64 {
-        self.state.tuned.stale()
+        self.state.inbox.stale()
     }
 
-    /// Segments discarded because nobody read what was here: a stream found
-    /// [`RuntimeConfig::endpoint_queue`](crate::RuntimeConfig::endpoint_queue)
-    /// of them, a datagram was pushed out of its flow's
-    /// [`Limits::flow_queue_bytes`](crate::Limits::flow_queue_bytes) by newer
-    /// ones.
+    /// Returns the number of segments discarded because the application read too slowly. The limit
+    /// is [`RuntimeConfig::endpoint_queue`](crate::RuntimeConfig::endpoint_queue) for streams and
+    /// [`Limits::flow_queue_bytes`](crate::Limits::flow_queue_bytes) for datagrams.
     pub fn overflow(&self) -> u64 {
-        self.state.tuned.overflow()
+        self.state.inbox.overflow()
     }
 
-    /// The refusal of a radio that ended the last address over the number of
-    /// filters.
-    fn over_limit(&self) -> Result<()> {
-        match self.state.dialler.ended() {
+    /// Fails if the last remaining radio closed the connection because of too many filters.
+    fn check_filter_limit(&self) -> Result<()> {
+        match self.state.dialer.terminal_error() {
             Some(error @ Error::LimitExceeded(_)) => Err(error),
             Some(_) | None => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! Typed endpoints: a selection policy, a queue and a name over the stream
-//! core. No pattern adds a delivery guarantee. `[weida 1.2]`
+//! Typed endpoints for the messaging patterns. Each combines a path, a queue and a peer selection
+//! policy on top of the stream layer. Patterns add no delivery guarantees.
 
 use std::fmt;
 
@@ -30,9 +30,9 @@ impl<P: Pattern> fmt::Debug for Endpoint<P> {
     }
 }
 
-/// A messaging pattern; sealed.
+/// A messaging pattern. This trait is sealed.
 pub trait Pattern: sealed::Sealed {
-    /// What an endpoint of this pattern holds.
+    /// The internal state of an endpoint of this pattern.
     type State;
     #[doc(hidden)]
     const NAME: &'static str;
@@ -59,40 +59,40 @@ macro_rules! patterns {
 }
 
 patterns! {
-    /// The requesting side of Req/Rep.
-    Req / /// The requesting half of Req/Rep.
+    /// Pattern marker for [`Requester`].
+    Req / /// Sends requests and receives their replies (REQ/REP).
     Requester: req::ReqState;
-    /// The replying side of Req/Rep.
-    Rep / /// The replying half of Req/Rep.
+    /// Pattern marker for [`Replier`].
+    Rep / /// Receives requests and sends replies (REQ/REP).
     Replier: rep::RepState;
-    /// The sending side of Push/Pull.
-    Push / /// The sending half of Push/Pull.
+    /// Pattern marker for [`Pusher`].
+    Push / /// Distributes messages round-robin among its peers (PUSH/PULL).
     Pusher: push::PushState;
-    /// The receiving side of Push/Pull.
-    Pull / /// The receiving half of Push/Pull.
+    /// Pattern marker for [`Puller`].
+    Pull / /// Receives pushed messages (PUSH/PULL).
     Puller: pull::PullState;
-    /// The publishing side of Pub/Sub.
-    Pub / /// The publishing half of Pub/Sub.
+    /// Pattern marker for [`Publisher`].
+    Pub / /// Sends each message to all matching subscribers (PUB/SUB).
     Publisher: publish::PubState;
-    /// The subscribing side of Pub/Sub.
-    Sub / /// The subscribing half of Pub/Sub.
+    /// Pattern marker for [`Subscriber`].
+    Sub / /// Receives published messages that match its filters (PUB/SUB).
     Subscriber: subscribe::SubState;
-    /// Either side of PAIR.
-    Pair / /// Either half of PAIR; the pattern is symmetric.
+    /// Pattern marker for [`Paired`].
+    Pair / /// One end of a bidirectional link between exactly two peers (PAIR).
     Paired: pair::PairState;
-    /// The asking side of SURVEY.
-    Survey / /// The asking half of SURVEY.
+    /// Pattern marker for [`Surveyor`].
+    Survey / /// Sends a request to all its peers and collects the replies (SURVEY).
     Surveyor: survey::SurveyState;
-    /// The answering side of SURVEY.
-    Respond / /// The answering half of SURVEY.
+    /// Pattern marker for [`Respondent`].
+    Respond / /// Replies to surveys (SURVEY).
     Respondent: respond::RespondState;
-    /// The sending side of RADIO/DISH.
-    Cast / /// The sending half of RADIO/DISH: binds, and drops rather than waits.
-    Radio: radio::CastState;
-    /// The receiving side of RADIO/DISH.
-    Tune / /// The receiving half of RADIO/DISH: joins topics, and receives the newest of each.
-    Dish: dish::TuneState;
-    /// A member of a BUS.
-    Bus / /// One member of a BUS.
+    /// Pattern marker for [`Radio`].
+    Cast / /// Broadcasts segments and drops outdated ones instead of waiting (RADIO/DISH).
+    Radio: radio::RadioState;
+    /// Pattern marker for [`Dish`].
+    Tune / /// Joins topics and receives the latest segment of each (RADIO/DISH).
+    Dish: dish::DishState;
+    /// Pattern marker for [`BusMember`].
+    Bus / /// Sends to and receives from a group of peers (BUS).
     BusMember: bus::BusState;
 }

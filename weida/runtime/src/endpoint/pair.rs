@@ -1,9 +1,8 @@
-//! Pair: two ends, one connection, one-way transfers both ways. `[weida 12]`
+//! PAIR pattern: two endpoints that send one-way transfers to each other over one connection.
 //!
-//! Symmetric but for who dials. The dialling end has an address that is
-//! redialled, and the outbox; the bound end has a path, and knows its peer only
-//! once that has spoken. There is no frame of its own: each end looks to the
-//! other like a puller that also pushes. `[wire 11]`
+//! The dialing end reconnects and has an outbox. The bound end has a path, and learns its peer from
+//! the first transfer it receives. PAIR has no frames of its own: on the wire, each end is a puller
+//! that also pushes.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,42 +11,42 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use weida_core::{Address, Error, LossCause, Result, codes};
 
 use super::Paired;
-use crate::connection::head::Frame;
+use crate::connection::head::EncodedHead;
 use crate::connection::{Connection, SendHalf};
-use crate::cursor::Ordered;
-use crate::listener::seat::Seat;
-use crate::listener::table::{Registered, Served, Table};
+use crate::cursor::RequestedReport;
+use crate::listener::pair_slot::PairSlot;
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
 use crate::outbox::Outbox;
-use crate::queue::Queue;
+use crate::queue::EndpointQueue;
 use crate::reconnect::PeerEvents;
-use crate::sequence::{self, Unstarted};
-use crate::shared::Life;
-use crate::slot::{Dialler, Installing, Registration};
+use crate::sequence::{self, StartError};
+use crate::shared::RuntimeGuard;
+use crate::slot::{ConnectionHook, Dialer, InstallFuture};
 use crate::stats::ConnectionStats;
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, TransferMeta};
 
-/// What a pair holds.
+/// Internal state of a [`Paired`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PairState {
-    end: End,
-    queue: Arc<Queue<IncomingTransfer>>,
-    life: Arc<Life>,
+    end: PairSide,
+    queue: Arc<EndpointQueue<IncomingTransfer>>,
+    runtime: Arc<RuntimeGuard>,
 }
 
-enum End {
-    Dialling {
+enum PairSide {
+    Dialing {
         outbox: Outbox,
-        /// Connected, or about to be.
-        dialled: AtomicBool,
+        /// Whether `connect` has succeeded or is in progress.
+        dialed: AtomicBool,
         path: OnceLock<Box<str>>,
     },
     Bound {
-        registered: Registered,
-        seat: Arc<Seat>,
-        /// The head of a transfer that says nothing but the path.
-        plain: Frame,
+        registration: PathRegistration,
+        slot: Arc<PairSlot>,
+        /// Pre-encoded head for transfers without metadata.
+        plain_head: EncodedHead,
     },
 }
 
@@ -59,107 +58,109 @@ impl fmt::Debug for PairState {
 
 impl Drop for PairState {
     fn drop(&mut self) {
-        for left in self.queue.close() {
-            left.refuse(codes::UNKNOWN_ENDPOINT);
+        for transfer in self.queue.close() {
+            transfer.refuse(codes::UNKNOWN_ENDPOINT);
         }
     }
 }
 
 impl Paired {
-    pub(crate) fn dialling(life: Arc<Life>, tls: ClientTls) -> Self {
-        let queue = Arc::new(Queue::new(life.shared.config.endpoint_queue));
-        let inbox = Inbox {
+    pub(crate) fn dialing(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
+        let inbox = PairInbox {
             queue: Arc::clone(&queue),
-            registered: Mutex::default(),
+            registration: Mutex::default(),
         };
-        let dialler = Dialler::new(&life.shared, tls, Some(Arc::new(inbox)));
+        let dialer = Dialer::new(&runtime.shared, tls, Some(Arc::new(inbox)));
         Self {
             state: PairState {
-                end: End::Dialling {
-                    outbox: Outbox::new(dialler),
-                    dialled: AtomicBool::new(false),
+                end: PairSide::Dialing {
+                    outbox: Outbox::new(dialer),
+                    dialed: AtomicBool::new(false),
                     path: OnceLock::new(),
                 },
                 queue,
-                life,
+                runtime,
             },
         }
     }
 
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
-        let seat = Arc::new(Seat::new(life.shared.config.endpoint_queue));
-        let registered = table.register(path, Served::Pair(Arc::clone(&seat)))?;
-        let plain = TransferMeta::default().frame(path, &Ordered::Nothing)?;
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
+        let slot = Arc::new(PairSlot::new(runtime.shared.config.endpoint_queue));
+        let registration = table.register(path, EndpointHandler::Pair(Arc::clone(&slot)))?;
+        let plain_head = TransferMeta::default().frame(path, &RequestedReport::None)?;
         Ok(Self {
             state: PairState {
-                queue: Arc::clone(&seat.queue),
-                end: End::Bound {
-                    registered,
-                    seat,
-                    plain,
+                queue: Arc::clone(&slot.queue),
+                end: PairSide::Bound {
+                    registration,
+                    slot,
+                    plain_head,
                 },
-                life,
+                runtime,
             },
         })
     }
 
-    fn dialler(&self) -> Option<&Dialler> {
-        self.outbox().map(Outbox::dialler)
+    fn dialer(&self) -> Option<&Dialer> {
+        self.outbox().map(Outbox::dialer)
     }
 
     fn outbox(&self) -> Option<&Outbox> {
         match &self.state.end {
-            End::Dialling { outbox, .. } => Some(outbox),
-            End::Bound { .. } => None,
+            PairSide::Dialing { outbox, .. } => Some(outbox),
+            PairSide::Bound { .. } => None,
         }
     }
 
-    /// The path of this pair; empty on a dialling end that never connected.
+    /// Returns the path of this pair. It is empty on a dialing end that has never connected.
     pub fn path(&self) -> &str {
         match &self.state.end {
-            End::Dialling { path, .. } => path.get().map_or("", |path| path),
-            End::Bound { registered, .. } => registered.path(),
+            PairSide::Dialing { path, .. } => path.get().map_or("", |path| path),
+            PairSide::Bound { registration, .. } => registration.path(),
         }
     }
 
-    /// Dials the bound end at `url`, once, and keeps the address: after a loss it
-    /// is redialled.
+    /// Connects to the bound end at `url` and reconnects if the connection is lost.
     ///
-    /// Nothing is sent, so the bound end does not know this one yet: it can send
-    /// only after the first transfer from here. Whether it has another peer
-    /// already no `Ok` says either; a transfer to a pair that is taken is
-    /// refused, which [`Delivery::delivered`](crate::Delivery::delivered)
-    /// reports as [`Error::LimitExceeded`] where the refusal comes before the
-    /// receipt.
+    /// This sends no message, so the bound end cannot send until it has received a first transfer
+    /// from this end. `Ok` also does not mean that the bound end is free. If it already has a peer,
+    /// it rejects transfers, which [`Delivery::delivered`](crate::Delivery::delivered) reports as
+    /// [`Error::LimitExceeded`] unless the receipt arrives first.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] once this end is connected: a pair has one peer.
-    /// [`Error::Unsupported`] on a bound end. [`Error::AlreadyRegistered`] if
-    /// another endpoint with the same terms receives on this path's connection
-    /// already. Otherwise as [`Peer::connect`](crate::Peer::connect); a dial that
-    /// failed may be repeated.
+    /// - [`Error::LimitExceeded`] if this end is already connected.
+    /// - [`Error::Unsupported`] on a bound end.
+    /// - [`Error::AlreadyRegistered`] if another endpoint with the same TLS configuration already
+    ///   receives on this path and connection.
+    /// - Otherwise the same as [`Peer::connect`](crate::Peer::connect). A failed call may be
+    ///   retried.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future abandons the dial.
+    /// Dropping the future aborts the connection attempt.
     pub async fn connect(&self, url: &str) -> Result<()> {
-        let End::Dialling {
+        let PairSide::Dialing {
             outbox,
-            dialled,
+            dialed,
             path,
         } = &self.state.end
         else {
             return Err(Error::Unsupported);
         };
-        if dialled.swap(true, Ordering::AcqRel) {
+        if dialed.swap(true, Ordering::AcqRel) {
             return Err(Error::LimitExceeded(None));
         }
-        let mut attempt = Attempt {
-            dialled,
+        let mut attempt = ConnectGuard {
+            dialed,
             failed: true,
         };
-        outbox.dialler().connect(url).await?;
+        outbox.dialer().connect(url).await?;
         attempt.failed = false;
         if let Ok(addr) = Address::parse(url) {
             path.get_or_init(|| addr.path().into());
@@ -167,166 +168,165 @@ impl Paired {
         Ok(())
     }
 
-    /// Live peers: 0 or 1.
+    /// Returns the number of connected peers: 0 or 1.
     pub fn peer_count(&self) -> usize {
         match &self.state.end {
-            End::Dialling { outbox, .. } => outbox.dialler().peer_count(),
-            End::Bound { seat, .. } => usize::from(seat.holder().is_some()),
+            PairSide::Dialing { outbox, .. } => outbox.dialer().peer_count(),
+            PairSide::Bound { slot, .. } => usize::from(slot.holder().is_some()),
         }
     }
 
-    /// The record of the dialled connection; a bound end dialled nothing and has
-    /// none.
+    /// Returns statistics for the dialed connection. Always empty on a bound end.
     pub fn connection_stats(&self) -> Vec<ConnectionStats> {
-        self.dialler().map_or_else(Vec::new, Dialler::stats)
+        self.dialer().map_or_else(Vec::new, Dialer::stats)
     }
 
-    /// The event stream of the dialled address; `None` on a bound end.
+    /// Subscribes to connection events. Returns `None` on a bound end.
     pub fn events(&self) -> Option<PeerEvents> {
-        self.dialler().map(Dialler::events)
+        self.dialer().map(Dialer::events)
     }
 
-    /// Bodies the outbox of a dialling end discarded.
+    /// Returns the number of messages that the outbox of a dialing end has discarded.
     pub fn dropped(&self) -> u64 {
         self.outbox().map_or(0, Outbox::dropped)
     }
 
-    /// Bodies that wait in the outbox of a dialling end, now. `[weida OBS-1]`
+    /// Returns the number of messages in the outbox of a dialing end.
     pub fn outbox_messages(&self) -> usize {
         self.outbox().map_or(0, |outbox| outbox.depth().0)
     }
 
-    /// Payload bytes that wait in the outbox of a dialling end, now.
-    /// `[weida OBS-1]`
+    /// Returns the number of payload bytes in the outbox of a dialing end.
     pub fn outbox_bytes(&self) -> usize {
         self.outbox().map_or(0, |outbox| outbox.depth().1)
     }
 
-    /// Opens a one-way transfer to the peer; use it when the receipt matters or
-    /// the body streams.
+    /// Opens a one-way transfer to the peer. Use this to stream a payload or to obtain a receipt.
     ///
-    /// A dialling end waits as [`Peer::open`](crate::Peer::open) does. A bound
-    /// end waits until a peer has spoken, however long that takes: it holds no
-    /// queue and no address, so there is nobody else to send to. On a local
-    /// socket it then waits up to
-    /// [`Limits::header_timeout_ms`](crate::Limits::header_timeout_ms) for a
-    /// connection of that peer to write on.
+    /// A dialing end waits like [`Peer::open`](crate::Peer::open). A bound end waits without a
+    /// timeout until it has received a transfer from a peer. On a Unix socket, it then waits up to
+    /// [`Limits::header_timeout_ms`](crate::Limits::header_timeout_ms) for a parked connection.
     ///
     /// # Errors
     ///
-    /// On a dialling end as [`Peer::open`](crate::Peer::open). On a bound end
-    /// [`Error::LimitExceeded`] for metadata above a cap;
-    /// [`Error::NoParkedConnection`] on a local socket whose peer gave none to
-    /// write on; [`Error::ConnectionLost`] once the runtime is closed.
+    /// On a dialing end, the same as [`Peer::open`](crate::Peer::open). On a bound end:
+    ///
+    /// - [`Error::LimitExceeded`] if the metadata exceeds a size limit.
+    /// - [`Error::NoParkedConnection`] if a Unix socket peer parked no connection in time.
+    /// - [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped wait opens nothing.
+    /// This method is cancel safe.
     pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        let (registered, seat) = match &self.state.end {
-            End::Dialling { outbox, .. } => return stream::open_uni(outbox.dialler(), &meta).await,
-            End::Bound {
-                registered, seat, ..
-            } => (registered, seat),
+        let (registration, slot) = match &self.state.end {
+            PairSide::Dialing { outbox, .. } => {
+                return stream::open_uni(outbox.dialer(), &meta).await;
+            }
+            PairSide::Bound {
+                registration, slot, ..
+            } => (registration, slot),
         };
         loop {
-            let peer = self.peer(seat).await?;
-            let ordered = Ordered::followed(&peer, &meta)?;
-            let head = meta.frame(registered.path(), &ordered)?;
-            if let Some(stream) = begin(&peer, registered.path(), head, None).await? {
-                return Ok(OutgoingTransfer::new(stream, peer, meta.trace, ordered));
+            let peer = self.peer(slot).await?;
+            let report = RequestedReport::tracked(&peer, &meta)?;
+            let head = meta.frame(registration.path(), &report)?;
+            if let Some(stream) = start_transfer(&peer, registration.path(), head, None).await? {
+                return Ok(OutgoingTransfer::new(stream, peer, meta.trace, report));
             }
         }
     }
 
-    /// Sends `body` as one message and drops the receipt.
+    /// Sends `body` as one message without waiting for its receipt.
     ///
-    /// A dialling end owns the body from here, as
-    /// [`Peer::send`](crate::Peer::send) does: written at once while the peer is
-    /// live, held in the outbox and written after the redial otherwise. A bound
-    /// end waits for its peer as [`Paired::open`] does and holds nothing.
+    /// A dialing end behaves like [`Peer::send`](crate::Peer::send): it writes the message
+    /// immediately if connected, and otherwise buffers it in the outbox. A bound end has no outbox
+    /// and waits for its peer like [`Paired::open`].
     ///
     /// # Errors
     ///
-    /// On a dialling end as [`Peer::send`](crate::Peer::send), on a bound one as
-    /// [`Paired::open`], and what the connection was lost to while it was
-    /// written.
+    /// Same as [`Peer::send`](crate::Peer::send) on a dialing end and [`Paired::open`] on a bound
+    /// end. Also fails if the connection is lost during the write.
     ///
     /// # Cancel safety
     ///
-    /// While it waits nothing is sent; once the first byte is written, dropping
-    /// the future resets the transfer.
+    /// If the future is dropped before the first byte is written, nothing is sent. After that,
+    /// dropping it resets the transfer.
     pub async fn send(&self, body: &[u8]) -> Result<()> {
         self.send_with(TransferMeta::default(), body).await
     }
 
-    /// [`Paired::send`] with metadata.
+    /// Like [`Paired::send`], with metadata.
     ///
     /// # Errors
     ///
-    /// As [`Paired::send`].
+    /// Same as [`Paired::send`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Paired::send`].
+    /// Same as [`Paired::send`].
     pub async fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        let (registered, seat, plain) = match &self.state.end {
-            End::Dialling { outbox, .. } => return outbox.send(meta, body).await,
-            End::Bound {
-                registered,
-                seat,
-                plain,
-            } => (registered, seat, plain),
+        let (registration, slot, plain_head) = match &self.state.end {
+            PairSide::Dialing { outbox, .. } => return outbox.send(meta, body).await,
+            PairSide::Bound {
+                registration,
+                slot,
+                plain_head,
+            } => (registration, slot, plain_head),
         };
         loop {
-            let peer = self.peer(seat).await?;
+            let peer = self.peer(slot).await?;
             let head = if meta.is_plain() {
-                plain.clone()
+                plain_head.clone()
             } else {
-                meta.frame(registered.path(), &Ordered::unread(&peer, &meta))?
+                meta.frame(
+                    registration.path(),
+                    &RequestedReport::untracked(&peer, &meta),
+                )?
             };
-            if let Some(stream) = begin(&peer, registered.path(), head, Some(body)).await? {
-                peer.park_receipt(stream);
+            if let Some(stream) =
+                start_transfer(&peer, registration.path(), head, Some(body)).await?
+            {
+                peer.track_receipt(stream);
                 return Ok(());
             }
         }
     }
 
-    /// Waits for the next transfer from the peer.
+    /// Receives the next transfer from the peer.
     ///
     /// # Errors
     ///
-    /// [`Error::ConnectionLost`] once the runtime is closed.
+    /// Returns [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        stream::next(&self.state.queue, &self.state.life).await
+        stream::recv_from(&self.state.queue, &self.state.runtime).await
     }
 
-    /// The peer of a bound end, once it has spoken.
-    async fn peer(&self, seat: &Seat) -> Result<Connection> {
-        if let Some(peer) = seat.holder() {
+    /// Waits until the bound end has a peer.
+    async fn peer(&self, slot: &PairSlot) -> Result<Connection> {
+        if let Some(peer) = slot.holder() {
             return Ok(peer);
         }
         tokio::select! {
             biased;
-            () = self.state.life.shared.stop.cancelled() => {
+            () = self.state.runtime.shared.stop.cancelled() => {
                 Err(Error::ConnectionLost(LossCause::LocallyClosed))
             }
-            peer = seat.held() => Ok(peer),
+            peer = slot.wait_for_holder() => Ok(peer),
         }
     }
 }
 
-/// Starts a transfer toward the peer of a bound end, with `body` a whole one;
-/// `None` when that was gone
-/// before the first byte.
-async fn begin(
+/// Starts a transfer from the bound end, and completes it if `body` is given. Returns `None` if the
+/// connection was lost before the first byte.
+async fn start_transfer(
     peer: &Connection,
     path: &str,
-    head: Frame,
+    head: EncodedHead,
     body: Option<&[u8]>,
 ) -> Result<Option<SendHalf>> {
     let exec = &peer.shared().exec;
@@ -334,66 +334,69 @@ async fn begin(
     loop {
         match sequence::start(peer, path, head.clone(), body).await {
             Ok(stream) => return Ok(Some(stream)),
-            Err(Unstarted::Lost) => return Ok(None),
-            Err(Unstarted::Error(Error::NoParkedConnection)) => {
-                // The peer parks another at the first byte on each. [wire 20.4]
+            Err(StartError::ConnectionLost) => return Ok(None),
+            Err(StartError::Failed(Error::NoParkedConnection)) => {
+                // The peer parks a new connection whenever one is used.
                 let now = exec.now();
                 let limit = peer.shared().config.limits.header_timeout();
-                let left = deadline
+                let remaining = deadline
                     .get_or_insert(now + limit)
                     .saturating_duration_since(now);
-                if exec.timeout(left, peer.link().parked()).await.is_none() {
+                if exec
+                    .timeout(remaining, peer.link().parked())
+                    .await
+                    .is_none()
+                {
                     return Err(Error::NoParkedConnection);
                 }
             }
-            Err(Unstarted::Error(error)) => return Err(error),
+            Err(StartError::Failed(error)) => return Err(error),
         }
     }
 }
 
-/// Lets a pair dial again unless this attempt succeeds.
-struct Attempt<'a> {
-    dialled: &'a AtomicBool,
+/// Guard that allows another `connect` unless this attempt succeeds.
+struct ConnectGuard<'a> {
+    dialed: &'a AtomicBool,
     failed: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for ConnectGuard<'_> {
     fn drop(&mut self) {
         if self.failed {
-            self.dialled.store(false, Ordering::Release);
+            self.dialed.store(false, Ordering::Release);
         }
     }
 }
 
-/// Where a dialling end receives: its path, registered on the connection it
-/// dialled.
-struct Inbox {
-    queue: Arc<Queue<IncomingTransfer>>,
-    registered: Mutex<Option<Registered>>,
+/// Receive queue of a dialing end, registered at its path on the dialed connection.
+struct PairInbox {
+    queue: Arc<EndpointQueue<IncomingTransfer>>,
+    registration: Mutex<Option<PathRegistration>>,
 }
 
-impl Inbox {
-    fn put(&self, registered: Option<Registered>) {
+impl PairInbox {
+    fn set_registration(&self, registration: Option<PathRegistration>) {
         *self
-            .registered
+            .registration
             .lock()
-            .unwrap_or_else(PoisonError::into_inner) = registered;
+            .unwrap_or_else(PoisonError::into_inner) = registration;
     }
 }
 
-impl Registration for Inbox {
-    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> Installing<'a> {
+impl ConnectionHook for PairInbox {
+    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> InstallFuture<'a> {
         Box::pin(async move {
-            connection.make_way_for_copies().await?;
-            let target = Served::Puller(Arc::clone(&self.queue));
-            let registered = connection.table().register_after(path, &target).await?;
-            self.put(Some(registered));
+            connection.enable_reverse_streams().await?;
+            let target = EndpointHandler::Puller(Arc::clone(&self.queue));
+            let registration = connection.table().register_when_free(path, &target).await?;
+            self.set_registration(Some(registration));
             Ok(())
         })
     }
 
-    fn removed(&self, _connection: &Connection, _path: &str, _live: bool) {
-        self.put(None);
+    fn uninstall(&self, _connection: &Connection, _path: &str, _live: bool) {
+        self.set_registration(None);
     }
 
     fn carries_filters(&self) -> bool {
@@ -401,7 +404,7 @@ impl Registration for Inbox {
     }
 }
 
-impl fmt::Debug for Inbox {
+impl fmt::Debug for PairInbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Inbox").finish_non_exhaustive()
     }

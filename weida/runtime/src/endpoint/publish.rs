@@ -1,4 +1,4 @@
-//! Pub: fan-out to whoever subscribed. `[weida 11]`
+//! Sending side of PUB/SUB.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,64 +7,71 @@ use bytes::Bytes;
 use weida_core::{Error, Result, TraceContext};
 
 use super::Publisher;
-use crate::listener::table::{Registered, Served, Table};
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
 use crate::pubsub::{
-    Admission, Attached, DropTable, FanOut, Published, Said, SubscriptionRequest, TopicDrops,
+    Admission, DropTable, FanOut, PathAttachment, PublishMeta, Published, SubscriptionRequest,
+    TopicDrops,
 };
-use crate::shared::Life;
+use crate::shared::RuntimeGuard;
 use crate::transfer::TransferMeta;
 
-/// What a publisher holds.
+/// Internal state of a [`Publisher`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PubState {
-    // Dropped before the path, so that a successor finds no decision of ours.
-    attached: Attached,
-    registered: Registered,
+    // Dropped before `registration`, so that the next publisher at this path does not inherit the
+    // admission callback.
+    attachment: PathAttachment,
+    registration: PathRegistration,
     drops: Arc<DropTable>,
-    life: Arc<Life>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for PubState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PubState")
-            .field("path", &self.registered.path())
+            .field("path", &self.registration.path())
             .finish_non_exhaustive()
     }
 }
 
 impl Publisher {
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
         let registry = table.registry().ok_or(Error::Unsupported)?;
-        let registered = table.register(path, Served::Publisher)?;
-        let config = &life.shared.config;
+        let registration = table.register(path, EndpointHandler::Publisher)?;
+        let config = &runtime.shared.config;
         Ok(Self {
             state: PubState {
-                attached: registry.attach(path, config),
-                registered,
+                attachment: registry.attach(path, config),
+                registration,
                 drops: Arc::new(DropTable::new(config.limits.max_sequence_scopes)),
-                life,
+                runtime,
             },
         })
     }
 
-    /// The path this publisher serves.
+    /// Returns the path that this publisher serves.
     pub fn path(&self) -> &str {
-        self.state.registered.path()
+        self.state.registration.path()
     }
 
-    /// Lets `decide` say whose copies are sent.
+    /// Installs a callback that decides which subscriptions receive messages.
     ///
-    /// It is asked about each filter before it is recorded, again on every
-    /// repeat (the latest answer holds), and now about every filter already
-    /// held; a later call replaces it. A declined filter is recorded all the
-    /// same, keeps its place under `max_subscriptions`, and nothing is sent to
-    /// its subscriber, who cannot tell. A copy that only declined filters of a
-    /// connection match is not sent and counts as [`TopicDrops::declined`].
+    /// `decide` is called for each filter before it is recorded, again whenever the filter is
+    /// repeated, and immediately for all existing filters. The latest result applies. Calling this
+    /// method again replaces the callback.
     ///
-    /// `decide` runs on the subscribing connection's task, one call at a time,
-    /// and must not block. A panic declines. It decides about the transport's
-    /// proof and the path; a filter selects and grants nothing.
-    /// `[weida PS-16, S17-13, S17-14]`
+    /// A declined filter is still recorded and counts against `max_subscriptions`, but receives no
+    /// messages. The subscriber is not notified. A message that matches only declined filters of a
+    /// connection counts as [`TopicDrops::declined`].
+    ///
+    /// `decide` runs on the subscriber's connection task, one call at a time, and must not block. A
+    /// panic declines the filter. Base the decision on the authenticated peer and the path: the
+    /// subscriber chooses the filter, so it is not a credential. See
+    /// `docs/decisions/0007-subscription-verdicts.md`.
     ///
     /// ```no_run
     /// # async fn example(listener: weida::Listener, operator: weida::Fingerprint) -> weida::Result<()> {
@@ -94,33 +101,32 @@ impl Publisher {
         &self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) {
-        self.state.attached.admit(decide);
+        self.state.attachment.admit(decide);
     }
 
-    /// Queues one copy of `payload` for every connection with a filter that
-    /// matches `topic`, and returns how many.
+    /// Queues a copy of `payload` for every connection with a filter that matches `topic`, and
+    /// returns the number of copies.
     ///
-    /// Synchronous: it never waits for a subscriber. One whose queue (1024
-    /// messages) or byte budget
-    /// ([`Limits::subscriber_buffer_bytes`](weida_core::Limits::subscriber_buffer_bytes),
-    /// over all paths of its connection) is exhausted loses this copy, counted
-    /// by cause; the others do not notice. No subscriber is no error. What was
-    /// queued is on its way, not received: nothing reports about a copy.
+    /// This never waits for a subscriber. If a subscriber's queue is full (1024 messages, or
+    /// [`Limits::subscriber_buffer_bytes`](weida_core::Limits::subscriber_buffer_bytes) across all
+    /// paths of its connection), its copy is dropped and counted; other subscribers are unaffected.
+    /// Copies have no receipts and are not guaranteed to arrive. Having no subscribers is not an
+    /// error.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a payload above that budget or a topic
-    /// above 256 bytes; nothing is sent. `[weida PS-7]`
+    /// Returns [`Error::LimitExceeded`], without sending anything, if the payload exceeds the byte
+    /// limit or the topic exceeds 256 bytes.
     pub fn publish(&self, topic: &str, payload: impl Into<Bytes>) -> Result<usize> {
         self.publish_inner(topic, payload.into(), None)
     }
 
-    /// [`Publisher::publish`] with the caller's trace context, from an arrival
-    /// or from [`new_trace`](crate::new_trace). The runtime never makes one up.
+    /// Like [`Publisher::publish`], with a trace context from an incoming message or from
+    /// [`new_trace`](crate::new_trace). The runtime never creates one implicitly.
     ///
     /// # Errors
     ///
-    /// As [`Publisher::publish`].
+    /// Same as [`Publisher::publish`].
     pub fn publish_with_trace(
         &self,
         topic: &str,
@@ -130,28 +136,29 @@ impl Publisher {
         self.publish_inner(topic, payload.into(), Some(trace))
     }
 
-    /// [`Publisher::publish`] with metadata, saying also how many copies were
-    /// dropped. Content type, trace context and extensions of `meta` travel with every
-    /// copy, and `needs_capability` applies; its other fields are the fan-out's own and are not read.
+    /// Like [`Publisher::publish`], with metadata. Also returns the number of dropped copies.
+    ///
+    /// Every copy carries the content type, trace context and extensions of `meta`, and
+    /// `needs_capability` applies. Other fields are ignored.
     ///
     /// # Errors
     ///
-    /// As [`Publisher::publish`], and for metadata above its caps.
+    /// Same as [`Publisher::publish`]. Also fails if the metadata exceeds a size limit.
     pub fn publish_with(
         &self,
         topic: &str,
         meta: &TransferMeta,
         payload: impl Into<Bytes>,
     ) -> Result<Published> {
-        let said = Said {
+        let headers = PublishMeta {
             trace: meta.trace,
             tracestate: meta.tracestate(),
             content_type: meta.content_type.as_deref(),
             extensions: meta.extensions.as_extensions(),
             needs_capability: meta.needs_capability,
         };
-        let path = self.state.attached.path();
-        path.publish(topic, payload.into(), &said, &self.state.drops)
+        let path = self.state.attachment.path();
+        path.publish(topic, payload.into(), &headers, &self.state.drops)
     }
 
     fn publish_inner(
@@ -160,63 +167,63 @@ impl Publisher {
         payload: Bytes,
         trace: Option<TraceContext>,
     ) -> Result<usize> {
-        let said = Said {
+        let headers = PublishMeta {
             trace,
-            ..Said::default()
+            ..PublishMeta::default()
         };
-        let path = self.state.attached.path();
-        let published = path.publish(topic, payload, &said, &self.state.drops)?;
+        let path = self.state.attachment.path();
+        let published = path.publish(topic, payload, &headers, &self.state.drops)?;
         Ok(published.copies)
     }
 
-    /// Opens a streamed publish: a payload of any size, written chunk by chunk
-    /// to one stream per subscriber and never held whole.
+    /// Starts publishing a streamed message. The payload may have any size and is written chunk by
+    /// chunk to one stream per subscriber.
     ///
-    /// The subscribers are fixed now. A topic above 256 bytes reaches nobody
-    /// and every write is refused.
+    /// The set of subscribers is fixed at this call. If the topic exceeds 256 bytes, nothing is
+    /// sent and every write fails.
     pub fn open(&self, topic: &str) -> FanOut {
         self.open_inner(topic, None)
     }
 
-    /// [`Publisher::open`] with the caller's trace context.
+    /// Like [`Publisher::open`], with a trace context.
     pub fn open_with_trace(&self, topic: &str, trace: TraceContext) -> FanOut {
         self.open_inner(topic, Some(trace))
     }
 
     fn open_inner(&self, topic: &str, trace: Option<TraceContext>) -> FanOut {
         let PubState {
-            attached,
+            attachment,
             drops,
-            life,
+            runtime,
             ..
         } = &self.state;
-        FanOut::open(attached.path(), topic, trace, drops, &life.shared.exec)
+        FanOut::open(attachment.path(), topic, trace, drops, &runtime.shared.exec)
     }
 
-    /// Connections with at least one filter at this path, declined or not.
+    /// Returns the number of connections with at least one filter at this path, including declined
+    /// filters.
     pub fn subscriber_count(&self) -> usize {
-        self.state.attached.path().subscriber_count()
+        self.state.attachment.path().subscriber_count()
     }
 
-    /// Filters held at this path, summed over connections.
+    /// Returns the number of filters at this path, summed over all connections.
     pub fn filter_count(&self) -> usize {
-        self.state.attached.path().filter_count()
+        self.state.attachment.path().filter_count()
     }
 
-    /// Copies that were not sent, over topics and causes.
+    /// Returns the total number of dropped copies.
     pub fn dropped(&self) -> u64 {
         self.state.drops.total()
     }
 
-    /// What was dropped on `topic`, by cause; `None` if nothing was. At most
-    /// [`Limits::max_sequence_scopes`](weida_core::Limits::max_sequence_scopes)
-    /// topics are told apart; a drop beyond them counts in
-    /// [`Publisher::dropped`] only.
+    /// Returns the drop counts for `topic`, or `None` if there were no drops. At most
+    /// [`Limits::max_sequence_scopes`](weida_core::Limits::max_sequence_scopes) topics are tracked;
+    /// drops on further topics appear only in [`Publisher::dropped`].
     pub fn dropped_on(&self, topic: &str) -> Option<TopicDrops> {
-        self.state.drops.on(topic)
+        self.state.drops.for_topic(topic)
     }
 
-    /// Every topic that lost a copy.
+    /// Returns the drop counts of all tracked topics.
     pub fn drops(&self) -> Vec<TopicDrops> {
         self.state.drops.all()
     }

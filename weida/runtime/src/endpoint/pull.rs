@@ -1,4 +1,4 @@
-//! Pull: a path that receives. `[weida 10]`
+//! Receiving side of PUSH/PULL.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,65 +6,69 @@ use std::sync::Arc;
 use weida_core::{Result, codes};
 
 use super::Puller;
-use crate::listener::table::{Registered, Served, Table};
-use crate::queue::Queue;
-use crate::shared::Life;
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::queue::EndpointQueue;
+use crate::shared::RuntimeGuard;
 use crate::stream;
 use crate::transfer::IncomingTransfer;
 
-/// What a puller holds.
+/// Internal state of a [`Puller`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PullState {
-    registered: Registered,
-    queue: Arc<Queue<IncomingTransfer>>,
-    life: Arc<Life>,
+    registration: PathRegistration,
+    queue: Arc<EndpointQueue<IncomingTransfer>>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for PullState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PullState")
-            .field("path", &self.registered.path())
+            .field("path", &self.registration.path())
             .finish_non_exhaustive()
     }
 }
 
 impl Drop for PullState {
     fn drop(&mut self) {
-        for left in self.queue.close() {
-            left.refuse(codes::UNKNOWN_ENDPOINT);
+        for transfer in self.queue.close() {
+            transfer.refuse(codes::UNKNOWN_ENDPOINT);
         }
     }
 }
 
 impl Puller {
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
-        let queue = Arc::new(Queue::new(life.shared.config.endpoint_queue));
-        let registered = table.register(path, Served::Puller(Arc::clone(&queue)))?;
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
+        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
+        let registration = table.register(path, EndpointHandler::Puller(Arc::clone(&queue)))?;
         Ok(Self {
             state: PullState {
-                registered,
+                registration,
                 queue,
-                life,
+                runtime,
             },
         })
     }
 
-    /// The path this puller serves.
+    /// Returns the path that this puller serves.
     pub fn path(&self) -> &str {
-        self.state.registered.path()
+        self.state.registration.path()
     }
 
-    /// Waits for the next transfer.
+    /// Receives the next transfer.
     ///
     /// # Errors
     ///
-    /// [`Error::ConnectionLost`](crate::Error::ConnectionLost) once the runtime
-    /// is closed.
+    /// Returns [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the runtime has shut
+    /// down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        stream::next(&self.state.queue, &self.state.life).await
+        stream::recv_from(&self.state.queue, &self.state.runtime).await
     }
 }

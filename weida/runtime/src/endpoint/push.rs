@@ -1,4 +1,4 @@
-//! Push: one live peer per message, round-robin. `[weida 10]`
+//! Sending side of PUSH/PULL: sends each message to one connected peer, round-robin.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,17 +7,17 @@ use weida_core::Result;
 
 use super::Pusher;
 use crate::outbox::Outbox;
-use crate::shared::Life;
-use crate::slot::{Dialler, dialling};
+use crate::shared::RuntimeGuard;
+use crate::slot::{Dialer, dialing};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{OutgoingTransfer, TransferMeta};
 
-/// What a pusher holds.
+/// Internal state of a [`Pusher`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PushState {
     outbox: Outbox,
-    _life: Arc<Life>,
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for PushState {
@@ -27,28 +27,29 @@ impl fmt::Debug for PushState {
 }
 
 impl Pusher {
-    pub(crate) fn new(life: Arc<Life>, tls: ClientTls) -> Self {
-        let dialler = Dialler::new(&life.shared, tls, None);
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let dialer = Dialer::new(&runtime.shared, tls, None);
         Self {
             state: PushState {
-                outbox: Outbox::new(dialler),
-                _life: life,
+                outbox: Outbox::new(dialer),
+                _runtime: runtime,
             },
         }
     }
 
-    fn dialler(&self) -> &Dialler {
-        self.state.outbox.dialler()
+    fn dialer(&self) -> &Dialer {
+        self.state.outbox.dialer()
     }
 
-    dialling! {
-        /// Dials a puller and keeps the address; see [`Peer::connect`](crate::Peer::connect).
+    dialing! {
+        /// Connects to a puller and reconnects if the connection is lost. See
+        /// [`Peer::connect`](crate::Peer::connect).
         ///
         /// # Errors
         ///
-        /// As [`Peer::connect`](crate::Peer::connect).
+        /// Same as [`Peer::connect`](crate::Peer::connect).
         connect;
-        /// Forgets a dialled address; whether it was known.
+        /// Removes a dialed address and returns whether it was known.
         disconnect;
         peer_count;
     }
@@ -56,63 +57,64 @@ impl Pusher {
     /// Returns whether at least one peer is connected, and every connected peer shares this
     /// runtime's [`private_capability`](crate::RuntimeConfig::private_capability).
     pub fn peers_have_capability(&self) -> bool {
-        let live = self.dialler().live();
+        let live = self.dialer().live();
         !live.is_empty() && live.iter().all(|(peer, _)| peer.has_capability())
     }
 
-    /// Bodies the outbox discarded.
+    /// Returns the number of messages that the outbox has discarded.
     pub fn dropped(&self) -> u64 {
         self.state.outbox.dropped()
     }
 
-    /// Bodies that wait in the outbox for a live peer, now. `[weida OBS-1]`
+    /// Returns the number of messages in the outbox.
     pub fn outbox_messages(&self) -> usize {
         self.state.outbox.depth().0
     }
 
-    /// Payload bytes that wait in the outbox, now. `[weida OBS-1]`
+    /// Returns the number of payload bytes in the outbox.
     pub fn outbox_bytes(&self) -> usize {
         self.state.outbox.depth().1
     }
 
-    /// Opens a one-way transfer to the next peer; use it when the receipt
-    /// matters or the body streams.
+    /// Opens a one-way transfer to the next peer. Use this to stream a payload or to obtain a
+    /// receipt.
     ///
     /// # Errors
     ///
-    /// As [`Peer::open`](crate::Peer::open).
+    /// Same as [`Peer::open`](crate::Peer::open).
     ///
     /// # Cancel safety
     ///
-    /// As [`Peer::open`](crate::Peer::open).
+    /// Same as [`Peer::open`](crate::Peer::open).
     pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        stream::open_uni(self.dialler(), &meta).await
+        stream::open_uni(self.dialer(), &meta).await
     }
 
-    /// Sends `body` as one message and drops the receipt: no round trip, at most
-    /// once, and only failures this side knows about are reported. A path that
-    /// refuses it may still have said `Ok`. `[weida PP-3]`
+    /// Sends `body` as one message without waiting for its receipt.
+    ///
+    /// Delivery is at most once. Only local failures are reported, so this may return `Ok` for a
+    /// message that the peer rejects.
     ///
     /// # Errors
     ///
-    /// As [`Peer::send`](crate::Peer::send).
+    /// Same as [`Peer::send`](crate::Peer::send).
     ///
     /// # Cancel safety
     ///
-    /// As [`Peer::send`](crate::Peer::send).
+    /// Same as [`Peer::send`](crate::Peer::send).
     pub async fn send(&self, body: &[u8]) -> Result<()> {
         self.send_with(TransferMeta::default(), body).await
     }
 
-    /// [`Pusher::send`] with metadata.
+    /// Like [`Pusher::send`], with metadata.
     ///
     /// # Errors
     ///
-    /// As [`Peer::send`](crate::Peer::send).
+    /// Same as [`Peer::send`](crate::Peer::send).
     ///
     /// # Cancel safety
     ///
-    /// As [`Peer::send`](crate::Peer::send).
+    /// Same as [`Peer::send`](crate::Peer::send).
     pub async fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
         self.state.outbox.send(meta, body).await
     }

@@ -1,4 +1,4 @@
-//! Radio: the newest segment of each topic, to every dish joined. `[weida 12]`
+//! Sending side of RADIO/DISH: sends the latest segment of each topic to all joined dishes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,138 +6,139 @@ use std::sync::Arc;
 use weida_core::{Error, PeerIdentity, Result};
 
 use super::Radio;
-use crate::listener::table::{Registered, Served, Table};
-use crate::pubsub::{Attached, TopicDrops};
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::pubsub::{PathAttachment, TopicDrops};
 use crate::radio::{DishDrops, Join, Segment, SegmentTerms, Transmitter};
-use crate::shared::Life;
+use crate::shared::RuntimeGuard;
 
-/// What a radio holds.
+/// Internal state of a [`Radio`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
-pub struct CastState {
-    // Dropped before the path, so that a successor finds no decision of ours.
-    attached: Attached,
+pub struct RadioState {
+    // Dropped before `registration`, so that the next radio at this path does not inherit the
+    // admission callback.
+    attachment: PathAttachment,
     transmitter: Transmitter,
-    registered: Registered,
-    life: Arc<Life>,
+    registration: PathRegistration,
+    runtime: Arc<RuntimeGuard>,
 }
 
-impl fmt::Debug for CastState {
+impl fmt::Debug for RadioState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CastState")
-            .field("path", &self.registered.path())
-            .field("life", &Arc::strong_count(&self.life))
+            .field("path", &self.registration.path())
+            .field("life", &Arc::strong_count(&self.runtime))
             .finish_non_exhaustive()
     }
 }
 
 impl Radio {
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
         let registry = table.registry().ok_or(Error::Unsupported)?;
-        let registered = table.register(path, Served::Publisher)?;
-        let config = &life.shared.config;
-        let attached = registry.attach(path, config);
+        let registration = table.register(path, EndpointHandler::Publisher)?;
+        let config = &runtime.shared.config;
+        let attachment = registry.attach(path, config);
         let max_topics = config.limits.max_sequence_scopes;
         Ok(Self {
-            state: CastState {
-                transmitter: Transmitter::new(attached.path(), max_topics),
-                attached,
-                registered,
-                life,
+            state: RadioState {
+                transmitter: Transmitter::new(attachment.path(), max_topics),
+                attachment,
+                registration,
+                runtime,
             },
         })
     }
 
-    /// The path this radio serves.
+    /// Returns the path that this radio serves.
     pub fn path(&self) -> &str {
-        self.state.registered.path()
+        self.state.registration.path()
     }
 
-    /// Lets `admit` say which joins are recorded.
+    /// Installs a callback that decides which joins are accepted.
     ///
-    /// It is asked about each join before that is recorded, and again on every
-    /// repeat. A join it refuses is not recorded, takes no place under
-    /// `max_subscriptions` and closes nothing, and the dish is told nothing; a
-    /// repeat it refuses leaves the join that is there alone, which only
-    /// [`Radio::evict`] takes away. Installing it asks about the joins already
-    /// held and withdraws those it refuses. A later call replaces it.
+    /// `admit` is called for each join, including repeats. A rejected join is not recorded and does
+    /// not count against `max_subscriptions`. The connection stays open and the dish is not
+    /// notified. Rejecting a repeat leaves the existing join in place; use [`Radio::evict`] to
+    /// remove it. Installing the callback also checks all existing joins and removes those that it
+    /// rejects. Calling this method again replaces the callback.
     ///
-    /// It runs on the dish connection's task, one call at a time, and must not
-    /// block. A panic refuses. It decides about the transport's proof; a filter
-    /// selects and grants nothing. `[wire 21]`
+    /// `admit` runs on the dish's connection task, one call at a time, and must not block. A panic
+    /// rejects the join. Base the decision on the authenticated peer: the dish chooses the filter,
+    /// so it is not a credential.
     #[must_use]
     pub fn with_admission(self, admit: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static) -> Self {
-        self.state.attached.admit_joins(admit);
+        self.state.attachment.admit_joins(admit);
         self
     }
 
-    /// Withdraws `filter`, spelled as the dish joined it, from every connection
-    /// of `peer`, and returns from how many. The dish is not told, and one that
-    /// joins again meets the admission again.
+    /// Removes the exact `filter` from all connections of `peer` and returns how many had it. The
+    /// dish is not notified and may join again, subject to the admission callback.
     pub fn evict(&self, peer: &PeerIdentity, filter: &str) -> usize {
-        self.state.attached.evict(peer, filter)
+        self.state.attachment.evict(peer, filter)
     }
 
-    /// Opens the next segment of `topic`, as a stream for each layer and dish.
+    /// Starts the next segment of `topic`, with one stream per layer and dish.
     ///
-    /// Who is joined now gets it; who joins later gets the next one. It
-    /// supersedes the segment before on that topic: a copy that is not finished,
-    /// or that waits for its connection to take it, is reset at once. A finished
-    /// one has the time its path needs to be acknowledged, by round trip and
-    /// window or by what copies on its connection took so far; on a local
-    /// transport it has none. Each is counted by cause. Nobody joined is no
-    /// error. `[wire 15.4]`
+    /// Only dishes that are joined at this call receive the segment. Having no dishes is not an
+    /// error.
+    ///
+    /// The new segment supersedes the previous one on the topic. Copies of the previous segment
+    /// that are unfinished or still queued are reset immediately. A finished copy gets a grace
+    /// period to be acknowledged, estimated from the round-trip time and congestion window or from
+    /// earlier copies on its connection. Local transports have no grace period. Every drop is
+    /// counted by cause.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a topic above 256 bytes, or when
-    /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics
-    /// have a copy on its way.
+    /// Returns [`Error::LimitExceeded`] if the topic exceeds 256 bytes, or if
+    /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics already have a
+    /// segment in flight.
     pub fn segment(&self, topic: &str, terms: SegmentTerms) -> Result<Segment> {
         self.state.transmitter.segment(topic, terms)
     }
 
-    /// Sends a segment of one datagram to every dish joined, and returns to how
-    /// many it was handed. It takes the next number of `topic` and supersedes as
-    /// [`Radio::segment`] does.
+    /// Sends a single-datagram segment to all joined dishes and returns the number of copies. It
+    /// uses the next segment number of `topic` and supersedes the previous segment like
+    /// [`Radio::segment`].
     ///
-    /// It goes out on a flow of its own for each dish and topic, which the first
-    /// one opens; while that opens, the newest waits and an older one is dropped.
-    /// A dish that carries no datagrams, one that refuses the flow (asked again
-    /// after 100 ms, then ever later up to 30 s), and a payload that is larger
-    /// than its connection carries are drops with a cause: a stream, which would
-    /// be late, never takes their place. `[wire 15.3]`
+    /// The first datagram opens one flow per dish and topic. While a flow is opening, only the
+    /// latest datagram is kept. A copy is dropped and counted if the dish does not support
+    /// datagrams, if it rejects the flow, or if the payload exceeds the connection's datagram size.
+    /// There is no fallback to streams. A rejected flow is retried with a backoff from 100 ms to 30
+    /// s.
     ///
     /// # Errors
     ///
-    /// As [`Radio::segment`].
+    /// Same as [`Radio::segment`].
     pub fn datagram(&self, topic: &str, payload: impl AsRef<[u8]>) -> Result<usize> {
         self.state.transmitter.datagram(topic, payload.as_ref())
     }
 
-    /// Connections with at least one join here.
+    /// Returns the number of connections with at least one join.
     pub fn dish_count(&self) -> usize {
-        self.state.attached.path().subscriber_count()
+        self.state.attachment.path().subscriber_count()
     }
 
-    /// Copies that were dropped, over topics and causes.
+    /// Returns the total number of dropped copies.
     pub fn dropped(&self) -> u64 {
         self.state.transmitter.drops().total()
     }
 
-    /// What was dropped on `topic`, by cause; `None` if nothing was. At most
-    /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics
-    /// are told apart.
+    /// Returns the drop counts for `topic`, or `None` if there were no drops. At most
+    /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics are tracked.
     pub fn dropped_on(&self, topic: &str) -> Option<TopicDrops> {
-        self.state.transmitter.drops().on(topic)
+        self.state.transmitter.drops().for_topic(topic)
     }
 
-    /// Every topic that lost a copy.
+    /// Returns the drop counts of all tracked topics.
     pub fn drops(&self) -> Vec<TopicDrops> {
         self.state.transmitter.drops().all()
     }
 
-    /// What each joined connection lost, summed over topics: one record each,
-    /// gone with the connection.
+    /// Returns the drop counts of each connected dish, summed over all topics.
     pub fn dish_drops(&self) -> Vec<DishDrops> {
         self.state.transmitter.dish_drops()
     }

@@ -1,4 +1,4 @@
-//! Rep: a path that answers. `[weida 9]`
+//! Replying side of REQ/REP.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,64 +6,68 @@ use std::sync::Arc;
 use weida_core::Result;
 
 use super::Replier;
-use crate::listener::table::{Registered, Served, Table};
-use crate::queue::Queue;
-use crate::shared::Life;
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::queue::EndpointQueue;
+use crate::shared::RuntimeGuard;
 use crate::stream;
 use crate::transfer::IncomingRequest;
 
-/// What a replier holds.
+/// Internal state of a [`Replier`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct RepState {
-    registered: Registered,
-    queue: Arc<Queue<IncomingRequest>>,
-    life: Arc<Life>,
+    registration: PathRegistration,
+    queue: Arc<EndpointQueue<IncomingRequest>>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for RepState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RepState")
-            .field("path", &self.registered.path())
+            .field("path", &self.registration.path())
             .finish_non_exhaustive()
     }
 }
 
 impl Drop for RepState {
     fn drop(&mut self) {
-        // Each request left unanswered says NO_REPLY as it is dropped.
+        // Dropping the queued requests sends NO_REPLY for each.
         drop(self.queue.close());
     }
 }
 
 impl Replier {
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
-        let queue = Arc::new(Queue::new(life.shared.config.endpoint_queue));
-        let registered = table.register(path, Served::Replier(Arc::clone(&queue)))?;
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
+        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
+        let registration = table.register(path, EndpointHandler::Replier(Arc::clone(&queue)))?;
         Ok(Self {
             state: RepState {
-                registered,
+                registration,
                 queue,
-                life,
+                runtime,
             },
         })
     }
 
-    /// The path this replier serves.
+    /// Returns the path that this replier serves.
     pub fn path(&self) -> &str {
-        self.state.registered.path()
+        self.state.registration.path()
     }
 
-    /// Waits for the next request. Any number of handlers may wait at once.
+    /// Receives the next request. Multiple tasks may call this concurrently.
     ///
     /// # Errors
     ///
-    /// [`Error::ConnectionLost`](crate::Error::ConnectionLost) once the runtime
-    /// is closed.
+    /// Returns [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the runtime has shut
+    /// down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn accept(&self) -> Result<IncomingRequest> {
-        stream::next(&self.state.queue, &self.state.life).await
+        stream::recv_from(&self.state.queue, &self.state.runtime).await
     }
 }

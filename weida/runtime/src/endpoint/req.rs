@@ -1,4 +1,4 @@
-//! Req: exchanges, round-robin over connected peers. `[weida 9]`
+//! Requesting side of REQ/REP: sends each request to one connected peer, round-robin.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,17 +6,17 @@ use std::sync::Arc;
 use weida_core::Result;
 
 use super::Requester;
-use crate::shared::Life;
-use crate::slot::{Dialler, dialling};
+use crate::shared::RuntimeGuard;
+use crate::slot::{Dialer, dialing};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, ReplyStream, TransferMeta};
 
-/// What a requester holds.
+/// Internal state of a [`Requester`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct ReqState {
-    dialler: Dialler,
-    _life: Arc<Life>,
+    dialer: Dialer,
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for ReqState {
@@ -26,78 +26,75 @@ impl fmt::Debug for ReqState {
 }
 
 impl Requester {
-    pub(crate) fn new(life: Arc<Life>, tls: ClientTls) -> Self {
-        let dialler = Dialler::new(&life.shared, tls, None);
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let dialer = Dialer::new(&runtime.shared, tls, None);
         Self {
             state: ReqState {
-                dialler,
-                _life: life,
+                dialer,
+                _runtime: runtime,
             },
         }
     }
 
-    fn dialler(&self) -> &Dialler {
-        &self.state.dialler
+    fn dialer(&self) -> &Dialer {
+        &self.state.dialer
     }
 
-    dialling! {
-        /// Dials a replier and keeps the address; see [`Peer::connect`](crate::Peer::connect).
+    dialing! {
+        /// Connects to a replier and reconnects if the connection is lost. See
+        /// [`Peer::connect`](crate::Peer::connect).
         ///
         /// # Errors
         ///
-        /// As [`Peer::connect`](crate::Peer::connect).
+        /// Same as [`Peer::connect`](crate::Peer::connect).
         connect;
-        /// Forgets a dialled address; whether it was known.
+        /// Removes a dialed address and returns whether it was known.
         disconnect;
         peer_count;
     }
 
-    /// Opens one exchange: the request half, and the reply half to wait on.
+    /// Opens an exchange and returns its request and reply halves.
     ///
-    /// Whoever sends a large request must read the reply at the same time:
-    /// otherwise both sides end up waiting for the other's window, correctly and
-    /// for ever. `[weida LG-3]`
+    /// When sending a large request, read the reply concurrently. Otherwise both sides can block on
+    /// flow control and deadlock.
     ///
     /// # Errors
     ///
-    /// As [`Peer::open`](crate::Peer::open).
+    /// Same as [`Peer::open`](crate::Peer::open).
     ///
     /// # Cancel safety
     ///
-    /// As [`Peer::open`](crate::Peer::open).
+    /// Same as [`Peer::open`](crate::Peer::open).
     pub async fn open(&self, meta: TransferMeta) -> Result<(OutgoingTransfer, ReplyStream)> {
-        stream::open_bi(&self.state.dialler, &meta).await
+        stream::open_bi(&self.state.dialer, &meta).await
     }
 
-    /// Sends `body` as one request and waits for the reply, whose payload then
-    /// streams.
+    /// Sends `body` as a request and waits for the start of the reply.
     ///
-    /// No timeout of its own: it ends with the answer, the connection or the
-    /// caller. Never retried. A replier that answers before it has read all of
-    /// `body` gets the rest while the reply is read. `[weida TX-14, LG-2]`
+    /// There is no timeout and no retry. If the replier responds before it has read all of `body`,
+    /// the rest is sent while the reply is being read.
     ///
     /// # Errors
     ///
-    /// As [`Requester::open`] and [`ReplyStream::recv`].
+    /// Same as [`Requester::open`] and [`ReplyStream::recv`].
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future gives the reply up; the request may have had an
-    /// effect.
+    /// Dropping the future cancels the reply. The peer may already have processed the request.
     pub async fn request(&self, body: &[u8]) -> Result<IncomingTransfer> {
         self.request_with(TransferMeta::default(), body).await
     }
 
-    /// [`Requester::request`] with metadata.
+    /// Like [`Requester::request`], with metadata.
     ///
     /// # Errors
     ///
-    /// As [`Requester::request`].
+    /// Same as [`Requester::request`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Requester::request`].
+    /// Same as [`Requester::request`].
     pub async fn request_with(&self, meta: TransferMeta, body: &[u8]) -> Result<IncomingTransfer> {
-        stream::request(&self.state.dialler, &meta, body).await
+        stream::request(&self.state.dialer, &meta, body).await
     }
 }

@@ -1,7 +1,7 @@
-//! Respond: a path that answers surveys. `[weida 12]`
+//! Replying side of SURVEY.
 //!
-//! A question is an exchange like any other, so this is a replier under the name
-//! of its role: either answers the other's asker. `[wire 11]`
+//! A survey is an ordinary exchange on the wire, so a respondent is a replier under another name.
+//! Both can serve requesters and surveyors.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use weida_core::Result;
 
 use super::{Replier, Respondent};
-use crate::listener::table::Table;
-use crate::shared::Life;
+use crate::listener::table::EndpointTable;
+use crate::shared::RuntimeGuard;
 use crate::transfer::IncomingRequest;
 
-/// What a respondent holds.
+/// Internal state of a [`Respondent`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct RespondState(Replier);
 
@@ -26,28 +26,32 @@ impl fmt::Debug for RespondState {
 }
 
 impl Respondent {
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
         Ok(Self {
-            state: RespondState(Replier::register(life, table, path)?),
+            state: RespondState(Replier::register(runtime, table, path)?),
         })
     }
 
-    /// The path this respondent serves.
+    /// Returns the path that this respondent serves.
     pub fn path(&self) -> &str {
         self.state.0.path()
     }
 
-    /// Waits for the next question. How long its asker waits is not on the wire:
-    /// an answer that comes late is thrown away there.
+    /// Receives the next survey request. The deadline is not transmitted; the surveyor discards
+    /// late replies.
     ///
     /// # Errors
     ///
-    /// [`Error::ConnectionLost`](crate::Error::ConnectionLost) once the runtime
-    /// is closed.
+    /// Returns [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the runtime has shut
+    /// down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn accept(&self) -> Result<IncomingRequest> {
         self.state.0.accept().await
     }

@@ -1,6 +1,4 @@
-//! Sub: filters on publishers' paths, one queue of copies. `[weida 11]`
-//!
-//! What it asked for is `pubsub/interest.rs`.
+//! Receiving side of PUB/SUB. The set of filters is managed in `pubsub/subscriptions.rs`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,21 +6,21 @@ use std::sync::Arc;
 use weida_core::{Error, LossCause, Result, codes};
 
 use super::Subscriber;
-use crate::listener::table::Served;
-use crate::pubsub::{FilterTerms, Interest};
-use crate::queue::Queue;
-use crate::shared::Life;
-use crate::slot::{Dialler, Registration, dialling};
+use crate::listener::table::EndpointHandler;
+use crate::pubsub::{FilterOptions, FilterSet};
+use crate::queue::EndpointQueue;
+use crate::shared::RuntimeGuard;
+use crate::slot::{ConnectionHook, Dialer, dialing};
 use crate::tls::ClientTls;
 use crate::transfer::IncomingTransfer;
 
-/// What a subscriber holds.
+/// Internal state of a [`Subscriber`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct SubState {
-    dialler: Dialler,
-    queue: Arc<Queue<IncomingTransfer>>,
-    interest: Arc<Interest>,
-    life: Arc<Life>,
+    dialer: Dialer,
+    queue: Arc<EndpointQueue<IncomingTransfer>>,
+    filters: Arc<FilterSet>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for SubState {
@@ -33,139 +31,140 @@ impl fmt::Debug for SubState {
 
 impl Drop for SubState {
     fn drop(&mut self) {
-        for left in self.queue.close() {
-            left.refuse(codes::UNKNOWN_ENDPOINT);
+        for transfer in self.queue.close() {
+            transfer.refuse(codes::UNKNOWN_ENDPOINT);
         }
     }
 }
 
 impl Subscriber {
-    pub(crate) fn new(life: Arc<Life>, tls: ClientTls) -> Self {
-        let queue = Arc::new(Queue::new(life.shared.config.endpoint_queue));
-        let target = Served::Puller(Arc::clone(&queue));
-        let interest = Arc::new(Interest::new(target, &life.shared.config.limits));
-        let registration = Arc::clone(&interest) as Arc<dyn Registration>;
-        let dialler = Dialler::new(&life.shared, tls, Some(registration));
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
+        let target = EndpointHandler::Puller(Arc::clone(&queue));
+        let filters = Arc::new(FilterSet::new(target, &runtime.shared.config.limits));
+        let hook = Arc::clone(&filters) as Arc<dyn ConnectionHook>;
+        let dialer = Dialer::new(&runtime.shared, tls, Some(hook));
         Self {
             state: SubState {
-                dialler,
+                dialer,
                 queue,
-                interest,
-                life,
+                filters,
+                runtime,
             },
         }
     }
 
-    fn dialler(&self) -> &Dialler {
-        &self.state.dialler
+    fn dialer(&self) -> &Dialer {
+        &self.state.dialer
     }
 
-    dialling! {
-        /// Dials a publisher at `url`, sends every filter registered so far, and
-        /// keeps the address: after a loss it is redialled and the filters are sent
-        /// again. What was published in between is gone; [`Subscriber::events`]
-        /// says when the gap began and ended. `[weida RD-5]`
+    dialing! {
+        /// Connects to a publisher at `url` and sends all current filters.
         ///
-        /// `Ok` says that the filters were written. That a publisher exists at the
-        /// path, that it will send anything, or that it lets this peer have it, no
-        /// connection and no silence says; who needs yes or no asks on a request
-        /// path beside it. `[weida S17-9, S17-10]`
+        /// If the connection is lost, the subscriber reconnects and sends its filters again.
+        /// Messages published in between are lost; [`Subscriber::events`] reports when the gap
+        /// began and ended.
+        ///
+        /// `Ok` means only that the filters were written. It does not mean that a publisher exists
+        /// at the path or that it admits this peer. If you need confirmation, send a request to a
+        /// separate path.
         ///
         /// # Errors
         ///
-        /// As [`Peer::connect`](crate::Peer::connect), and
-        /// [`Error::AlreadyRegistered`] if another subscriber with the same terms
-        /// has this path already: one connection has one taker of its copies.
-        /// `[weida PS-6]` [`Error::LimitExceeded`] for a local socket and more
-        /// filters than [`Subscriber::subscribe`] takes there.
+        /// - [`Error::AlreadyRegistered`] if another subscriber with the same TLS configuration is
+        ///   connected to this address, because they would share a connection.
+        /// - [`Error::LimitExceeded`] if `url` is a Unix socket and there are more filters than
+        ///   [`Subscriber::subscribe`] allows for one.
+        /// - Otherwise the same as [`Peer::connect`](crate::Peer::connect).
         connect;
-        /// Forgets a dialled address and takes the filters back there; whether it
-        /// was known.
+        /// Unsubscribes from all filters at `url` and removes the address. Returns whether it was
+        /// known.
         disconnect;
         peer_count;
     }
 
-    /// Registers interest in every topic `filter` matches, at every publisher
-    /// connected now or later. A repeat changes nothing.
+    /// Subscribes to all topics that match `filter`, at current and future publishers. Repeating a
+    /// filter has no effect.
     ///
-    /// Segments are split on `.`; `*` is exactly one whole segment, a last `#`
-    /// the rest, the empty filter everything, every other byte itself.
+    /// Topics consist of segments separated by `.`. In a filter, `*` matches exactly one segment, a
+    /// final `#` matches the remaining segments, and all other bytes match literally. The empty
+    /// filter matches every topic.
     ///
-    /// `Ok` says that the filter is remembered and was written to every live
-    /// connection; a publisher never answers it. `[weida S17-5]`
+    /// `Ok` means that the filter is stored and was written to every open connection. Publishers do
+    /// not acknowledge subscriptions.
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`] for a filter outside the grammar, before it travels;
-    /// [`Error::LimitExceeded`] with the publisher's reason if it closed the
-    /// connection over the number of filters and no other peer is left. The
-    /// filter is not remembered then. `[weida PS-3, RD-8]`
+    /// - [`Error::Protocol`] if the filter is invalid.
+    /// - [`Error::LimitExceeded`] with the publisher's reason if the last remaining publisher
+    ///   closed the connection because of too many filters. The filter is not stored.
+    /// - [`Error::LimitExceeded`] without a reason if any address is a Unix socket and the filter
+    ///   would exceed the local [`Limits::max_subscriptions`](crate::Limits::max_subscriptions).
     ///
-    /// A publisher on a local socket cannot say why it closes. With one among
-    /// the addresses this side's
-    /// [`Limits::max_subscriptions`](crate::Limits::max_subscriptions) holds, and
-    /// [`Error::LimitExceeded`] has no reason. One that takes fewer than that
-    /// closes each time it is dialled, which is ever more seldom.
+    /// The local limit applies because a Unix socket cannot carry a close reason. A publisher with
+    /// a lower limit closes the connection after every reconnect, with increasing backoff.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped call has done all or nothing.
+    /// This method is cancel safe. It takes effect completely or not at all.
     pub async fn subscribe(&self, filter: &str) -> Result<()> {
-        self.over_limit()?;
-        let on_socket = self.state.dialler.dials_a_socket();
-        let terms = FilterTerms::default();
-        let interest = &self.state.interest;
-        interest.subscribe(filter, terms, on_socket).await
+        self.check_filter_limit()?;
+        let has_unix_peer = self.state.dialer.has_unix_address();
+        let options = FilterOptions::default();
+        let filters = &self.state.filters;
+        filters.subscribe(filter, options, has_unix_peer).await
     }
 
-    /// Takes a filter back everywhere. One that is not held is ignored. A copy
-    /// that was on its way may still arrive.
+    /// Unsubscribes from `filter` at all publishers. Does nothing if it is not subscribed. Messages
+    /// in flight may still arrive.
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`] for a filter outside the grammar.
+    /// Returns [`Error::Protocol`] if the filter is invalid.
     ///
     /// # Cancel safety
     ///
-    /// As [`Subscriber::subscribe`].
+    /// Same as [`Subscriber::subscribe`].
     pub async fn unsubscribe(&self, filter: &str) -> Result<()> {
-        self.state.interest.unsubscribe(filter).await
+        self.state.filters.unsubscribe(filter).await
     }
 
-    /// Filters registered here.
+    /// Returns the number of subscribed filters.
     pub fn filter_count(&self) -> usize {
-        self.state.interest.filter_count()
+        self.state.filters.filter_count()
     }
 
-    /// Waits for the next message; its topic is
-    /// [`IncomingMeta::topic`](crate::IncomingMeta::topic). Messages of one
-    /// publisher may arrive in any order, and a lost connection is waited out.
+    /// Receives the next message. Its topic is in
+    /// [`IncomingMeta::topic`](crate::IncomingMeta::topic).
+    ///
+    /// Messages may arrive in any order, even from the same publisher. Keeps waiting across
+    /// reconnects.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] with the publisher's reason once it closed the
-    /// connection over the number of filters and no other peer is left
-    /// `[weida RD-8]`; [`Error::ConnectionLost`] once the runtime is closed.
+    /// - [`Error::LimitExceeded`] if the last remaining publisher closed the connection because of
+    ///   too many filters.
+    /// - [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: no message is lost.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
         let queue = &self.state.queue;
         if let Some(item) = queue.try_pop() {
             return Ok(item);
         }
-        let mut changes = self.state.dialler.changes();
+        let mut changes = self.state.dialer.changes();
         loop {
             changes.borrow_and_update();
-            if let Err(error) = self.over_limit() {
-                // What arrived before the end is still handed out.
+            if let Err(error) = self.check_filter_limit() {
+                // Deliver messages that arrived before the close.
                 return queue.try_pop().ok_or(error);
             }
             tokio::select! {
                 biased;
                 item = queue.pop() => return item.ok_or(Error::NotConnected),
-                () = self.state.life.shared.stop.cancelled() => {
+                () = self.state.runtime.shared.stop.cancelled() => {
                     return Err(Error::ConnectionLost(LossCause::LocallyClosed));
                 }
                 Ok(()) = changes.changed() => {}
@@ -173,29 +172,27 @@ impl Subscriber {
         }
     }
 
-    /// States how many messages in total this subscriber takes on `filter`, to
-    /// every live connection.
+    /// Grants credit on all open connections: the peer may send a total of `limit` messages for
+    /// `filter`.
     ///
-    /// It matters only where a *queue* serves the path; a publisher ignores it.
-    /// Absolute and cumulative: repeats are harmless, the highest wins, it
-    /// cannot be lowered, and without it a queue delivers nothing.
-    /// `[weida FC-8]`
+    /// Credit applies only if a message queue serves the path; publishers ignore it. A queue
+    /// delivers nothing without credit. The limit is cumulative and the highest value wins, so
+    /// repeating a grant is harmless and lowering it has no effect.
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`] for a filter outside the grammar.
+    /// Returns [`Error::Protocol`] if the filter is invalid.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped call has said all or nothing.
+    /// This method is cancel safe. It takes effect completely or not at all.
     pub async fn grant(&self, filter: &str, limit: u64) -> Result<()> {
-        self.state.interest.grant(filter, limit).await
+        self.state.filters.grant(filter, limit).await
     }
 
-    /// The refusal of a publisher that ended the last address over the number
-    /// of filters.
-    fn over_limit(&self) -> Result<()> {
-        match self.state.dialler.ended() {
+    /// Fails if the last remaining publisher closed the connection because of too many filters.
+    fn check_filter_limit(&self) -> Result<()> {
+        match self.state.dialer.terminal_error() {
             Some(error @ Error::LimitExceeded(_)) => Err(error),
             Some(_) | None => Ok(()),
         }

@@ -1,5 +1,4 @@
-//! Survey: one question to everybody dialled, answers until a deadline.
-//! `[weida 12]`
+//! Requesting side of SURVEY: sends one request to all peers and collects replies until a deadline.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,9 +8,9 @@ use bytes::Bytes;
 use weida_core::Result;
 
 use super::Surveyor;
-use crate::cursor::Ordered;
-use crate::shared::Life;
-use crate::slot::{Dialler, dialling};
+use crate::cursor::RequestedReport;
+use crate::shared::RuntimeGuard;
+use crate::slot::{Dialer, dialing};
 use crate::tls::ClientTls;
 use crate::transfer::TransferMeta;
 
@@ -20,11 +19,11 @@ mod run;
 
 pub use run::SurveyRun;
 
-/// What a surveyor holds.
+/// Internal state of a [`Surveyor`].
 #[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct SurveyState {
-    dialler: Dialler,
-    _life: Arc<Life>,
+    dialer: Dialer,
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl fmt::Debug for SurveyState {
@@ -34,51 +33,48 @@ impl fmt::Debug for SurveyState {
 }
 
 impl Surveyor {
-    pub(crate) fn new(life: Arc<Life>, tls: ClientTls) -> Self {
-        let dialler = Dialler::new(&life.shared, tls, None);
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let dialer = Dialer::new(&runtime.shared, tls, None);
         Self {
             state: SurveyState {
-                dialler,
-                _life: life,
+                dialer,
+                _runtime: runtime,
             },
         }
     }
 
-    fn dialler(&self) -> &Dialler {
-        &self.state.dialler
+    fn dialer(&self) -> &Dialer {
+        &self.state.dialer
     }
 
-    dialling! {
-        /// Dials a respondent, keeps the address, and asks it from now on, beside
-        /// all others; see [`Peer::connect`](crate::Peer::connect).
+    dialing! {
+        /// Connects to a respondent and includes it in future surveys. See
+        /// [`Peer::connect`](crate::Peer::connect).
         ///
         /// # Errors
         ///
-        /// As [`Peer::connect`](crate::Peer::connect).
+        /// Same as [`Peer::connect`](crate::Peer::connect).
         connect;
-        /// Forgets a dialled address; whether it was known.
+        /// Removes a dialed address and returns whether it was known.
         disconnect;
     }
 
-    /// Respondents a survey would ask now: an address that was dialled twice is
-    /// one.
+    /// Returns the number of connected respondents. An address that was dialed twice counts once.
     pub fn peer_count(&self) -> usize {
-        self.state.dialler.distinct().len()
+        self.state.dialer.distinct().len()
     }
 
-    /// Asks every respondent that is connected now, each in an exchange of its
-    /// own, and collects what they answer until `deadline` from now.
+    /// Sends `body` to every connected respondent and collects replies for the duration `deadline`.
     ///
-    /// The deadline is this side's own: no respondent learns of it. One whose
-    /// stream budget is exhausted holds up nobody else. Nobody connected is a
-    /// survey without answers, not an error.
+    /// Each respondent gets its own exchange, so one without stream credit does not delay the
+    /// others. The deadline is not transmitted. Having no respondents is not an error.
     ///
     /// ```no_run
     /// # use std::time::Duration;
     /// # async fn example(surveyor: weida::Surveyor) -> weida::Result<()> {
     /// let mut run = surveyor.survey(b"load?", Duration::from_secs(1)).await?;
-    /// while let Some(answer) = run.next(1024).await {
-    ///     match answer {
+    /// while let Active(reply) = run.next(1024).await {
+    ///     match reply {
     ///         Ok(load) => println!("{}", String::from_utf8_lossy(&load)),
     ///         Err(error) => println!("one of {}: {error}", run.respondents()),
     ///     }
@@ -89,26 +85,27 @@ impl Surveyor {
     ///
     /// # Errors
     ///
-    /// None for now: what goes wrong with a respondent is its answer.
+    /// Currently never fails. Errors from individual respondents are returned by
+    /// [`SurveyRun::next`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: it does not wait.
+    /// This method is cancel safe. It never waits.
     pub async fn survey(&self, body: &[u8], deadline: Duration) -> Result<SurveyRun> {
         self.survey_with(TransferMeta::default(), body, deadline)
             .await
     }
 
-    /// [`Surveyor::survey`] with metadata.
+    /// Like [`Surveyor::survey`], with metadata.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`](crate::Error::LimitExceeded) for metadata above
-    /// a cap, before anybody is asked.
+    /// Returns [`Error::LimitExceeded`](crate::Error::LimitExceeded), without sending anything, if
+    /// the metadata exceeds a size limit.
     ///
     /// # Cancel safety
     ///
-    /// As [`Surveyor::survey`].
+    /// Same as [`Surveyor::survey`].
     #[expect(
         clippy::unused_async,
         reason = "the published API declares this method async"
@@ -119,10 +116,10 @@ impl Surveyor {
         body: &[u8],
         deadline: Duration,
     ) -> Result<SurveyRun> {
-        drop(meta.frame("/", &Ordered::trial(&meta))?);
+        drop(meta.frame("/", &RequestedReport::placeholder(&meta))?);
         let body = Bytes::copy_from_slice(body);
-        let asked = self.state.dialler.distinct();
-        let exec = &self.state.dialler.shared().exec;
-        Ok(SurveyRun::start(exec, &asked, &meta, &body, deadline))
+        let respondents = self.state.dialer.distinct();
+        let exec = &self.state.dialer.shared().exec;
+        Ok(SurveyRun::start(exec, &respondents, &meta, &body, deadline))
     }
 }

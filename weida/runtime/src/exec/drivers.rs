@@ -1,13 +1,12 @@
-//! How the QUIC stack's own tasks are run.
+//! Runs quinn's driver tasks with adaptive write batching.
 //!
-//! A driver that runs as soon as the first of many writers woke it sends a
-//! packet for each of them: with 256 requests in flight most of the time went
-//! into packets of one message. So a driver lets the tasks that are ready go
-//! first, as long as some of them send.
+//! A driver that runs as soon as one writer wakes it sends one packet per message, which dominates
+//! CPU time when many requests are in flight. A driver therefore yields to other ready tasks before
+//! each poll, for as long as that lets them write more messages.
 //!
 //! ```text
-//!           every 256th turn: two sent            fewer sent, 16 times in a row
-//! eager ───────────────────────────────────▶ patient ────────────────────────────▶ eager
+//!            probe every 256 polls: 2+ messages        16 yields in a row with fewer
+//! immediate ───────────────────────────────────▶ batching ───────────────────────────▶ immediate
 //! ```
 
 use std::cell::Cell;
@@ -19,8 +18,8 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use super::Exec;
 
-/// quinn's executor seam: its drivers run on our handle even when the call
-/// that starts one comes from a foreign executor.
+/// A `quinn::Runtime` that spawns drivers on our Tokio handle, even when called from another
+/// executor.
 #[derive(Debug)]
 pub(super) struct QuinnExec(pub(super) Exec);
 
@@ -32,7 +31,7 @@ impl quinn::Runtime for QuinnExec {
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         // quinn's drivers end with their endpoint or connection.
-        drop(self.0.handle.spawn(Driver::new(future)));
+        drop(self.0.handle.spawn(BatchingDriver::new(future)));
     }
 
     fn wrap_udp_socket(
@@ -52,117 +51,117 @@ thread_local! {
     static MESSAGES: Cell<u32> = const { Cell::new(0) };
 }
 
-/// A message is all written, on this thread: what a driver may wait for.
+/// Counts a message written on this thread. Drivers use the count to decide whether yielding helps.
 pub(crate) fn note_message() {
     MESSAGES.set(MESSAGES.get().wrapping_add(1));
 }
 
-/// An eager driver waits once in so many turns, to see whether that pays.
-const TRY_EVERY: u32 = 256;
-/// Messages that make a wait worth it: one alone is the answer to what the driver
-/// just delivered, and would be as soon without it.
-const WORTH_WAITING: u32 = 2;
-/// Waits in a row that may bring nothing before a driver is eager again.
-const PATIENCE: u32 = 16;
+/// Number of polls between probing yields in immediate mode.
+const PROBE_INTERVAL: u32 = 256;
+/// Number of messages that make a yield worthwhile. A single message is usually the reply to data
+/// that the driver just delivered, and gains nothing from batching.
+const MIN_BATCH: u32 = 2;
+/// Number of consecutive unproductive yields after which a driver returns to immediate mode.
+const YIELD_BUDGET: u32 = 16;
 
-/// One of quinn's tasks.
-struct Driver {
+/// Wrapper around one of quinn's driver tasks.
+struct BatchingDriver {
     work: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Between this task and whoever wakes it, from the first turn on.
-    bell: Option<Arc<Bell>>,
-    /// While it lets others go first: what was sent on the thread before.
-    waits: Option<u32>,
-    /// Waits it may still spend on nothing; eager at 0.
-    patience: u32,
-    /// Turns since it last waited, while it is eager.
-    turns: u32,
+    /// The waker passed to quinn. Created on the first poll.
+    gate: Option<Arc<GatedWaker>>,
+    /// While yielding: this thread's message count before the yield.
+    count_before_yield: Option<u32>,
+    /// Remaining unproductive yields. Zero means immediate mode.
+    yield_budget: u32,
+    /// Polls since the last yield in immediate mode.
+    polls: u32,
 }
 
-/// Who wakes a driver rings this, which is quiet while the driver waits: it
-/// comes back anyway, and not before the others had their turn.
-struct Bell {
+/// A waker that ignores wakeups while the driver yields. The driver is rescheduled anyway, and a
+/// wakeup would move it ahead of the other tasks.
+struct GatedWaker {
     task: Waker,
-    quiet: AtomicBool,
+    muted: AtomicBool,
 }
 
-impl Wake for Bell {
+impl Wake for GatedWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // Whoever rings has made the work visible first, and the driver looks
-        // for work after it ended the quiet: one of the two sees the other.
-        if !self.quiet.load(Ordering::SeqCst) {
+        // The caller publishes its work before waking, and the driver unmutes before looking for
+        // work, so no wakeup is lost.
+        if !self.muted.load(Ordering::SeqCst) {
             self.task.wake_by_ref();
         }
     }
 }
 
-impl Driver {
+impl BatchingDriver {
     fn new(work: Pin<Box<dyn Future<Output = ()> + Send>>) -> Self {
         Self {
             work,
-            bell: None,
-            waits: None,
-            patience: 0,
-            turns: 0,
+            gate: None,
+            count_before_yield: None,
+            yield_budget: 0,
+            polls: 0,
         }
     }
 
-    /// Whether to let others go first this turn.
-    fn is_to_wait(&mut self) -> bool {
-        if self.patience > 0 {
+    /// Returns whether to yield before this poll.
+    fn should_yield(&mut self) -> bool {
+        if self.yield_budget > 0 {
             return true;
         }
-        self.turns += 1;
-        if self.turns < TRY_EVERY {
+        self.polls += 1;
+        if self.polls < PROBE_INTERVAL {
             return false;
         }
-        self.turns = 0;
+        self.polls = 0;
         true
     }
 
-    /// Learns from a wait that is over.
-    fn waited(&mut self, others_sent: bool) {
-        self.patience = match others_sent {
-            true => PATIENCE,
-            false => self.patience.saturating_sub(1),
+    /// Updates the yield budget after a yield.
+    fn record_yield(&mut self, others_sent: bool) {
+        self.yield_budget = match others_sent {
+            true => YIELD_BUDGET,
+            false => self.yield_budget.saturating_sub(1),
         };
     }
 }
 
-impl Future for Driver {
+impl Future for BatchingDriver {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        let bell = match &this.bell {
-            Some(bell) if bell.task.will_wake(cx.waker()) => Arc::clone(bell),
+        let gate = match &this.gate {
+            Some(gate) if gate.task.will_wake(cx.waker()) => Arc::clone(gate),
             Some(_) | None => {
-                let bell = Arc::new(Bell {
+                let gate = Arc::new(GatedWaker {
                     task: cx.waker().clone(),
-                    quiet: AtomicBool::new(false),
+                    muted: AtomicBool::new(false),
                 });
-                this.bell = Some(Arc::clone(&bell));
-                bell
+                this.gate = Some(Arc::clone(&gate));
+                gate
             }
         };
-        match this.waits.take() {
-            None if this.is_to_wait() => {
-                this.waits = Some(MESSAGES.get());
-                bell.quiet.store(true, Ordering::SeqCst);
-                // Back here when every task that is ready had its turn.
-                let mut turn = pin!(tokio::task::yield_now());
-                return turn.as_mut().poll(cx);
+        match this.count_before_yield.take() {
+            None if this.should_yield() => {
+                this.count_before_yield = Some(MESSAGES.get());
+                gate.muted.store(true, Ordering::SeqCst);
+                // Resume after all other ready tasks have run.
+                let mut yielded = pin!(tokio::task::yield_now());
+                return yielded.as_mut().poll(cx);
             }
             None => {}
             Some(before) => {
-                bell.quiet.store(false, Ordering::SeqCst);
-                this.waited(MESSAGES.get().wrapping_sub(before) >= WORTH_WAITING);
+                gate.muted.store(false, Ordering::SeqCst);
+                this.record_yield(MESSAGES.get().wrapping_sub(before) >= MIN_BATCH);
             }
         }
-        let waker = Waker::from(bell);
+        let waker = Waker::from(gate);
         this.work.as_mut().poll(&mut Context::from_waker(&waker))
     }
 }

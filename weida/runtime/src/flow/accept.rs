@@ -1,4 +1,4 @@
-//! Flows the peer registers, and the datagrams that name them.
+//! Accepts inbound flows and receives their datagrams.
 
 use std::future::Future as _;
 use std::pin::pin;
@@ -11,73 +11,81 @@ use tokio::sync::oneshot;
 use weida_core::codes;
 use weida_protocol::{DatagramRecords, DecodeError, FlowHeader};
 
-use super::ring::Ring;
-use super::table::{FlowPlace, Flows, NotTaken};
+use super::buffer::DatagramQueue;
+use super::table::{FlowPermit, FlowTable, RegisterError};
 use super::{FlowInfo, IncomingFlow};
 use crate::connection::link::Link;
-use crate::connection::{Connection, Delivered, Offer as _, RecvHalf};
-use crate::listener::table::Served;
+use crate::connection::{Connection, Offer as _, PendingDelivery, RecvHalf};
+use crate::listener::table::EndpointHandler;
 use crate::stream::Incoming;
 
-/// Reads in a row before other tasks get a turn.
+/// Number of reads before yielding to other tasks.
 const BATCH: u32 = 64;
-/// What one read of a stream of records takes.
+/// Maximum number of bytes per read from a FLOW stream.
 const READ_BYTES: usize = 16 << 10;
 
-/// How long the end of a flow may come behind the next one with its id.
-const LATE_END: Duration = Duration::from_secs(1);
+/// Time to wait for a flow to end when a new flow reuses its ID.
+const ID_REUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Takes a FLOW stream, of which the head is read. `[wire 10, 15.1]`
-pub(crate) fn arrived(
+/// Handles a FLOW stream whose head has been read.
+pub(crate) fn handle_stream(
     connection: &Connection,
     recv: RecvHalf,
     header: &Bytes,
     rest: Bytes,
-) -> Result<Option<Delivered>, DecodeError> {
+) -> Result<Option<PendingDelivery>, DecodeError> {
     let decoded = FlowHeader::decode(header)?;
     let Some(flows) = connection.flows() else {
         connection.violation("FLOW without the datagram capability");
         return Ok(None);
     };
     if !flows.is_live(decoded.flow) {
-        return Ok(take(connection, recv, &decoded, rest));
+        return Ok(accept_flow(connection, recv, &decoded, rest));
     }
-    // An id is free with the FIN of its flow, and streams overtake each other: that
-    // may be read in a moment.
-    let (here, header) = (connection.clone(), header.clone());
+    // The sender may reuse an ID after finishing its flow, and the new stream can overtake that
+    // FIN.
+    let (owned, header) = (connection.clone(), header.clone());
     connection.deliver_later(async move {
-        let (Some(flows), Ok(header)) = (here.flows(), FlowHeader::decode(&header)) else {
+        let (Some(flows), Ok(header)) = (owned.flows(), FlowHeader::decode(&header)) else {
             return;
         };
         let ended = flows.ended(header.flow);
-        if here.shared().exec.timeout(LATE_END, ended).await.is_none() {
-            return here.violation("FLOW reuses the id of an open flow");
+        if owned
+            .shared()
+            .exec
+            .timeout(ID_REUSE_TIMEOUT, ended)
+            .await
+            .is_none()
+        {
+            return owned.violation("FLOW reuses the id of an open flow");
         }
-        if let Some(waiting) = take(&here, recv, &header, rest) {
-            waiting.deliver().await;
+        if let Some(pending) = accept_flow(&owned, recv, &header, rest) {
+            pending.deliver().await;
         }
     });
     Ok(None)
 }
 
-/// Takes a flow whose id is free.
-fn take(
+/// Accepts a flow whose ID is not in use.
+fn accept_flow(
     connection: &Connection,
     mut recv: RecvHalf,
     header: &FlowHeader<'_>,
     rest: Bytes,
-) -> Option<Delivered> {
+) -> Option<PendingDelivery> {
     let flows = connection.flows()?;
     let as_records = !matches!(connection.link(), Link::Quic(_));
     if !as_records && !rest.is_empty() {
         connection.violation("unexpected data after a FLOW header");
         return None;
     }
-    let served = connection.table().served(header.endpoint);
-    let reader = match &served {
-        Some(Served::Raw(_)) => Arc::default(),
-        // A topic is what tells a dish's segments apart. [wire 15.3]
-        Some(Served::Dish(tuned)) if header.topic.is_some() => Arc::clone(tuned.arrived()),
+    let handler = connection.table().get(header.endpoint);
+    let notify = match &handler {
+        Some(EndpointHandler::Raw(_)) => Arc::default(),
+        // A dish needs the topic to order segments.
+        Some(EndpointHandler::Dish(inbox)) if header.topic.is_some() => {
+            Arc::clone(inbox.notifier())
+        }
         Some(_) => {
             recv.stop(codes::UNSUPPORTED);
             return None;
@@ -87,52 +95,52 @@ fn take(
             return None;
         }
     };
-    let ring = match flows.register(header.flow, reader, connection.shared().exec.now()) {
-        Ok(ring) => ring,
-        Err(NotTaken::Repeated) => {
+    let buffer = match flows.register(header.flow, notify, connection.shared().exec.now()) {
+        Ok(buffer) => buffer,
+        Err(RegisterError::DuplicateId) => {
             connection.violation("FLOW reuses the id of an open flow");
             return None;
         }
-        Err(NotTaken::Full) => {
+        Err(RegisterError::Full) => {
             recv.stop(codes::LIMIT_EXCEEDED);
             return None;
         }
     };
-    let place = FlowPlace::taken(connection);
+    let permit = FlowPermit::adopt(connection);
     let (release, released) = oneshot::channel();
-    let watch = Watch {
+    let watcher = FlowWatcher {
         connection: connection.clone(),
         recv,
         flow: header.flow,
-        ring: Arc::clone(&ring),
-        _place: Arc::clone(&place),
+        buffer: Arc::clone(&buffer),
+        _permit: Arc::clone(&permit),
     };
     let records = as_records.then_some(rest);
     connection
         .shared()
         .tasks
-        .spawn(watch.run(released, records));
-    let info = FlowInfo::of(header, connection);
-    let flow = IncomingFlow::new(info, ring, connection.clone(), release, place);
-    match served {
-        Some(Served::Raw(queue)) => queue.offer(Incoming::Flow(flow)),
-        Some(Served::Dish(tuned)) => {
-            tuned.take_flow(flow);
+        .spawn(watcher.run(released, records));
+    let info = FlowInfo::from_header(header, connection);
+    let flow = IncomingFlow::new(info, buffer, connection.clone(), release, permit);
+    match handler {
+        Some(EndpointHandler::Raw(queue)) => queue.offer(Incoming::Flow(flow)),
+        Some(EndpointHandler::Dish(inbox)) => {
+            inbox.add_flow(flow);
             None
         }
-        // Refused above.
+        // Rejected above.
         Some(_) | None => None,
     }
 }
 
-/// Reads the datagrams of a QUIC connection that agreed on them, for its life.
-pub(crate) async fn read(connection: Connection) {
+/// Reads the datagrams of a QUIC connection until it closes.
+pub(crate) async fn read_datagrams(connection: Connection) {
     let (Link::Quic(quic), Some(flows)) = (connection.link(), connection.flows()) else {
         return;
     };
     let mut batch = 0;
     while let Ok(datagram) = quic.read_datagram().await {
-        flows.take(&datagram, connection.shared().exec.now());
+        flows.route(&datagram, connection.shared().exec.now());
         batch += 1;
         if batch == BATCH {
             batch = 0;
@@ -141,30 +149,30 @@ pub(crate) async fn read(connection: Connection) {
     }
 }
 
-/// What ended a flow's stream.
-enum Ended {
-    /// The sender, or the loss of the connection.
-    There,
-    /// A violation, which closes the connection.
-    Broken(&'static str),
+/// Reason why a FLOW stream ended.
+enum FlowEnd {
+    /// The sender ended the stream, or the connection was lost.
+    Closed,
+    /// The peer violated the protocol.
+    Violation(&'static str),
 }
 
-/// Watches the stream of one inbound flow: its life is the flow's.
-struct Watch {
+/// Reads the stream of one inbound flow and ends the flow when the stream ends.
+struct FlowWatcher {
     connection: Connection,
     recv: RecvHalf,
     flow: u64,
-    ring: Arc<Ring>,
-    _place: Arc<FlowPlace>,
+    buffer: Arc<DatagramQueue>,
+    _permit: Arc<FlowPermit>,
 }
 
-impl Watch {
+impl FlowWatcher {
     async fn run(mut self, released: oneshot::Receiver<u64>, records: Option<Bytes>) {
         let recv = &mut self.recv;
         let reading = async {
             match records {
-                Some(first) => read_records(recv, &first, &self.ring).await,
-                None => read_nothing(recv).await,
+                Some(first) => read_records(recv, &first, &self.buffer).await,
+                None => wait_for_end(recv).await,
             }
         };
         let ended = tokio::select! {
@@ -174,63 +182,65 @@ impl Watch {
         };
         match ended {
             Err(code) => self.recv.stop(code),
-            Ok(Ended::There) => {}
-            Ok(Ended::Broken(what)) => self.connection.violation(what),
+            Ok(FlowEnd::Closed) => {}
+            Ok(FlowEnd::Violation(reason)) => self.connection.violation(reason),
         }
     }
 }
 
-impl Drop for Watch {
+impl Drop for FlowWatcher {
     fn drop(&mut self) {
         if let Some(flows) = self.connection.flows() {
-            // What came before the end is still handed out.
-            take_arrived(&self.connection, flows);
-            flows.forget(self.flow);
+            // Deliver datagrams that arrived before the end of the stream.
+            drain_datagrams(&self.connection, flows);
+            flows.remove(self.flow);
         }
-        self.ring.end();
+        self.buffer.close();
     }
 }
 
-/// Takes datagrams that are here and not read yet.
-fn take_arrived(connection: &Connection, flows: &Flows) {
+/// Dispatches all datagrams that quinn has buffered.
+fn drain_datagrams(connection: &Connection, flows: &FlowTable) {
     let Link::Quic(quic) = connection.link() else {
         return;
     };
     let now = connection.shared().exec.now();
     let mut cx = Context::from_waker(Waker::noop());
     while let Poll::Ready(Ok(datagram)) = pin!(quic.read_datagram()).poll(&mut cx) {
-        flows.take(&datagram, now);
+        flows.route(&datagram, now);
     }
 }
 
-/// Waits for the end of a stream that carries nothing.
-async fn read_nothing(recv: &mut RecvHalf) -> Ended {
+/// Waits for the end of a stream that must carry no payload.
+async fn wait_for_end(recv: &mut RecvHalf) -> FlowEnd {
     loop {
         match recv.chunk(READ_BYTES).await {
             Ok(Some(bytes)) if bytes.is_empty() => {}
-            Ok(Some(_)) => return Ended::Broken("unexpected data after a FLOW header"),
-            Ok(None) | Err(_) => return Ended::There,
+            Ok(Some(_)) => return FlowEnd::Violation("unexpected data after a FLOW header"),
+            Ok(None) | Err(_) => return FlowEnd::Closed,
         }
     }
 }
 
-/// Takes records out of the stream until it ends.
-async fn read_records(recv: &mut RecvHalf, first: &[u8], ring: &Ring) -> Ended {
+/// Reads datagram records until the stream ends.
+async fn read_records(recv: &mut RecvHalf, first: &[u8], buffer: &DatagramQueue) -> FlowEnd {
     let mut records = DatagramRecords::default();
     records.feed(first);
     let mut batch = 0;
     loop {
         loop {
             match records.take() {
-                Ok(Some(datagram)) => ring.push(datagram),
+                Ok(Some(datagram)) => buffer.push(datagram),
                 Ok(None) => break,
-                Err(_) => return Ended::Broken("a datagram record is too long"),
+                Err(_) => return FlowEnd::Violation("a datagram record is too long"),
             }
         }
         match recv.chunk(READ_BYTES).await {
             Ok(Some(bytes)) => records.feed(&bytes),
-            Ok(None) if records.is_cut() => return Ended::Broken("truncated datagram record"),
-            Ok(None) | Err(_) => return Ended::There,
+            Ok(None) if records.has_partial_record() => {
+                return FlowEnd::Violation("truncated datagram record");
+            }
+            Ok(None) | Err(_) => return FlowEnd::Closed,
         }
         batch += 1;
         if batch == BATCH {

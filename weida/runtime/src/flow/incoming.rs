@@ -7,70 +7,69 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use weida_core::codes;
 
-use super::ring::Ring;
-use super::table::FlowPlace;
+use super::buffer::DatagramQueue;
+use super::table::FlowPermit;
 use super::{FlowInfo, FlowStats};
 use crate::connection::Connection;
 use crate::stats::PathStats;
 
-/// The receiving half of one datagram flow.
+/// The receiving half of a datagram flow.
 ///
-/// What arrives waits here up to
-/// [`Limits::flow_queue_bytes`](crate::Limits::flow_queue_bytes), each datagram
-/// counted with 64 bytes more than its payload; beyond it the oldest goes, and
-/// is counted. Dropping the flow tells the sender that nothing more is wanted,
-/// which it learns as [`Error::Canceled`](crate::Error::Canceled); on a local
-/// socket it cannot be told.
+/// Received datagrams are buffered up to
+/// [`Limits::flow_queue_bytes`](crate::Limits::flow_queue_bytes), counting 64 bytes of overhead
+/// each. When the buffer is full, the oldest datagram is dropped and counted. Dropping the flow
+/// makes the sender fail with [`Error::Canceled`](crate::Error::Canceled), except on Unix sockets,
+/// which cannot signal this.
 pub struct IncomingFlow {
     info: FlowInfo,
-    ring: Arc<Ring>,
+    buffer: Arc<DatagramQueue>,
     connection: Connection,
-    /// Tells the task that watches the flow's stream what to stop it with.
+    /// Sends the stop code to the task that reads the FLOW stream.
     release: Option<oneshot::Sender<u64>>,
-    /// Held until the application has it, even when the flow ended before.
-    place: Option<Arc<FlowPlace>>,
+    /// Held until the application accepts the flow, even if the flow has already ended.
+    permit: Option<Arc<FlowPermit>>,
 }
 
 impl IncomingFlow {
     pub(super) fn new(
         info: FlowInfo,
-        ring: Arc<Ring>,
+        buffer: Arc<DatagramQueue>,
         connection: Connection,
         release: oneshot::Sender<u64>,
-        place: Arc<FlowPlace>,
+        permit: Arc<FlowPermit>,
     ) -> Self {
         Self {
             info,
-            ring,
+            buffer,
             connection,
             release: Some(release),
-            place: Some(place),
+            permit: Some(permit),
         }
     }
 
-    /// What the sender said of the flow, and whom the handshake proved.
+    /// Returns the flow's metadata and the authenticated peer.
     pub fn info(&self) -> &FlowInfo {
         &self.info
     }
 
-    /// The next datagram, oldest first; `None` once the flow has ended and what
-    /// arrived before its end was taken.
+    /// Receives the oldest buffered datagram. Returns `None` once the flow has ended and the buffer
+    /// is empty.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn recv(&self) -> Option<Bytes> {
-        self.ring.pop().await
+        self.buffer.pop().await
     }
 
-    /// The next datagram, if one waits.
+    /// Returns the oldest buffered datagram without waiting.
     pub fn try_recv(&self) -> Option<Bytes> {
-        self.ring.try_pop()
+        self.buffer.try_pop()
     }
 
-    /// This flow's counters.
+    /// Returns this flow's counters.
     pub fn stats(&self) -> FlowStats {
-        let (received, overflow) = self.ring.counts();
+        let (received, overflow) = self.buffer.counts();
         FlowStats {
             received,
             overflow,
@@ -78,33 +77,33 @@ impl IncomingFlow {
         }
     }
 
-    /// The path under this flow; `None` on a local transport.
+    /// Returns statistics of the network path, or `None` on a local transport.
     pub fn path_stats(&self) -> Option<PathStats> {
         self.connection.link().stats().map(|stats| stats.path)
     }
 
-    /// Refuses the flow with REJECTED.
+    /// Rejects the flow with REJECTED.
     pub fn refuse(self) {
         self.stop(codes::REJECTED);
     }
 
-    /// It waits no more: whoever has it now bounds what it carries.
-    pub(crate) fn leave_the_queue(&mut self) {
-        self.place = None;
+    /// Releases this handle's share of the flow permit once the flow leaves the endpoint queue.
+    pub(crate) fn release_permit(&mut self) {
+        self.permit = None;
     }
 
-    pub(crate) fn link(&self) -> &Connection {
+    pub(crate) fn connection(&self) -> &Connection {
         &self.connection
     }
 
-    /// Whether nothing is left and nothing more comes.
-    pub(crate) fn is_over(&self) -> bool {
-        self.ring.is_over()
+    /// Returns whether the flow has ended and its buffer is empty.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.buffer.is_drained()
     }
 
-    /// Whether nothing more comes.
+    /// Returns whether the flow has ended.
     pub(crate) fn has_ended(&self) -> bool {
-        self.ring.has_ended()
+        self.buffer.is_closed()
     }
 
     pub(crate) fn stop(mut self, code: u64) {
@@ -112,9 +111,9 @@ impl IncomingFlow {
     }
 
     fn release_with(&mut self, code: u64) {
-        self.ring.end();
+        self.buffer.close();
         if let Some(release) = self.release.take() {
-            // The stream may be over already.
+            // The stream may have ended already.
             let _: Result<(), u64> = release.send(code);
         }
     }

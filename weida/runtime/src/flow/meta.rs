@@ -1,13 +1,13 @@
-//! What is said of a flow, and what is counted.
+//! Flow metadata and statistics.
 
 use weida_core::{PeerIdentity, Result, TraceContext};
 use weida_protocol::{FlowHeader, FrameKind};
 
 use crate::connection::Connection;
-use crate::connection::head::Frame;
+use crate::connection::head::EncodedHead;
 use crate::tls::PeerChain;
 
-/// What a sender says of a flow, once, when it registers it.
+/// Metadata that a sender attaches to a flow when opening it.
 #[derive(Clone, Debug, Default)]
 pub struct FlowMeta {
     content_type: Option<String>,
@@ -16,36 +16,36 @@ pub struct FlowMeta {
 }
 
 impl FlowMeta {
-    /// An opaque label of the payload's type, at most 256 bytes.
+    /// Sets the content type, an opaque label of at most 256 bytes.
     #[must_use]
     pub fn with_content_type(mut self, content_type: impl Into<String>) -> Self {
         self.content_type = Some(content_type.into());
         self
     }
 
-    /// The trace context the flow belongs to.
+    /// Sets the trace context.
     #[must_use]
     pub fn with_trace(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
         self
     }
 
-    /// The topic the flow carries, at most 256 bytes.
+    /// Sets the topic, at most 256 bytes.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
         self
     }
 
-    /// The head of the stream that is flow `id`.
+    /// Encodes the FLOW head for flow `id`.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`](weida_core::Error::LimitExceeded) for a field
-    /// above its cap.
-    pub(super) fn frame(&self, path: &str, id: u64) -> Result<Frame> {
+    /// Returns [`Error::LimitExceeded`](weida_core::Error::LimitExceeded) if a field exceeds its
+    /// size limit.
+    pub(super) fn frame(&self, path: &str, id: u64) -> Result<EncodedHead> {
         let trace = self.trace.map(|trace| trace.to_traceparent());
-        Frame::encode(
+        EncodedHead::encode(
             FrameKind::Flow,
             &FlowHeader {
                 content_type: self.content_type.as_deref(),
@@ -57,28 +57,28 @@ impl FlowMeta {
     }
 }
 
-/// What a receiver knows of a flow.
+/// Metadata of an incoming flow.
 ///
-/// `peer` and `peer_chain` are proved by the handshake; everything else is what
-/// the sender wrote. `[weida AZ-1, S8-2]`
+/// `peer` and `peer_chain` are authenticated by the handshake. All other fields are set by the
+/// sender and are not verified.
 #[derive(Clone, Debug)]
 pub struct FlowInfo {
     /// The path the flow was addressed to.
     pub endpoint: String,
-    /// The topic the sender named.
+    /// The topic set by the sender.
     pub topic: Option<String>,
-    /// The content type the sender named.
+    /// The content type set by the sender.
     pub content_type: Option<String>,
-    /// Trace context; a malformed one is absent.
+    /// The trace context, or `None` if it is missing or malformed.
     pub trace: Option<TraceContext>,
-    /// Whom the handshake proved; `None` for an anonymous peer.
+    /// The authenticated peer, or `None` if it is anonymous.
     pub peer: Option<PeerIdentity>,
-    /// The certificate chain behind `peer`, when it fits the bound.
+    /// The peer's certificate chain, unless it exceeds the size limit.
     pub peer_chain: Option<PeerChain>,
 }
 
 impl FlowInfo {
-    pub(super) fn of(header: &FlowHeader<'_>, connection: &Connection) -> Self {
+    pub(super) fn from_header(header: &FlowHeader<'_>, connection: &Connection) -> Self {
         Self {
             endpoint: header.endpoint.to_owned(),
             topic: header.topic.map(str::to_owned),
@@ -92,22 +92,21 @@ impl FlowInfo {
     }
 }
 
-/// Counters of one flow, on the side that holds it: a sender fills the first
-/// four, a receiver the others.
+/// Counters of one flow. `received` and `overflow` apply to the receiving half, and the others to
+/// the sending half.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowStats {
-    /// Datagrams handed to the transport.
+    /// Datagrams passed to the transport.
     pub sent: u64,
-    /// Refused by [`Flow::send`](crate::Flow::send): larger than the connection
-    /// carries.
+    /// Datagrams that [`Flow::send`](crate::Flow::send) rejected as too large.
     pub too_large: u64,
-    /// Handed over, and dropped oldest first before they were written; on local
-    /// transports only, because QUIC does not say whose it dropped.
+    /// Datagrams dropped from the send buffer before they were written. Counted only on local
+    /// transports, because quinn does not report them.
     pub discarded: u64,
-    /// Dropped because no connection was live.
+    /// Datagrams dropped because there was no connection.
     pub not_live: u64,
-    /// Datagrams that arrived.
+    /// Datagrams received.
     pub received: u64,
-    /// Arrived, and dropped oldest first because too much was unread.
+    /// Datagrams dropped because the receive buffer was full.
     pub overflow: u64,
 }

@@ -1,30 +1,29 @@
-//! Datagram flows: what comes late is lost, and nothing is sent twice.
+//! Datagram flows: unreliable, unordered messages that are never retransmitted.
 //!
 //! ```text
-//! Flow ─▶ DATAGRAM id|payload ─▶ Flows (by id) ─▶ Ring ─▶ IncomingFlow
-//!   └──── FLOW stream: its life is the flow's ────▶ watch ──┘
+//! Flow ─▶ DATAGRAM id|payload ─▶ FlowTable ─▶ DatagramQueue ─▶ IncomingFlow
+//!   └──── FLOW stream (open while the flow is) ────▶ FlowWatcher ──┘
 //! ```
 //!
-//! On QUIC a datagram names its flow and travels beside the streams. On a local
-//! transport there are no datagrams: the flow's stream carries them as records,
-//! and each side drops the oldest of what it cannot hold. Without the capability
-//! a connection has none of this. `[wire 15.1, 15.2, 20.5]`
+//! On QUIC, each datagram carries its flow ID. Local transports have no datagrams, so the FLOW
+//! stream carries them as records. Each side drops its oldest datagrams when its buffer is full.
+//! Flows require the datagram capability. See `docs/wire-protocol.md#flows-and-datagrams`.
 
 mod accept;
-mod carrier;
+mod buffer;
 mod incoming;
-mod keep;
 mod meta;
 mod outgoing;
-mod ring;
+mod sender;
 mod table;
+mod task;
 
 pub use incoming::IncomingFlow;
 pub use meta::{FlowInfo, FlowMeta, FlowStats};
 pub use outgoing::Flow;
 
-pub(crate) use accept::{arrived, read};
-pub(crate) use carrier::{FlowCarrier, NotSent};
-pub(crate) use keep::{begin, end, open, serve};
-pub(crate) use outgoing::Release;
-pub(crate) use table::Flows;
+pub(crate) use accept::{handle_stream, read_datagrams};
+pub(crate) use outgoing::CloseMode;
+pub(crate) use sender::{DatagramError, DatagramSender};
+pub(crate) use table::FlowTable;
+pub(crate) use task::{end, open, open_stream, serve};

@@ -8,66 +8,65 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use weida_core::{Error, LossCause, Result};
 
-use super::carrier::{FlowCarrier, NotSent};
-use super::ring::Ring;
+use super::buffer::DatagramQueue;
+use super::sender::{DatagramError, DatagramSender};
 use super::{FlowMeta, FlowStats};
-use crate::connection::SendFail;
+use crate::connection::SendError;
 use crate::connection::closing;
-use crate::slot::Slot;
+use crate::slot::AddressSlot;
 use crate::stats::PathStats;
 
-/// The sending half of one datagram flow.
+/// The sending half of a datagram flow.
 ///
-/// It belongs to the dialled address and not to a connection: after a loss it is
-/// registered again on the redialled one, and what is sent meanwhile is dropped
-/// and counted, never queued. Dropping it closes the flow, which the receiver
-/// sees as its end. Keep the [`Peer`](crate::Peer) it was opened on: that is
-/// what holds the address.
+/// A flow belongs to a dialed address rather than to a connection, and is reopened after a
+/// reconnect. Datagrams sent while disconnected are dropped and counted, not queued. Dropping the
+/// flow closes it. Keep the [`Peer`](crate::Peer) that opened the flow alive, because it owns the
+/// address.
 pub struct Flow {
-    out: Arc<Out>,
-    /// Tells the task that keeps the flow how it ends.
-    release: Option<oneshot::Sender<Release>>,
+    shared: Arc<FlowShared>,
+    /// Tells the flow's task how to end the stream.
+    release: Option<oneshot::Sender<CloseMode>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Release {
-    /// FIN.
-    Close,
-    /// RESET.
+pub(crate) enum CloseMode {
+    /// Finish the stream.
+    Finish,
+    /// Reset the stream.
     Abort,
 }
 
-/// What the handle and the task share.
-pub(super) struct Out {
-    state: Mutex<State>,
+/// State shared between a [`Flow`] and its task.
+pub(super) struct FlowShared {
+    state: Mutex<FlowState>,
     pub(super) meta: FlowMeta,
-    pub(super) slot: Arc<Slot>,
+    pub(super) slot: Arc<AddressSlot>,
     sent: AtomicU64,
     too_large: AtomicU64,
     discarded: AtomicU64,
     not_live: AtomicU64,
 }
 
-pub(super) enum State {
-    Live(FlowCarrier),
-    /// The address is being redialled.
-    Down,
+pub(super) enum FlowState {
+    Live(DatagramSender),
+    /// The connection was lost and is being reestablished.
+    Reconnecting,
     /// The receiver stopped the flow with this code.
     Stopped(u64),
-    /// Every dial is over, or the peer carries no datagrams any more.
-    Over(Over),
+    /// Reconnection was abandoned, or the new connection does not support datagrams.
+    Failed(FlowFailure),
 }
 
 #[derive(Clone)]
-pub(super) enum Over {
+pub(super) enum FlowFailure {
     Lost(LossCause),
     NoDatagrams,
 }
 
-impl Out {
-    pub(super) fn new(meta: FlowMeta, slot: Arc<Slot>, carrier: FlowCarrier) -> Arc<Self> {
+impl FlowShared {
+    pub(super) fn new(meta: FlowMeta, slot: Arc<AddressSlot>, sender: DatagramSender) -> Arc<Self> {
         Arc::new(Self {
-            state: Mutex::new(State::Live(carrier)),
+            state: Mutex::new(FlowState::Live(sender)),
             meta,
             slot,
             sent: AtomicU64::new(0),
@@ -77,17 +76,17 @@ impl Out {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FlowState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn become_(&self, state: State) {
+    pub(super) fn set_state(&self, state: FlowState) {
         *self.lock() = state;
     }
 
-    /// Everything a ring did not give to its stream is lost with it.
-    pub(super) fn count_discarded(&self, records: &Ring) {
-        records.end();
+    /// Counts the unwritten records of a lost stream as discarded.
+    pub(super) fn count_discarded(&self, records: &DatagramQueue) {
+        records.close();
         while records.try_pop().is_some() {
             self.discarded.fetch_add(1, Ordering::Relaxed);
         }
@@ -102,106 +101,108 @@ impl Out {
 }
 
 impl Flow {
-    pub(super) fn new(out: Arc<Out>, release: oneshot::Sender<Release>) -> Self {
+    pub(super) fn new(shared: Arc<FlowShared>, release: oneshot::Sender<CloseMode>) -> Self {
         Self {
-            out,
+            shared,
             release: Some(release),
         }
     }
 
-    /// Sends one datagram; never waits.
+    /// Sends one datagram without waiting.
     ///
-    /// `Ok` says that it was handed to the connection, or dropped and counted as
-    /// [`FlowStats::not_live`] because there is none. A connection that takes
-    /// less than is sent drops the oldest beyond
-    /// [`Limits::datagram_send_bytes`](crate::Limits::datagram_send_bytes).
+    /// `Ok` means that the datagram was passed to the connection or, while disconnected, was
+    /// dropped and counted in [`FlowStats::not_live`]. If the send buffer exceeds
+    /// [`Limits::datagram_send_bytes`](crate::Limits::datagram_send_bytes), its oldest datagrams
+    /// are dropped.
     ///
     /// # Errors
     ///
-    /// [`Error::TooLarge`] above [`Flow::max_payload`];
-    /// [`Error::DatagramsUnavailable`] when the connection carries none. Once the
-    /// flow has ended, what ended it: the receiver's refusal or, when it let go,
-    /// [`Error::Canceled`]; [`Error::ConnectionLost`] when the address was given
-    /// up.
+    /// - [`Error::TooLarge`] if the payload exceeds [`Flow::max_payload`].
+    /// - [`Error::DatagramsUnavailable`] if the connection does not support datagrams.
+    /// - The receiver's error if it rejected the flow, or [`Error::Canceled`] if it dropped the
+    ///   flow.
+    /// - [`Error::ConnectionLost`] if reconnection was abandoned.
     pub fn send(&self, payload: impl Into<Bytes>) -> Result<()> {
-        let out = &*self.out;
-        let carrier = match &*out.lock() {
-            State::Live(carrier) => carrier.clone(),
-            State::Down => return out.not_live(),
-            State::Stopped(code) => {
-                return Err(closing::send_error(SendFail::Stopped(*code), None));
+        let shared = &*self.shared;
+        let sender = match &*shared.lock() {
+            FlowState::Live(sender) => sender.clone(),
+            FlowState::Reconnecting => return shared.not_live(),
+            FlowState::Stopped(code) => {
+                return Err(closing::send_error(SendError::Stopped(*code), None));
             }
-            State::Over(Over::Lost(cause)) => return Err(Error::ConnectionLost(cause.clone())),
-            State::Over(Over::NoDatagrams) => return Err(Error::DatagramsUnavailable),
+            FlowState::Failed(FlowFailure::Lost(cause)) => {
+                return Err(Error::ConnectionLost(cause.clone()));
+            }
+            FlowState::Failed(FlowFailure::NoDatagrams) => return Err(Error::DatagramsUnavailable),
         };
-        match carrier.send(payload.into()) {
+        match sender.send(payload.into()) {
             Ok(()) => {}
-            Err(NotSent::TooLarge { max }) => {
-                out.too_large.fetch_add(1, Ordering::Relaxed);
+            Err(DatagramError::TooLarge { max }) => {
+                shared.too_large.fetch_add(1, Ordering::Relaxed);
                 return Err(Error::TooLarge { max });
             }
-            Err(NotSent::Unavailable) => return Err(Error::DatagramsUnavailable),
-            Err(NotSent::Gone) => return out.not_live(),
+            Err(DatagramError::Unavailable) => return Err(Error::DatagramsUnavailable),
+            Err(DatagramError::Closed) => return shared.not_live(),
         }
-        out.sent.fetch_add(1, Ordering::Relaxed);
+        shared.sent.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    /// The largest payload [`Flow::send`] takes now; `None` while no connection
-    /// carries datagrams. On QUIC it follows what the path is found to carry.
+    /// Returns the largest payload that [`Flow::send`] currently accepts, or `None` if datagrams
+    /// cannot be sent. On QUIC the value follows path MTU discovery.
     pub fn max_payload(&self) -> Option<usize> {
-        match &*self.out.lock() {
-            State::Live(carrier) => carrier.max_payload(),
-            State::Down | State::Stopped(_) | State::Over(_) => None,
+        match &*self.shared.lock() {
+            FlowState::Live(sender) => sender.max_payload(),
+            FlowState::Reconnecting | FlowState::Stopped(_) | FlowState::Failed(_) => None,
         }
     }
 
-    /// This flow's counters.
+    /// Returns this flow's counters.
     pub fn stats(&self) -> FlowStats {
-        let out = &*self.out;
-        let waiting = match &*out.lock() {
-            State::Live(carrier) => carrier.records().map_or(0, |ring| ring.counts().1),
-            State::Down | State::Stopped(_) | State::Over(_) => 0,
+        let shared = &*self.shared;
+        let pending_drops = match &*shared.lock() {
+            FlowState::Live(sender) => sender.records().map_or(0, |buffer| buffer.counts().1),
+            FlowState::Reconnecting | FlowState::Stopped(_) | FlowState::Failed(_) => 0,
         };
         FlowStats {
-            sent: out.sent.load(Ordering::Relaxed),
-            too_large: out.too_large.load(Ordering::Relaxed),
-            discarded: out.discarded.load(Ordering::Relaxed) + waiting,
-            not_live: out.not_live.load(Ordering::Relaxed),
+            sent: shared.sent.load(Ordering::Relaxed),
+            too_large: shared.too_large.load(Ordering::Relaxed),
+            discarded: shared.discarded.load(Ordering::Relaxed) + pending_drops,
+            not_live: shared.not_live.load(Ordering::Relaxed),
             ..FlowStats::default()
         }
     }
 
-    /// The path under this flow; `None` on a local transport, and while there is
-    /// no connection.
+    /// Returns statistics of the network path, or `None` while disconnected or on a local
+    /// transport.
     pub fn path_stats(&self) -> Option<PathStats> {
-        match &*self.out.lock() {
-            State::Live(carrier) => carrier.connection().link().stats().map(|stats| stats.path),
-            State::Down | State::Stopped(_) | State::Over(_) => None,
+        match &*self.shared.lock() {
+            FlowState::Live(sender) => sender.connection().link().stats().map(|stats| stats.path),
+            FlowState::Reconnecting | FlowState::Stopped(_) | FlowState::Failed(_) => None,
         }
     }
 
-    /// Closes the flow: the receiver sees its end. Dropping it does the same.
+    /// Closes the flow gracefully. This is equivalent to dropping it.
     pub fn close(mut self) {
-        self.release_with(Release::Close);
+        self.release_with(CloseMode::Finish);
     }
 
-    /// Abandons the flow with a reset.
+    /// Aborts the flow by resetting its stream.
     pub fn abort(mut self) {
-        self.release_with(Release::Abort);
+        self.release_with(CloseMode::Abort);
     }
 
-    fn release_with(&mut self, release: Release) {
+    fn release_with(&mut self, release: CloseMode) {
         if let Some(released) = self.release.take() {
-            // The flow may be over already.
-            let _: std::result::Result<(), Release> = released.send(release);
+            // The flow may have ended already.
+            let _: std::result::Result<(), CloseMode> = released.send(release);
         }
     }
 }
 
 impl Drop for Flow {
     fn drop(&mut self) {
-        self.release_with(Release::Close);
+        self.release_with(CloseMode::Finish);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The flows of one connection, and datagrams that came before theirs.
+//! The flows of one connection, and datagrams that arrived before their FLOW header.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -13,15 +13,15 @@ use tokio::time::Instant;
 use weida_core::Limits;
 use weida_protocol::split_flow_datagram;
 
-use super::ring::{OVERHEAD_BYTES, Ring};
+use super::buffer::{DatagramQueue, OVERHEAD_BYTES};
 use crate::connection::Connection;
 
-/// What a connection that agreed on datagrams keeps about flows, both ways.
-pub(crate) struct Flows {
-    /// The id of the next flow of ours; none is used twice.
+/// Flow state of a connection that negotiated datagrams.
+pub(crate) struct FlowTable {
+    /// ID of the next outgoing flow. IDs are never reused.
     next: AtomicU64,
-    inbound: Mutex<Inbound>,
-    /// Told when an inbound flow ends.
+    inbound: Mutex<InboundFlows>,
+    /// Notified when an inbound flow ends.
     ends: Notify,
     max_flows: usize,
     queue_bytes: usize,
@@ -30,42 +30,41 @@ pub(crate) struct Flows {
 }
 
 #[derive(Default)]
-struct Inbound {
-    live: HashMap<u64, Arc<Ring>>,
-    /// Places taken: flows that are live, and those that ended and wait to be
-    /// accepted with what they carried.
-    taken: usize,
+struct InboundFlows {
+    live: HashMap<u64, Arc<DatagramQueue>>,
+    /// Number of permits in use: open flows, plus ended flows that have not been accepted yet.
+    permits: usize,
     /// Datagrams of flows that are not registered, oldest first.
-    early: VecDeque<Early>,
+    early: VecDeque<EarlyDatagram>,
     early_bytes: usize,
-    /// Datagrams that belonged to no flow in time.
+    /// Number of datagrams discarded because no flow claimed them in time.
     strays: u64,
 }
 
-struct Early {
+struct EarlyDatagram {
     flow: u64,
-    at: Instant,
+    received_at: Instant,
     payload: Bytes,
 }
 
-impl Inbound {
-    fn pop_early(&mut self) -> Option<Early> {
+impl InboundFlows {
+    fn pop_early(&mut self) -> Option<EarlyDatagram> {
         let early = self.early.pop_front()?;
         self.early_bytes -= early.payload.len() + OVERHEAD_BYTES;
         Some(early)
     }
 }
 
-/// Why a flow is not taken.
+/// Error from registering an inbound flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NotTaken {
-    /// Its id is a live flow's: a violation.
-    Repeated,
-    /// `max_flows` are live or wait to be accepted.
+pub(super) enum RegisterError {
+    /// The ID belongs to an open flow, which is a protocol violation.
+    DuplicateId,
+    /// `max_flows` flows are open or waiting to be accepted.
     Full,
 }
 
-impl Flows {
+impl FlowTable {
     pub(crate) fn new(limits: &Limits) -> Self {
         Self {
             next: AtomicU64::new(0),
@@ -78,12 +77,12 @@ impl Flows {
         }
     }
 
-    /// How many inbound flows may be live.
+    /// Returns the maximum number of inbound flows.
     pub(crate) fn max(&self) -> usize {
         self.max_flows
     }
 
-    /// An id for a flow of this side.
+    /// Allocates an ID for an outgoing flow.
     pub(crate) fn next_id(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
@@ -92,55 +91,55 @@ impl Flows {
         self.lock().live.contains_key(&flow)
     }
 
-    /// Registers an inbound flow, and gives it what came before it. What arrives
-    /// wakes `reader`.
+    /// Registers an inbound flow and moves its early datagrams into the returned queue, which
+    /// signals `reader`.
     pub(super) fn register(
         &self,
         flow: u64,
         reader: Arc<Notify>,
         now: Instant,
-    ) -> Result<Arc<Ring>, NotTaken> {
+    ) -> Result<Arc<DatagramQueue>, RegisterError> {
         let mut inbound = self.lock();
         if inbound.live.contains_key(&flow) {
-            return Err(NotTaken::Repeated);
+            return Err(RegisterError::DuplicateId);
         }
-        if inbound.taken >= self.max_flows {
-            return Err(NotTaken::Full);
+        if inbound.permits >= self.max_flows {
+            return Err(RegisterError::Full);
         }
-        inbound.taken += 1;
-        let ring = Arc::new(Ring::waking(self.queue_bytes, reader));
+        inbound.permits += 1;
+        let queue = Arc::new(DatagramQueue::with_notify(self.queue_bytes, reader));
         for _ in 0..inbound.early.len() {
             let Some(early) = inbound.pop_early() else {
                 break;
             };
-            if now.saturating_duration_since(early.at) > self.early_hold {
+            if now.saturating_duration_since(early.received_at) > self.early_hold {
                 inbound.strays += 1;
             } else if early.flow == flow {
-                ring.push(early.payload);
+                queue.push(early.payload);
             } else {
                 inbound.early_bytes += early.payload.len() + OVERHEAD_BYTES;
                 inbound.early.push_back(early);
             }
         }
-        inbound.live.insert(flow, Arc::clone(&ring));
-        Ok(ring)
+        inbound.live.insert(flow, Arc::clone(&queue));
+        Ok(queue)
     }
 
-    /// An inbound flow is over; its id is free. Its place may be needed longer.
-    pub(super) fn forget(&self, flow: u64) {
+    /// Frees the ID of an ended flow. Its permit is released separately.
+    pub(super) fn remove(&self, flow: u64) {
         self.lock().live.remove(&flow);
         self.ends.notify_waiters();
     }
 
-    /// Waits until no inbound flow has the id `flow`.
+    /// Waits until no inbound flow has the ID `flow`.
     ///
     /// # Cancel safety
     ///
-    /// Safe.
+    /// This method is cancel safe.
     pub(super) async fn ended(&self, flow: u64) {
         loop {
             let mut ends = pin!(self.ends.notified());
-            // Registered before looking, or it could end in between.
+            // Register before checking, to avoid a lost wakeup.
             ends.as_mut().enable();
             if !self.is_live(flow) {
                 return;
@@ -149,27 +148,33 @@ impl Flows {
         }
     }
 
-    /// The place of a flow that was registered is free.
-    fn give_back(&self) {
-        self.lock().taken -= 1;
+    /// Releases the permit of a registered flow.
+    fn release_permit(&self) {
+        self.lock().permits -= 1;
     }
 
-    /// Takes a datagram to its flow. The payload is copied, so that it does not
-    /// keep the packet it came in.
-    pub(super) fn take(&self, datagram: &[u8], now: Instant) {
+    /// Routes a datagram to its flow. The payload is copied, so that it does not keep the packet
+    /// buffer alive.
+    pub(super) fn route(&self, datagram: &[u8], now: Instant) {
         let mut inbound = self.lock();
         let Some((flow, payload)) = split_flow_datagram(datagram) else {
             inbound.strays += 1;
             return;
         };
         let payload = Bytes::copy_from_slice(payload);
-        if let Some(ring) = inbound.live.get(&flow) {
-            return ring.push(payload);
+        if let Some(queue) = inbound.live.get(&flow) {
+            return queue.push(payload);
         }
-        let at = now;
+        let received_at = now;
         inbound.early_bytes += payload.len() + OVERHEAD_BYTES;
-        inbound.early.push_back(Early { flow, at, payload });
-        let expired = |early: &Early| now.saturating_duration_since(early.at) > self.early_hold;
+        inbound.early.push_back(EarlyDatagram {
+            flow,
+            received_at,
+            payload,
+        });
+        let expired = |early: &EarlyDatagram| {
+            now.saturating_duration_since(early.received_at) > self.early_hold
+        };
         while inbound.early_bytes > self.early_bytes || inbound.early.front().is_some_and(expired) {
             if inbound.pop_early().is_none() {
                 break;
@@ -178,12 +183,13 @@ impl Flows {
         }
     }
 
-    /// Datagrams so far that belonged to no flow in time.
+    /// Returns the number of datagrams that no flow claimed in time.
     pub(crate) fn strays(&self) -> u64 {
         self.lock().strays
     }
 
-    /// The connection is gone: how many datagrams belonged to no flow.
+    /// Discards early datagrams when the connection closes, and returns the total number of
+    /// unclaimed ones.
     pub(crate) fn close(&self) -> u64 {
         let mut inbound = self.lock();
         while inbound.pop_early().is_some() {
@@ -192,31 +198,30 @@ impl Flows {
         std::mem::take(&mut inbound.strays)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inbound> {
+    fn lock(&self) -> MutexGuard<'_, InboundFlows> {
         self.inbound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A place among the flows a connection may have here: it lasts as long as the
-/// flow, and as long as that waits to be accepted. `[weida INV-14]`
-pub(super) struct FlowPlace(Connection);
+/// Counts against `max_flows` while a flow is open or waiting to be accepted.
+pub(super) struct FlowPermit(Connection);
 
-impl FlowPlace {
-    /// The place that registering a flow on `connection` took.
-    pub(super) fn taken(connection: &Connection) -> Arc<Self> {
+impl FlowPermit {
+    /// Wraps the permit that `FlowTable::register` acquired on `connection`.
+    pub(super) fn adopt(connection: &Connection) -> Arc<Self> {
         Arc::new(Self(connection.clone()))
     }
 }
 
-impl Drop for FlowPlace {
+impl Drop for FlowPermit {
     fn drop(&mut self) {
         if let Some(flows) = self.0.flows() {
-            flows.give_back();
+            flows.release_permit();
         }
     }
 }
 
-impl fmt::Debug for Flows {
+impl fmt::Debug for FlowTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Flows")
             .field("live", &self.lock().live.len())
@@ -228,75 +233,74 @@ impl fmt::Debug for Flows {
 mod tests {
     use super::*;
 
-    fn flows() -> Flows {
-        Flows::new(&Limits {
+    fn flows() -> FlowTable {
+        FlowTable::new(&Limits {
             max_flows: 2,
             flow_early_bytes: 3 * (OVERHEAD_BYTES + 1),
             ..Limits::default()
         })
     }
 
-    /// Held for the header that comes late, up to the bound and the time, and
-    /// for nobody else.
+    /// Early datagrams are kept within the size and time limits, and only for their own flow.
     #[test]
-    fn wire_15_2_what_overtook_its_header_is_adopted() {
+    fn early_datagrams_are_delivered_when_the_flow_registers() {
         let (flows, start) = (flows(), Instant::now());
         for datagram in [b"\x01a", b"\x02b", b"\x01c", b"\x01d"] {
-            flows.take(datagram, start);
+            flows.route(datagram, start);
         }
         let now = start + Duration::from_millis(900);
-        let ring = flows.register(1, Arc::default(), now).unwrap();
+        let queue = flows.register(1, Arc::default(), now).unwrap();
         assert_eq!(
-            [ring.try_pop(), ring.try_pop(), ring.try_pop()],
+            [queue.try_pop(), queue.try_pop(), queue.try_pop()],
             [Some("c".into()), Some("d".into()), None]
         );
         let late = start + Duration::from_millis(1100);
-        let ring = flows.register(2, Arc::default(), late).unwrap();
+        let queue = flows.register(2, Arc::default(), late).unwrap();
         assert_eq!(
-            (ring.try_pop(), flows.close()),
+            (queue.try_pop(), flows.close()),
             (None, 2),
             "a exceeded the size limit and b expired"
         );
     }
 
     #[test]
-    fn wire_15_2_nothing_is_made_of_a_truncated_id() {
+    fn datagram_with_a_truncated_id_is_discarded() {
         let (flows, now) = (flows(), Instant::now());
         for datagram in [&b""[..], b"\x40", b"\xC0\x00"] {
-            flows.take(datagram, now);
+            flows.route(datagram, now);
         }
         assert_eq!(flows.close(), 3);
     }
 
     #[test]
-    fn wire_15_1_ids_are_live_once_and_free_again() {
+    fn flow_id_is_reusable_after_the_flow_ends() {
         let (flows, now) = (flows(), Instant::now());
         drop(flows.register(7, Arc::default(), now).unwrap());
         assert_eq!(
             flows.register(7, Arc::default(), now).unwrap_err(),
-            NotTaken::Repeated
+            RegisterError::DuplicateId
         );
         drop(flows.register(8, Arc::default(), now).unwrap());
         assert_eq!(
             flows.register(9, Arc::default(), now).unwrap_err(),
-            NotTaken::Full
+            RegisterError::Full
         );
-        flows.forget(7);
+        flows.remove(7);
         assert_eq!(
             flows.register(7, Arc::default(), now).unwrap_err(),
-            NotTaken::Full,
+            RegisterError::Full,
             "the ended flow has not been accepted yet"
         );
-        flows.give_back();
+        flows.release_permit();
         drop(flows.register(7, Arc::default(), now).unwrap());
         assert!(flows.is_live(7) && !flows.is_live(9));
     }
 
     #[test]
-    fn inv_14_a_flood_for_no_flow_is_bounded() {
+    fn datagrams_for_an_unknown_flow_are_bounded() {
         let (flows, now) = (flows(), Instant::now());
         for _ in 0..10_000 {
-            flows.take(b"\x05", now);
+            flows.route(b"\x05", now);
         }
         assert_eq!(flows.lock().early.len(), 3);
         assert_eq!(flows.close(), 10_000);

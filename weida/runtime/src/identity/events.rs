@@ -1,13 +1,12 @@
-//! What happens to an identity or a trust while it is in service.
+//! Change notifications from identity and trust sources.
 
 use tokio::sync::broadcast;
 use weida_core::Fingerprint;
 
-/// Events a reader may fall behind before it is told how many it missed.
-/// `[weida INV-12]`
+/// Number of events buffered for a slow receiver before it starts missing some.
 const MAX_PENDING_EVENTS: usize = 64;
 
-/// One transition of an [`IdentitySource`](crate::IdentitySource) or a
+/// An event from an [`IdentitySource`](crate::IdentitySource) or a
 /// [`TrustSource`](crate::TrustSource).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdentityEvent {
@@ -16,42 +15,41 @@ pub enum IdentityEvent {
         /// The key's fingerprint.
         fingerprint: Fingerprint,
     },
-    /// The certificate changed, the key did not: peers that pin notice nothing.
+    /// The certificate changed but the key did not. Peers that pin the key are unaffected.
     Renewed {
         /// The key's fingerprint, unchanged.
         fingerprint: Fingerprint,
     },
-    /// The key changed: for everyone who pinned the old one this is a stranger.
-    /// `[weida S8-28]`
+    /// The key changed. Peers that pin the old key no longer accept this identity.
     KeyChanged {
-        /// The fingerprint that was.
+        /// The previous fingerprint.
         from: Fingerprint,
-        /// The fingerprint that is.
+        /// The new fingerprint.
         to: Fingerprint,
     },
-    /// A reload, renewal or refresh failed; what was in service stays.
+    /// A reload, renewal or refresh failed. The previous value remains in use.
     RenewalFailed(String),
-    /// A hand-off credential had been redeemed by somebody else; the process
-    /// should not continue. Reported by an external source.
+    /// An external source reported that another party has already redeemed this process's one-time
+    /// credential. The process should stop.
     HandoffStolen,
     /// A trust source was given new anchors or pins.
     TrustRefreshed,
-    /// The reader fell behind by this many events, which are gone.
+    /// The receiver lagged and missed this many events.
     Missed(u64),
 }
 
-/// The events of one source, from the moment this reader was made.
+/// Receives the events that a source emits after this receiver was created.
 #[derive(Debug)]
 pub struct IdentityEvents {
     receiver: broadcast::Receiver<IdentityEvent>,
 }
 
 impl IdentityEvents {
-    /// The next event, or `None` once the source is gone.
+    /// Receives the next event. Returns `None` once the source has been dropped.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped call loses no event.
+    /// This method is cancel safe.
     pub async fn recv(&mut self) -> Option<IdentityEvent> {
         match self.receiver.recv().await {
             Ok(event) => Some(event),
@@ -61,17 +59,17 @@ impl IdentityEvents {
     }
 }
 
-/// The sending side, held by a source.
+/// The sending side of [`IdentityEvents`].
 #[derive(Debug)]
-pub(crate) struct Events(broadcast::Sender<IdentityEvent>);
+pub(crate) struct IdentityEventSender(broadcast::Sender<IdentityEvent>);
 
-impl Events {
+impl IdentityEventSender {
     pub(crate) fn new() -> Self {
         Self(broadcast::Sender::new(MAX_PENDING_EVENTS))
     }
 
     pub(crate) fn emit(&self, event: IdentityEvent) {
-        let _: Result<usize, _> = self.0.send(event); // nobody listens, nobody is owed it
+        let _: Result<usize, _> = self.0.send(event); // there may be no receivers
     }
 
     pub(crate) fn subscribe(&self) -> IdentityEvents {

@@ -1,4 +1,4 @@
-//! An identity that lives in a directory somebody else rewrites.
+//! Loads an identity from a directory and reloads it when the files change.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError, TryLockError};
@@ -7,21 +7,20 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use weida_core::{Error, Result};
 
-use super::{Identity, Material};
+use super::{Identity, LoadedIdentity};
 
 const CERT_FILE: &str = "cert.pem";
 const KEY_FILE: &str = "key.pem";
 
-/// Whoever never wants to look again has said so with this.
-const LONGEST_POLL: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Upper limit for the poll interval, so that `Duration::MAX` does not overflow an `Instant`.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How a directory source watches its files.
+/// Options for a file-based identity source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilesOptions {
-    /// Names in the certificate that is generated when the directory is empty.
-    /// Unused when files exist.
+    /// Names for the certificate that is generated if the directory is empty.
     pub names: Vec<String>,
-    /// How long one look at the files is good for. Default 10 s.
+    /// Minimum time between checks for changed files. Defaults to 10 s.
     pub poll: Duration,
 }
 
@@ -34,7 +33,7 @@ impl Default for FilesOptions {
     }
 }
 
-/// The directory and what we know of it.
+/// Detects changes to the identity files in a directory.
 pub(super) struct FilesWatch {
     dir: PathBuf,
     poll: Duration,
@@ -43,22 +42,24 @@ pub(super) struct FilesWatch {
 
 struct State {
     due: Instant,
-    /// The files as they were when the identity in service was read.
-    loaded: Stamps,
-    /// The files as they were at the last failure, so that one broken renewal
-    /// is one event and not one per poll.
-    failed: Option<Stamps>,
+    /// File stamps of the current identity.
+    loaded: FileStamps,
+    /// File stamps at the last failure, so that each failed renewal is reported only once.
+    failed: Option<FileStamps>,
 }
 
-/// What one look at the directory found.
-pub(super) enum Look {
+/// Result of checking the directory.
+pub(super) enum CheckResult {
     Unchanged,
-    Changed(Identity, Material),
+    Changed(Identity, LoadedIdentity),
     Failed { error: Error, repeated: bool },
 }
 
 impl FilesWatch {
-    pub(super) fn open(dir: PathBuf, options: FilesOptions) -> Result<(Self, Identity, Material)> {
+    pub(super) fn open(
+        dir: PathBuf,
+        options: FilesOptions,
+    ) -> Result<(Self, Identity, LoadedIdentity)> {
         let (cert, key) = (dir.join(CERT_FILE), dir.join(KEY_FILE));
         match (cert.exists(), key.exists()) {
             (true, true) => {}
@@ -70,14 +71,15 @@ impl FilesWatch {
                 )));
             }
         }
-        // Stamped before reading: a change in between is seen at the next look.
-        let loaded = Stamps::of(&dir);
+        // Take the stamps before reading, so that a concurrent change is detected by the next
+        // check.
+        let loaded = FileStamps::read(&dir);
         let (identity, material) = read(&dir)?;
         let watch = Self {
             dir,
-            poll: options.poll.min(LONGEST_POLL),
+            poll: options.poll.min(MAX_POLL_INTERVAL),
             state: Mutex::new(State {
-                due: Instant::now() + options.poll.min(LONGEST_POLL),
+                due: Instant::now() + options.poll.min(MAX_POLL_INTERVAL),
                 loaded,
                 failed: None,
             }),
@@ -85,50 +87,49 @@ impl FilesWatch {
         Ok((watch, identity, material))
     }
 
-    /// Looks if the last look is older than the interval. While another thread
-    /// is looking, what is loaded is good enough.
-    pub(super) fn check_if_due(&self) -> Look {
+    /// Checks the files if the poll interval has elapsed and no other thread is checking them.
+    pub(super) fn check_if_due(&self) -> CheckResult {
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return Look::Unchanged,
+            Err(TryLockError::WouldBlock) => return CheckResult::Unchanged,
         };
         if Instant::now() < state.due {
-            return Look::Unchanged;
+            return CheckResult::Unchanged;
         }
         self.check(&mut state)
     }
 
-    pub(super) fn check_now(&self) -> Look {
+    pub(super) fn check_now(&self) -> CheckResult {
         self.check(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn check(&self, state: &mut State) -> Look {
+    fn check(&self, state: &mut State) -> CheckResult {
         state.due = Instant::now() + self.poll;
-        let stamps = Stamps::of(&self.dir);
+        let stamps = FileStamps::read(&self.dir);
         if stamps == state.loaded {
-            return Look::Unchanged;
+            return CheckResult::Unchanged;
         }
         match read(&self.dir) {
             Ok((identity, material)) => {
                 state.loaded = stamps;
                 state.failed = None;
-                Look::Changed(identity, material)
+                CheckResult::Changed(identity, material)
             }
             Err(error) => {
                 let repeated = state.failed.replace(stamps) == Some(stamps);
-                Look::Failed { error, repeated }
+                CheckResult::Failed { error, repeated }
             }
         }
     }
 }
 
-/// Modification time and length of both files, as far as they can be read.
+/// Modification time and length of both files, where available.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Stamps([Option<(SystemTime, u64)>; 2]);
+struct FileStamps([Option<(SystemTime, u64)>; 2]);
 
-impl Stamps {
-    fn of(dir: &Path) -> Self {
+impl FileStamps {
+    fn read(dir: &Path) -> Self {
         Self([CERT_FILE, KEY_FILE].map(|name| {
             let metadata = std::fs::metadata(dir.join(name)).ok()?;
             Some((metadata.modified().ok()?, metadata.len()))
@@ -136,9 +137,8 @@ impl Stamps {
     }
 }
 
-/// Both files, into memory: what is in service must not depend on what is
-/// written there next.
-fn read(dir: &Path) -> Result<(Identity, Material)> {
+/// Reads both files into memory, so that later writes do not affect the current identity.
+fn read(dir: &Path) -> Result<(Identity, LoadedIdentity)> {
     let on_disk = Identity::from_pem_files(dir.join(CERT_FILE), dir.join(KEY_FILE));
     let identity = Identity {
         cert_chain: super::Pem::Bytes(on_disk.cert_chain.load()?),
@@ -156,8 +156,8 @@ fn bootstrap(dir: &Path, names: Vec<String>) -> Result<()> {
     let identity = Identity::generate_for(names)?;
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(dir)?;
-    // The key first: a crash in between leaves half an identity, which the next
-    // start refuses rather than serving another key.
+    // Write the key first. After a crash in between, the next start fails instead of silently using
+    // a different key.
     for (name, pem) in [(KEY_FILE, &identity.key), (CERT_FILE, &identity.cert_chain)] {
         let mut options = std::fs::OpenOptions::new();
         let mut file = options

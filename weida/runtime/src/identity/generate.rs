@@ -1,4 +1,4 @@
-//! Self-signed identities. `[wire 2.2]`
+//! Generates self-signed identities.
 
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, date_time_ymd,
@@ -7,11 +7,10 @@ use weida_core::{Error, Result};
 
 use super::Identity;
 
-/// A new P-256 key and a certificate for it that names `names` and lasts from
-/// 1975 to 4096: where keys are pinned nobody consults dates, and where the
-/// certificate itself is the anchor nothing could renew it.
+/// Generates a P-256 key and a certificate for `names`, valid from 1975 to 4096. Key pinning
+/// ignores the dates, and a certificate that is its own trust anchor cannot be renewed.
 pub(super) fn self_signed(names: Vec<String>) -> Result<Identity> {
-    let failed = |what: &str, error: rcgen::Error| Error::Tls(format!("{what}: {error}"));
+    let failed = |context: &str, error: rcgen::Error| Error::Tls(format!("{context}: {error}"));
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
         .map_err(|error| failed("cannot generate a key", error))?;
     let mut params =

@@ -1,6 +1,6 @@
-//! Writing PEM sections. Reading them is `rustls-pki-types`.
+//! PEM encoding. Decoding is done by `rustls-pki-types`.
 
-/// Characters of one PEM line.
+/// Number of characters per PEM line.
 const LINE: usize = 64;
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
@@ -17,10 +17,10 @@ pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
             .chain(&[0, 0])
             .take(3)
             .fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
-        for place in 0..4 {
+        for position in 0..4 {
             // n bytes fill n + 1 characters; the rest of the four is padding.
-            if place <= group.len() {
-                let index = (bits >> (18 - 6 * place)) & 0x3f;
+            if position <= group.len() {
+                let index = (bits >> (18 - 6 * position)) & 0x3f;
                 out.push(char::from(ALPHABET[index as usize]));
             } else {
                 out.push('=');
@@ -40,7 +40,7 @@ pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
     }
 }
 
-/// Bytes [`encode_into`] appends at most for `der_len` bytes under `label`.
+/// Returns an upper bound for the number of bytes that [`encode_into`] appends.
 pub(super) fn encoded_len(label: &str, der_len: usize) -> usize {
     let body = der_len.div_ceil(3) * 4;
     body + body.div_ceil(LINE) + 2 * label.len() + 32
@@ -54,7 +54,7 @@ mod tests {
     use rustls_pki_types::pem::PemObject;
 
     #[test]
-    fn short_inputs_are_padded_as_rfc_4648_shows() {
+    fn short_inputs_are_padded_per_rfc_4648() {
         for (der, text) in [
             (&b"f"[..], "Zg=="),
             (b"fo", "Zm8="),
@@ -68,9 +68,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever we write, the reader reads back, and the bound holds.
         #[test]
-        fn written_sections_read_back(der in prop::collection::vec(any::<u8>(), 1..400)) {
+        fn encoded_sections_round_trip_within_the_length_bound(der in prop::collection::vec(any::<u8>(), 1..400)) {
             let mut out = String::new();
             encode_into(&mut out, "CERTIFICATE", &der);
             prop_assert!(out.len() <= encoded_len("CERTIFICATE", der.len()));

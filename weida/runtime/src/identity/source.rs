@@ -1,4 +1,4 @@
-//! Where an identity comes from, and the identity of the moment.
+//! An identity that can be replaced while it is in use.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -8,36 +8,34 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 use weida_core::{Error, Fingerprint, Result};
 
 use super::files::{FilesOptions, FilesWatch};
-use super::{Events, Identity, IdentityEvent, IdentityEvents, Material};
+use super::{Identity, IdentityEvent, IdentityEventSender, IdentityEvents, LoadedIdentity};
 
-/// Where an identity comes from, and the identity of the moment.
+/// Provides the current identity and supports replacing it at run time.
 ///
-/// A binding reads its source at every handshake and a dial at every
-/// connection, so a renewed certificate is served without binding again. Live
-/// connections keep the key they proved. `[weida 5.1, S8-5]`
+/// The source is read for every handshake, so a renewed certificate takes effect without rebinding.
+/// Established connections keep their original key.
 ///
-/// Clones share the source. Two fixed sources holding equal identities are
-/// equal; every other source is equal to its own clones only. The connection
-/// pool keys on this.
+/// Clones share the same source. Two fixed sources are equal if their identities are equal; any
+/// other source equals only its clones. The connection pool uses this equality.
 #[derive(Clone)]
 pub struct IdentitySource {
     inner: Arc<Inner>,
 }
 
-/// A handle to an [`IdentitySource`] that does not keep it alive: what a
-/// renewing task holds, so that it ends when the application lets go.
+/// A weak handle to an [`IdentitySource`]. A renewal task can use it to exit once the application
+/// drops the source.
 #[derive(Clone)]
 pub struct WeakIdentitySource {
     inner: Weak<Inner>,
 }
 
 struct Inner {
-    origin: Origin,
+    kind: SourceKind,
     current: RwLock<Current>,
-    events: Events,
+    events: IdentityEventSender,
 }
 
-enum Origin {
+enum SourceKind {
     Fixed,
     External,
     Files(FilesWatch),
@@ -45,107 +43,102 @@ enum Origin {
 
 struct Current {
     identity: Identity,
-    /// `None` only for a fixed value nobody has used yet.
-    material: Option<Material>,
+    /// `None` only for a fixed identity that has not been used yet.
+    material: Option<LoadedIdentity>,
 }
 
-// === impl IdentitySource ===
-
 impl IdentitySource {
-    /// A source that holds `identity` and never changes.
+    /// Creates a fixed source and validates `identity` immediately.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] if the material cannot be read or does not fit together:
-    /// a wrong path is found here and not in a handshake.
+    /// Returns [`Error::Tls`] if the chain or key cannot be read, or if they do not match.
     pub fn from_identity(identity: Identity) -> Result<Self> {
         let material = identity.load()?;
-        Ok(Self::build(Origin::Fixed, identity, Some(material)))
+        Ok(Self::build(SourceKind::Fixed, identity, Some(material)))
     }
 
-    /// A self-signed identity for `names`, generated in memory and gone with
-    /// the process.
+    /// Creates a fixed source with a new self-signed identity for `names`, which exists only in
+    /// memory.
     ///
     /// # Errors
     ///
-    /// As [`Identity::generate_for`].
+    /// Same as [`Identity::generate_for`].
     #[cfg(feature = "generate")]
     pub fn ephemeral(names: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
         Self::from_identity(Identity::generate_for(names)?)
     }
 
-    /// A source driven from outside: `initial` until
-    /// [`IdentitySource::update`].
+    /// Creates a source that starts with `initial` and changes through [`IdentitySource::update`].
     ///
     /// # Errors
     ///
-    /// As [`IdentitySource::from_identity`].
+    /// Same as [`IdentitySource::from_identity`].
     pub fn external(initial: Identity) -> Result<Self> {
         let material = initial.load()?;
-        Ok(Self::build(Origin::External, initial, Some(material)))
+        Ok(Self::build(SourceKind::External, initial, Some(material)))
     }
 
-    /// A directory holding `cert.pem` and `key.pem`, loaded again when either
+    /// Creates a source that loads `cert.pem` and `key.pem` from `dir` and reloads them when either
     /// changes.
     ///
-    /// The modification times are looked at when the identity is used, at most
-    /// once per [`FilesOptions::poll`]; no task and no timer is involved. A
-    /// change that does not load leaves the identity in service and is reported
-    /// as [`IdentityEvent::RenewalFailed`]. Replace both files atomically, or
-    /// the certificate first: a pair that does not fit is never served.
+    /// There is no background task: modification times are checked when the identity is used, at
+    /// most once per [`FilesOptions::poll`]. If the new files fail to load or do not match, the
+    /// current identity stays in use and [`IdentityEvent::RenewalFailed`] is emitted. Replace both
+    /// files atomically, or the certificate first.
     ///
-    /// If neither file exists (and feature `generate` is on), a self-signed
-    /// identity for [`FilesOptions::names`] is written first: directory 0700,
-    /// files 0600.
+    /// If neither file exists and the `generate` feature is enabled, this first writes a
+    /// self-signed identity for [`FilesOptions::names`], with mode 0700 for the directory and 0600
+    /// for the files.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] for a missing half, unreadable files or material that
-    /// does not fit together; [`Error::Io`] if the first identity cannot be
-    /// written.
+    /// - [`Error::Tls`] if a file is missing or unreadable, or if chain and key do not match.
+    /// - [`Error::Io`] if a generated identity cannot be written.
     pub fn files(dir: impl Into<PathBuf>, options: FilesOptions) -> Result<Self> {
         let (watch, identity, material) = FilesWatch::open(dir.into(), options)?;
-        Ok(Self::build(Origin::Files(watch), identity, Some(material)))
+        Ok(Self::build(
+            SourceKind::Files(watch),
+            identity,
+            Some(material),
+        ))
     }
 
-    fn build(origin: Origin, identity: Identity, material: Option<Material>) -> Self {
+    fn build(kind: SourceKind, identity: Identity, material: Option<LoadedIdentity>) -> Self {
         Self {
             inner: Arc::new(Inner {
-                origin,
+                kind,
                 current: RwLock::new(Current { identity, material }),
-                events: Events::new(),
+                events: IdentityEventSender::new(),
             }),
         }
     }
 
-    /// The identity of the moment. On a file source a due check of the files
-    /// runs here.
+    /// Returns the current identity. A file source first checks its files if a check is due.
     pub fn current(&self) -> Identity {
         self.poll_files();
         self.read(|current| current.identity.clone())
     }
 
-    /// The fingerprint of the current key.
+    /// Returns the fingerprint of the current key.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`], and only on a fixed value that was never checked (made by
-    /// `From<Identity>`) and does not load.
+    /// Returns [`Error::Tls`] if the source was created with `From<Identity>` and the identity
+    /// fails to load.
     pub fn fingerprint(&self) -> Result<Fingerprint> {
         self.material().map(|material| material.fingerprint)
     }
 
-    /// Replaces the identity of an external source: reported as
-    /// [`IdentityEvent::Renewed`] when the key is the same and as
-    /// [`IdentityEvent::KeyChanged`] when it is not.
+    /// Replaces the identity of an external source. Emits [`IdentityEvent::Renewed`] if the key is
+    /// the same and [`IdentityEvent::KeyChanged`] otherwise.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`], and nothing changes: if the material does not load (also
-    /// reported as [`IdentityEvent::RenewalFailed`]), or if this source is a
-    /// fixed value or a directory.
+    /// Returns [`Error::Tls`] and keeps the current identity if the source is not external or
+    /// `identity` fails to load. A load failure also emits [`IdentityEvent::RenewalFailed`].
     pub fn update(&self, identity: Identity) -> Result<()> {
-        if !matches!(self.inner.origin, Origin::External) {
+        if !matches!(self.inner.kind, SourceKind::External) {
             return Err(Error::Tls(
                 "only an external identity source can be updated".into(),
             ));
@@ -162,51 +155,48 @@ impl IdentitySource {
         }
     }
 
-    /// Reports a renewal that failed before it produced material. The identity
-    /// in service is unchanged.
+    /// Emits [`IdentityEvent::RenewalFailed`] for a renewal that failed outside this source. The
+    /// current identity is unchanged.
     pub fn report_failure(&self, reason: impl Into<String>) {
         self.inner
             .events
             .emit(IdentityEvent::RenewalFailed(reason.into()));
     }
 
-    /// Reports that this process's hand-off credential had been redeemed by
-    /// somebody else. The identity in service is unchanged; the caller is
-    /// expected to stop.
+    /// Emits [`IdentityEvent::HandoffStolen`]. The current identity is unchanged, and the caller is
+    /// expected to stop the process.
     pub fn report_handoff_stolen(&self) {
         self.inner.events.emit(IdentityEvent::HandoffStolen);
     }
 
-    /// Loads a directory's files now, whatever the poll interval says:
-    /// `Ok(true)` when they had changed, `Ok(false)` when not, and always
-    /// `Ok(false)` on other sources.
+    /// Checks the files immediately, ignoring the poll interval, and returns whether they changed.
+    /// Always returns `Ok(false)` for other kinds of source.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`] if they changed and do not load; also reported as
+    /// Returns [`Error::Tls`] if the changed files fail to load. This also emits
     /// [`IdentityEvent::RenewalFailed`].
     pub fn reload(&self) -> Result<bool> {
-        let Origin::Files(watch) = &self.inner.origin else {
+        let SourceKind::Files(watch) = &self.inner.kind else {
             return Ok(false);
         };
-        self.settle(watch.check_now())
+        self.apply_check(watch.check_now())
     }
 
-    /// The events of this source from now on; each call is a reader of its own,
-    /// which may fall 64 events behind.
+    /// Subscribes to future events. Each receiver buffers up to 64 events.
     pub fn events(&self) -> IdentityEvents {
         self.inner.events.subscribe()
     }
 
-    /// A handle that does not keep this source alive.
+    /// Returns a handle that does not keep this source alive.
     pub fn downgrade(&self) -> WeakIdentitySource {
         WeakIdentitySource {
             inner: Arc::downgrade(&self.inner),
         }
     }
 
-    /// What the next handshake presents.
-    pub(crate) fn material(&self) -> Result<Material> {
+    /// Returns the loaded identity for the next handshake.
+    pub(crate) fn material(&self) -> Result<LoadedIdentity> {
         self.poll_files();
         if let Some(material) = self.read(|current| current.material.clone()) {
             return Ok(material);
@@ -216,7 +206,7 @@ impl IdentitySource {
         Ok(material)
     }
 
-    /// Presents whatever the test says, fitting or not.
+    /// Replaces the certified key without validation.
     #[cfg(test)]
     pub(crate) fn present_for_test(&self, certified: Arc<rustls::sign::CertifiedKey>) {
         self.write(|current| {
@@ -226,21 +216,21 @@ impl IdentitySource {
     }
 
     fn poll_files(&self) {
-        if let Origin::Files(watch) = &self.inner.origin {
-            // A failure was reported as an event; what is loaded stays.
-            let _: Result<bool> = self.settle(watch.check_if_due());
+        if let SourceKind::Files(watch) = &self.inner.kind {
+            // A failure is reported as an event, and the current identity stays in use.
+            let _: Result<bool> = self.apply_check(watch.check_if_due());
         }
     }
 
-    /// Turns one look at the files into state and events.
-    fn settle(&self, look: super::files::Look) -> Result<bool> {
-        match look {
-            super::files::Look::Unchanged => Ok(false),
-            super::files::Look::Changed(identity, material) => {
+    /// Applies the result of a file check and emits the corresponding event.
+    fn apply_check(&self, result: super::files::CheckResult) -> Result<bool> {
+        match result {
+            super::files::CheckResult::Unchanged => Ok(false),
+            super::files::CheckResult::Changed(identity, material) => {
                 self.install(identity, material);
                 Ok(true)
             }
-            super::files::Look::Failed { error, repeated } => {
+            super::files::CheckResult::Failed { error, repeated } => {
                 if !repeated {
                     self.report_failure(error.to_string());
                 }
@@ -249,7 +239,7 @@ impl IdentitySource {
         }
     }
 
-    fn install(&self, identity: Identity, material: Material) {
+    fn install(&self, identity: Identity, material: LoadedIdentity) {
         let to = material.fingerprint;
         let before = self.write(|current| {
             let before = std::mem::replace(
@@ -270,29 +260,34 @@ impl IdentitySource {
         });
     }
 
-    fn read<T>(&self, look: impl FnOnce(&Current) -> T) -> T {
+    fn read<T>(&self, f: impl FnOnce(&Current) -> T) -> T {
         let current = self.inner.current.read();
-        look(&current.unwrap_or_else(PoisonError::into_inner))
+        f(&current.unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn write<T>(&self, change: impl FnOnce(&mut Current) -> T) -> T {
+    fn write<T>(&self, f: impl FnOnce(&mut Current) -> T) -> T {
         let current = self.inner.current.write();
-        change(&mut current.unwrap_or_else(PoisonError::into_inner))
+        f(&mut current.unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl fmt::Debug for IdentitySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let origin = match &self.inner.origin {
-            Origin::Fixed => "fixed",
-            Origin::External => "external",
-            Origin::Files(_) => "files",
+        let kind = match &self.inner.kind {
+            SourceKind::Fixed => "fixed",
+            SourceKind::External => "external",
+            SourceKind::Files(_) => "files",
         };
         f.debug_struct("IdentitySource")
-            .field("origin", &origin)
+            .field("origin", &kind)
             .field(
                 "fingerprint",
-                &self.read(|current| current.material.as_ref().map(|it| it.fingerprint)),
+                &self.read(|current| {
+                    current
+                        .material
+                        .as_ref()
+                        .map(|material| material.fingerprint)
+                }),
             )
             .finish_non_exhaustive()
     }
@@ -303,9 +298,9 @@ impl PartialEq for IdentitySource {
         if Arc::ptr_eq(&self.inner, &other.inner) {
             return true;
         }
-        match (&self.inner.origin, &other.inner.origin) {
-            (Origin::Fixed, Origin::Fixed) => {
-                self.read(|ours| other.read(|theirs| ours.identity == theirs.identity))
+        match (&self.inner.kind, &other.inner.kind) {
+            (SourceKind::Fixed, SourceKind::Fixed) => {
+                self.read(|left| other.read(|right| left.identity == right.identity))
             }
             _ => false,
         }
@@ -316,24 +311,22 @@ impl Eq for IdentitySource {}
 
 impl Hash for IdentitySource {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        match &self.inner.origin {
-            Origin::Fixed => self.read(|current| current.identity.hash(state)),
-            Origin::External | Origin::Files(_) => Arc::as_ptr(&self.inner).hash(state),
+        match &self.inner.kind {
+            SourceKind::Fixed => self.read(|current| current.identity.hash(state)),
+            SourceKind::External | SourceKind::Files(_) => Arc::as_ptr(&self.inner).hash(state),
         }
     }
 }
 
 impl From<Identity> for IdentitySource {
-    /// A fixed source. The material is read at its first use.
+    /// Creates a fixed source that loads the identity on first use.
     fn from(identity: Identity) -> Self {
-        Self::build(Origin::Fixed, identity, None)
+        Self::build(SourceKind::Fixed, identity, None)
     }
 }
 
-// === impl WeakIdentitySource ===
-
 impl WeakIdentitySource {
-    /// The source, while somebody still holds it.
+    /// Returns the source, or `None` if all strong handles were dropped.
     pub fn upgrade(&self) -> Option<IdentitySource> {
         self.inner.upgrade().map(|inner| IdentitySource { inner })
     }

@@ -1,4 +1,4 @@
-//! Identities, their sources, and what never leaves them.
+//! Tests for identities and identity sources.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -15,7 +15,7 @@ fn write(dir: &Path, identity: &Identity) {
     touch(dir);
 }
 
-/// Moves both modification times on, whatever the file system's resolution.
+/// Advances both modification times, regardless of the file system's timestamp resolution.
 fn touch(dir: &Path) {
     for name in ["cert.pem", "key.pem"] {
         let file = fs::File::options()
@@ -27,12 +27,12 @@ fn touch(dir: &Path) {
     }
 }
 
-fn watched(dir: &Path) -> IdentitySource {
+fn file_source(dir: &Path) -> IdentitySource {
     IdentitySource::files(dir, FilesOptions::default()).unwrap()
 }
 
 #[test]
-fn id_1_pem_round_trips_keep_the_fingerprint() {
+fn pem_round_trips_keep_the_fingerprint() {
     let identity = Identity::generate_for(["localhost", "127.0.0.1"]).unwrap();
     let fingerprint = identity.fingerprint().unwrap();
     let pem = identity.to_pem().unwrap();
@@ -52,7 +52,7 @@ fn id_1_pem_round_trips_keep_the_fingerprint() {
 }
 
 #[test]
-fn material_that_does_not_fit_together_is_refused() {
+fn mismatched_or_missing_material_is_rejected() {
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     assert!(IdentitySource::from_identity(alice.clone()).is_ok());
     let alice_pem = alice.to_pem().unwrap();
@@ -68,7 +68,7 @@ fn material_that_does_not_fit_together_is_refused() {
 }
 
 #[test]
-fn id_12_key_material_is_in_no_debug_and_no_error_text() {
+fn debug_and_error_output_omit_the_private_key() {
     let identity = Identity::generate().unwrap();
     let pem = identity.to_pem().unwrap();
     let secret = pem.lines().rev().nth(1).unwrap();
@@ -92,7 +92,7 @@ fn id_12_key_material_is_in_no_debug_and_no_error_text() {
             "{:?}",
             Identity::from_pem(pem.clone(), secret).load().unwrap_err()
         ),
-        // A key whose DER is cut.
+        // A key with truncated DER.
         format!(
             "{:?}",
             Identity::from_pem(pem.clone(), pem.replace(secret, "")).load()
@@ -103,7 +103,7 @@ fn id_12_key_material_is_in_no_debug_and_no_error_text() {
             !text.contains(secret) && !text.contains("PRIVATE"),
             "{text}"
         );
-        // As a list of byte values, too.
+        // The key must not appear as a list of byte values either.
         assert!(
             !text.contains(&format!("{:?}", secret.as_bytes())[1..20]),
             "{text}"
@@ -130,14 +130,14 @@ fn pool_keys_compare_fixed_sources_by_content_and_others_by_identity() {
     let external = TrustSource::external(trust.clone());
     assert_eq!(external, external.clone());
     assert_ne!(external, TrustSource::external(trust.clone()));
-    // Different terms are different peers, even to the same key. [weida S8-8]
+    // Different TLS configurations must not share a pooled connection.
     let anonymous = ClientTls::from(trust.clone());
     assert_eq!(anonymous, ClientTls::from(trust.clone()));
     assert_ne!(anonymous, ClientTls::from(trust).with_identity(identity));
 }
 
 #[test]
-fn weak_handles_end_with_the_last_strong_one() {
+fn weak_handles_do_not_keep_sources_alive() {
     let identity = IdentitySource::ephemeral(["localhost"]).unwrap();
     let trust = TrustSource::external(Trust::by_address());
     let (weak_identity, weak_trust) = (identity.downgrade(), trust.downgrade());
@@ -147,17 +147,17 @@ fn weak_handles_end_with_the_last_strong_one() {
 }
 
 #[tokio::test]
-async fn sources_tell_what_happens_to_them() {
+async fn sources_emit_events_for_updates_and_failures() {
     let identity = IdentitySource::external(Identity::generate().unwrap()).unwrap();
     let mut events = identity.events();
-    let served = identity.fingerprint().unwrap();
+    let fingerprint = identity.fingerprint().unwrap();
     let garbage = Identity::from_pem("no", "no");
     assert!(matches!(identity.update(garbage), Err(Error::Tls(_))));
     assert!(matches!(
         events.recv().await,
         Some(IdentityEvent::RenewalFailed(_))
     ));
-    assert_eq!(identity.fingerprint().unwrap(), served);
+    assert_eq!(identity.fingerprint().unwrap(), fingerprint);
     identity.report_handoff_stolen();
     assert_eq!(events.recv().await, Some(IdentityEvent::HandoffStolen));
     for _ in 0..65 {
@@ -171,13 +171,13 @@ async fn sources_tell_what_happens_to_them() {
 
     let trust = TrustSource::external(Trust::by_address());
     let mut events = trust.events();
-    trust.update(Trust::pin(served));
+    trust.update(Trust::pin(fingerprint));
     assert_eq!(events.recv().await, Some(IdentityEvent::TrustRefreshed));
     assert!(!trust.is_empty());
 
     let fixed = TrustSource::from_trust(Trust::by_address());
     let mut events = fixed.events();
-    fixed.update(Trust::pin(served));
+    fixed.update(Trust::pin(fingerprint));
     assert!(matches!(
         events.recv().await,
         Some(IdentityEvent::RenewalFailed(_))
@@ -188,11 +188,11 @@ async fn sources_tell_what_happens_to_them() {
 }
 
 #[test]
-fn an_empty_directory_is_given_an_identity_that_stays() {
+fn empty_directory_gets_a_persistent_identity() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("deep/identity");
-    let first = watched(&dir).fingerprint().unwrap();
-    assert_eq!(watched(&dir).fingerprint().unwrap(), first);
+    let first = file_source(&dir).fingerprint().unwrap();
+    assert_eq!(file_source(&dir).fingerprint().unwrap(), first);
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&dir), 0o700);
     assert_eq!(mode(&dir.join("cert.pem")), 0o600);
@@ -204,12 +204,12 @@ fn an_empty_directory_is_given_an_identity_that_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_directory_is_looked_at_on_use_and_once_per_interval() {
+async fn files_are_checked_on_use_once_per_interval() {
     let dir = tempfile::tempdir().unwrap();
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let (from, to) = (alice.fingerprint().unwrap(), bob.fingerprint().unwrap());
     write(dir.path(), &alice);
-    let source = watched(dir.path());
+    let source = file_source(dir.path());
     let mut events = source.events();
     write(dir.path(), &bob);
     tokio::time::advance(Duration::from_millis(9_999)).await;
@@ -233,13 +233,13 @@ async fn a_directory_is_looked_at_on_use_and_once_per_interval() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_that_does_not_load_leaves_the_identity_in_service() {
+async fn failed_reload_keeps_the_current_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     write(dir.path(), &alice);
-    let source = watched(dir.path());
+    let source = file_source(dir.path());
     let mut events = source.events();
-    // The certificate came, its key has not yet.
+    // The certificate was replaced, but not yet the key.
     fs::write(dir.path().join("cert.pem"), bob.certificate_pem().unwrap()).unwrap();
     touch(dir.path());
     for _ in 0..3 {
@@ -250,7 +250,7 @@ async fn a_change_that_does_not_load_leaves_the_identity_in_service() {
     write(dir.path(), &bob);
     tokio::time::advance(Duration::from_secs(10)).await;
     assert_eq!(source.fingerprint().unwrap(), bob.fingerprint().unwrap());
-    // One broken renewal is one event.
+    // The repeated failure is reported once.
     assert!(matches!(
         events.recv().await,
         Some(IdentityEvent::RenewalFailed(_))

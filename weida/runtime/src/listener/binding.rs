@@ -1,4 +1,4 @@
-//! One concrete transport of a listener, here QUIC.
+//! The QUIC binding of a listener: accepts connections and enforces connection limits.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,56 +10,59 @@ use quinn::{Connecting, ConnectionError, Endpoint, Incoming};
 use tokio_util::sync::CancellationToken;
 use weida_core::{Error, Fingerprint, PeerIdentity, Result, codes};
 
-use super::places::{Handshaking, Place, Places};
-use super::table::Table;
-use super::{Bound, Idle};
-use crate::connection::{Connection, ConnectionId, Link, Proved, WeakConnection, halves, hello};
-use crate::drain::COMING_IN;
+use super::limiter::{ConnectionLimiter, ConnectionPermit, HandshakeSlot};
+use super::table::EndpointTable;
+use super::{BindingControl, BoxedWait};
+use crate::connection::{Connection, ConnectionId, Link, PeerAuth, WeakConnection, halves, hello};
+use crate::drain::HANDSHAKE_GRACE;
 use crate::network::NetworkSocket;
-use crate::shared::{Life, Shared};
+use crate::shared::{RuntimeGuard, RuntimeShared};
 use crate::tls::{self, ServerTls};
-use crate::totals::{BindingStats, DoorCounts};
-use crate::transport::{self, Role};
+use crate::totals::{BindingCounters, BindingStats};
+use crate::transport::{self, ConnectionSide};
 
-/// One concrete transport binding of a [`Listener`](crate::Listener).
+/// A QUIC socket on which a [`Listener`](crate::Listener) accepts connections.
 ///
-/// It serves until [`Binding::close`] or the end of its runtime; dropping this
-/// handle changes nothing, as in the published crate.
+/// The binding serves until [`Binding::close`] is called or its runtime shuts down. Dropping this
+/// handle does not close it.
 pub struct Binding {
     inner: Arc<BindingInner>,
-    life: Arc<Life>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl Binding {
-    /// Starts serving `table` on `socket`, which may have been another
-    /// process's until now.
+    /// Starts serving `table` on `socket`, which may be inherited from another process.
     pub(super) fn serve(
-        life: &Arc<Life>,
-        table: &Arc<Table>,
+        runtime: &Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
         socket: NetworkSocket,
         tls: &ServerTls,
-        origin: Origin,
+        origin: SocketOrigin,
     ) -> Result<Self> {
-        let shared = &life.shared;
+        let shared = &runtime.shared;
         shared.config.check_guarantees()?;
         if shared.is_draining() {
             return Err(Error::ConnectionLost(weida_core::LossCause::LocallyClosed));
         }
         let mut config = quinn::ServerConfig::with_crypto(tls::server_crypto(tls)?);
-        config.transport_config(transport::config(&shared.config, Role::Binding));
+        config.transport_config(transport::config(&shared.config, ConnectionSide::Server));
         let local_addr = socket.local_addr()?;
         let reset = tls.identity.material()?.reset_key(local_addr);
-        let hush = reset.hush();
+        let suppress_resets = reset.suppression();
         let taken_over = CancellationToken::new();
-        if origin == Origin::Given {
-            hush.set(true);
-            let (hush, exec) = (Arc::clone(&hush), shared.exec.clone());
-            let taken = taken_over.clone();
+        if origin == SocketOrigin::Inherited {
+            suppress_resets.set(true);
+            let (suppress_resets, exec) = (Arc::clone(&suppress_resets), shared.exec.clone());
+            let takeover = taken_over.clone();
             shared.tasks.spawn(async move {
-                if exec.timeout(HUSH, taken.cancelled()).await.is_some() {
-                    exec.sleep(HUSH_AFTER_CLOSES).await;
+                if exec
+                    .timeout(RESET_SUPPRESSION, takeover.cancelled())
+                    .await
+                    .is_some()
+                {
+                    exec.sleep(RESET_SUPPRESSION_AFTER_TAKEOVER).await;
                 }
-                hush.set(false);
+                suppress_resets.set(false);
             });
         }
         let endpoint = Endpoint::new_with_abstract_socket(
@@ -74,82 +77,83 @@ impl Binding {
             local_addr,
             taken_over,
             stop: shared.stop.child_token(),
-            places: Arc::default(),
-            asks_for_a_key: tls.client_trust.is_some(),
-            counts: DoorCounts::default(),
+            limiter: Arc::default(),
+            requires_client_auth: tls.client_trust.is_some(),
+            counts: BindingCounters::default(),
             shared: Arc::clone(shared),
             table: Arc::clone(table),
             live: Mutex::default(),
         });
-        let bound: Weak<BindingInner> = Arc::downgrade(&inner);
-        shared.track_binding(bound);
+        let weak: Weak<BindingInner> = Arc::downgrade(&inner);
+        shared.track_binding(weak);
         shared.tasks.spawn(accept(Arc::clone(&inner)));
         Ok(Self {
             inner,
-            life: Arc::clone(life),
+            runtime: Arc::clone(runtime),
         })
     }
 
-    /// The address bound, with the port the system picked.
+    /// Returns the bound address, including the port that the system picked.
     pub fn local_addr(&self) -> SocketAddr {
         self.inner.local_addr
     }
 
-    /// Stops accepting, closes this binding's connections with SHUTDOWN, and
-    /// waits for the socket to go idle for at most
-    /// [`RuntimeConfig::shutdown_timeout`](crate::RuntimeConfig::shutdown_timeout).
+    /// Stops accepting, closes this binding's connections with SHUTDOWN, and waits up to
+    /// [`RuntimeConfig::shutdown_timeout`](crate::RuntimeConfig::shutdown_timeout) for the socket
+    /// to become idle.
     ///
-    /// When it returns, the port is free again even if handles survive.
-    /// `[weida DR-7]`
+    /// When this returns, the port is released even if other handles exist.
     ///
     /// # Cancel safety
     ///
-    /// Accepting stops at the first poll. Closing the connections and freeing
-    /// the port, if a dropped future had not come to that, is left to the next
-    /// call or the end of the runtime.
+    /// Accepting stops at the first poll. If the future is dropped early, the next call or the
+    /// runtime's shutdown closes the connections and releases the port.
     pub async fn close(&self) {
-        let shared = &self.life.shared;
+        let shared = &self.runtime.shared;
         let limit = shared.config.shutdown_timeout;
         self.inner.stop_accepting();
-        let coming = self.inner.came_in();
-        shared.exec.timeout(COMING_IN.min(limit), coming).await;
+        let handshakes = self.inner.handshakes_done();
+        shared
+            .exec
+            .timeout(HANDSHAKE_GRACE.min(limit), handshakes)
+            .await;
         self.inner.close_now();
         shared.exec.timeout(limit, self.inner.wait_idle()).await;
-        self.inner.free();
+        self.inner.release_address();
     }
 
     pub(super) fn inner(&self) -> &Arc<BindingInner> {
         &self.inner
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
-        &self.life.shared
+    pub(super) fn shared(&self) -> &Arc<RuntimeShared> {
+        &self.runtime.shared
     }
 
-    /// Connections of this binding that are open now, those of anonymous
-    /// clients included.
+    /// Returns the number of open connections on this binding.
     pub fn connection_count(&self) -> usize {
         let connections = self.inner.connections();
-        connections.iter().filter(|it| it.is_live()).count()
+        connections
+            .iter()
+            .filter(|connection| connection.is_live())
+            .count()
     }
 
-    /// Arrivals, refusals, ends and handshake times of this binding since it was
-    /// bound. `[weida OBS-1]`
+    /// Returns cumulative connection counters and handshake durations.
     pub fn stats(&self) -> BindingStats {
         self.inner.counts.snapshot()
     }
 
-    /// Closes every live connection of `peer` on this binding with REJECTED and
-    /// returns how many there were.
+    /// Closes all connections of `peer` on this binding with REJECTED and returns their number.
     ///
-    /// Not a ban: the dialler sees a deliberate close and redials by its own
-    /// policy. An anonymous client cannot be named. `[weida ID-11]`
+    /// This is not a ban: the peer may reconnect according to its own policy. Anonymous clients
+    /// cannot be disconnected this way.
     pub fn disconnect(&self, peer: Fingerprint) -> usize {
         let mut closed = 0;
         for connection in self.inner.connections() {
-            let proved = connection.peer().as_ref().and_then(PeerIdentity::key);
-            // Also one whose HELLO is still on its way: it would stay.
-            if proved == Some(peer) && !connection.is_gone() {
+            let key = connection.peer().as_ref().and_then(PeerIdentity::key);
+            // Include connections that have not completed HELLO yet.
+            if key == Some(peer) && !connection.is_closed() {
                 connection.close(codes::REJECTED, "disconnected by the application");
                 closed += 1;
             }
@@ -166,39 +170,38 @@ impl fmt::Debug for Binding {
     }
 }
 
-/// Where the socket of a binding comes from.
+/// Origin of a binding's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// This process bound it.
+pub(super) enum SocketOrigin {
+    /// This process bound the socket.
     Bound,
-    /// It was bound already, perhaps by a predecessor with living clients.
-    Given,
+    /// The socket was inherited, possibly from a predecessor that still has clients.
+    Inherited,
 }
 
-/// How long a binding on a given socket waits for the word of a predecessor
-/// before it ends connections that it does not know. Below every idle timeout
-/// in use, so that the clients of a predecessor that crashed are not forgotten.
-const HUSH: Duration = Duration::from_secs(5);
+/// Maximum time for which a binding on an inherited socket suppresses stateless resets while
+/// waiting for `take_over`. This is shorter than typical idle timeouts, so clients of a crashed
+/// predecessor still get a reset.
+const RESET_SUPPRESSION: Duration = Duration::from_secs(5);
 
-/// How long after the closes of a predecessor it still does not: a client that
-/// reads its close and a reset at once takes the reset for the cause, and waits
-/// before it redials.
-const HUSH_AFTER_CLOSES: Duration = Duration::from_secs(1);
+/// Time for which resets stay suppressed after `take_over`. A client that receives its close packet
+/// and a reset together would report the reset and delay its reconnect.
+const RESET_SUPPRESSION_AFTER_TAKEOVER: Duration = Duration::from_secs(1);
 
 pub(crate) struct BindingInner {
     endpoint: Endpoint,
     socket: NetworkSocket,
     local_addr: SocketAddr,
-    /// Cancelled when a predecessor's closes are sent.
+    /// Cancelled when the predecessor's close packets have been sent.
     taken_over: CancellationToken,
     stop: CancellationToken,
-    places: Arc<Places>,
-    /// Whether every peer must prove one.
-    asks_for_a_key: bool,
-    counts: DoorCounts,
-    shared: Arc<Shared>,
-    table: Arc<Table>,
-    /// Bounded by `max_connections`: an entry goes with its place.
+    limiter: Arc<ConnectionLimiter>,
+    /// Whether clients must present a certificate.
+    requires_client_auth: bool,
+    counts: BindingCounters,
+    shared: Arc<RuntimeShared>,
+    table: Arc<EndpointTable>,
+    /// Open connections, bounded by `max_connections`.
     live: Mutex<HashMap<ConnectionId, WeakConnection>>,
 }
 
@@ -218,46 +221,46 @@ impl BindingInner {
         &self.socket
     }
 
-    /// Lets nobody in any more; what is in stays.
+    /// Stops accepting new connections. Existing ones stay open.
     pub(super) fn stop_accepting(&self) {
         self.stop.cancel();
     }
 
-    /// Closes every connection, those in their handshake included.
+    /// Closes all connections, including those still in the handshake.
     pub(super) fn close_with(&self, code: quinn::VarInt, reason: &[u8]) {
         self.endpoint.close(code, reason);
     }
 
-    /// The closes of a predecessor are sent: a connection that is not known
-    /// here a moment later is one whose close was lost.
-    pub(super) fn took_over(&self) {
+    /// Records that the predecessor's close packets were sent, so that stateless resets resume
+    /// shortly.
+    pub(super) fn mark_taken_over(&self) {
         self.taken_over.cancel();
     }
 }
 
-impl Bound for BindingInner {
+impl BindingControl for BindingInner {
     fn close_now(&self) {
         self.stop.cancel();
         self.endpoint
             .close(halves::varint(codes::SHUTDOWN), b"binding closed");
     }
 
-    fn came_in(&self) -> Idle<'_> {
-        Box::pin(self.places.handshakes_done())
+    fn handshakes_done(&self) -> BoxedWait<'_> {
+        Box::pin(self.limiter.handshakes_done())
     }
 
-    fn wait_idle(&self) -> Idle<'_> {
+    fn wait_idle(&self) -> BoxedWait<'_> {
         Box::pin(self.endpoint.wait_idle())
     }
 
-    fn free(&self) {
+    fn release_address(&self) {
         self.socket.close();
     }
 }
 
-/// Admits dials until the binding stops.
+/// Accepts connections until the binding stops.
 async fn accept(binding: Arc<BindingInner>) {
-    let mut dials = binding.shared.exec.scope();
+    let mut connections = binding.shared.exec.scope();
     loop {
         let incoming = tokio::select! {
             biased;
@@ -267,124 +270,135 @@ async fn accept(binding: Arc<BindingInner>) {
         let Some(incoming) = incoming else {
             break;
         };
-        if let Some((admitted, place, shaking)) = binding.admit(incoming) {
-            dials.spawn(serve(Arc::clone(&binding), admitted, place, shaking));
+        if let Some((admitted, permit, handshake_permit)) = binding.admit(incoming) {
+            connections.spawn(serve(
+                Arc::clone(&binding),
+                admitted,
+                permit,
+                handshake_permit,
+            ));
         }
     }
-    // The endpoint closed every connection; what is left ends by itself within
-    // the time a lost connection is given.
-    dials
+    // The endpoint has closed all connections. Give their tasks time to finish.
+    connections
         .wait_within(binding.shared.config.shutdown_timeout)
         .await;
 }
 
 impl BindingInner {
-    /// Decides about a dial before any state exists for it. `[weida CN-8, CN-10]`
-    fn admit(&self, incoming: Incoming) -> Option<(Incoming, Place, Handshaking)> {
+    /// Admits, refuses or retries a connection attempt before any state is allocated for it.
+    fn admit(&self, incoming: Incoming) -> Option<(Incoming, ConnectionPermit, HandshakeSlot)> {
         let config = &self.shared.config;
         if self.shared.is_draining() {
             incoming.refuse();
             return None;
         }
         if !incoming.remote_address_validated()
-            && self.places.handshakes() >= config.retry_above_handshakes
+            && self.limiter.handshakes() >= config.retry_above_handshakes
         {
-            // Only an unvalidated source can be asked again, which is what was
-            // just checked.
+            // `retry` fails only for validated addresses, which were excluded above.
             drop(incoming.retry());
             return None;
         }
-        let place = self.places.enter(config.max_connections);
-        let admitted = place.and_then(|place| {
+        let permit = self.limiter.admit_connection(config.max_connections);
+        let admitted = permit.and_then(|permit| {
             let now = self.shared.exec.now();
-            let shaking = self.places.shake(config.max_handshakes, now)?;
-            Some((place, shaking))
+            let handshake_permit = self.limiter.admit_handshake(config.max_handshakes, now)?;
+            Some((permit, handshake_permit))
         });
-        let Some((place, shaking)) = admitted else {
+        let Some((permit, handshake_permit)) = admitted else {
             tracing::debug!(binding = %self.local_addr, "connection refused: connection or handshake limit reached");
             self.counts.refused();
             incoming.refuse();
             return None;
         };
-        Some((incoming, place, shaking))
+        Some((incoming, permit, handshake_permit))
     }
 }
 
 impl BindingInner {
-    /// Completes a handshake. Where nobody has to prove a key HELLO is begun
-    /// meanwhile: the dialler gets it with the end of its handshake, and not a
-    /// round trip later. Where somebody has, it says that the key was accepted,
-    /// and waits for that. `[wire 5.1]`
-    async fn shake_hands(
+    /// Completes a handshake.
+    ///
+    /// Without client authentication, HELLO is sent as 0.5-RTT data, which saves the client a round
+    /// trip. With client authentication, HELLO signals that the client's key was accepted, so it
+    /// must wait for the handshake.
+    async fn handshake(
         &self,
         connecting: Connecting,
-    ) -> std::result::Result<(quinn::Connection, Option<hello::Begun>), ConnectionError> {
-        if self.asks_for_a_key {
+    ) -> std::result::Result<(quinn::Connection, Option<hello::PendingHello>), ConnectionError>
+    {
+        if self.requires_client_auth {
             return Ok((connecting.await?, None));
         }
-        // Always so on the answering side, whose keys are there first.
+        // `into_0rtt` always succeeds on the server side.
         let (quic, complete) = match connecting.into_0rtt() {
             Ok(early) => early,
             Err(connecting) => return Ok((connecting.await?, None)),
         };
-        let begun = hello::begin(&self.shared.config, &Link::Quic(quic.clone()));
-        // Whether early data was accepted, of which there is none.
+        let pending_hello = hello::begin(&self.shared.config, &Link::Quic(quic.clone()));
+        // The result indicates whether 0-RTT data was accepted, and we never use any.
         let _: bool = complete.await;
         match quic.close_reason() {
-            // A peer that came, sent and left before this task got its turn: what
-            // arrived is still delivered. Only a complete handshake has a secret.
+            // The peer may have connected, sent data and closed before this task ran, and that data
+            // must still be delivered. Keying material is available only if the handshake
+            // completed.
             Some(error) if quic.export_keying_material(&mut [0], b"", b"").is_err() => Err(error),
-            Some(_) | None => Ok((quic, begun)),
+            Some(_) | None => Ok((quic, pending_hello)),
         }
     }
 }
 
-/// One dial, from its first packet to the end of its connection.
-async fn serve(binding: Arc<BindingInner>, incoming: Incoming, place: Place, shaking: Handshaking) {
-    let since = binding.shared.exec.now();
-    let shaken = match incoming.accept() {
+/// Runs one incoming connection from the handshake until its messages are delivered.
+async fn serve(
+    binding: Arc<BindingInner>,
+    incoming: Incoming,
+    permit: ConnectionPermit,
+    handshake_permit: HandshakeSlot,
+) {
+    let start = binding.shared.exec.now();
+    let result = match incoming.accept() {
         Ok(connecting) => {
-            // The transport's own timer begins anew with every packet, so that a dialler who never ends its handshake would hold a place
-            // among them for ever.
+            // quinn's idle timer restarts with every packet, so a client could otherwise hold a
+            // handshake permit forever.
             let limit = binding.shared.config.limits.hello_timeout();
-            let shaken = binding.shake_hands(connecting);
-            let shaken = binding.shared.exec.timeout(limit, shaken);
+            let result = binding.handshake(connecting);
+            let result = binding.shared.exec.timeout(limit, result);
             tokio::select! {
                 biased;
-                shaken = shaken => shaken.unwrap_or(Err(ConnectionError::TimedOut)),
-                () = shaking.taken_away() => Err(ConnectionError::TimedOut),
+                result = result => result.unwrap_or(Err(ConnectionError::TimedOut)),
+                () = handshake_permit.evicted() => Err(ConnectionError::TimedOut),
             }
         }
         Err(error) => Err(error),
     };
-    drop(shaking);
-    let (quic, hello) = match shaken {
-        Ok(shaken) => shaken,
+    drop(handshake_permit);
+    let (quic, hello) = match result {
+        Ok(result) => result,
         Err(error) => {
             binding.counts.failed();
             tracing::debug!(binding = %binding.local_addr, %error, "handshake failed");
             return;
         }
     };
-    let (peer, chain) = tls::proved_peer(&quic);
+    let (peer, chain) = tls::authenticated_peer(&quic);
     let shared = &binding.shared;
-    // Anonymous clients are each their own peer. [weida S8-11]
-    let peer_place = match peer.as_ref().and_then(PeerIdentity::key) {
+    // The per-peer limit does not apply to anonymous clients.
+    let peer_permit = match peer.as_ref().and_then(PeerIdentity::key) {
         None => None,
         Some(key) => {
             let max = shared.config.max_connections_per_peer;
-            let Some(held) = binding.places.admit_peer(key, max) else {
+            let Some(acquired) = binding.limiter.admit_peer(key, max) else {
                 binding.counts.refused();
                 let reason = format!("more than {max} connections from one peer");
                 quic.close(halves::varint(codes::LIMIT_EXCEEDED), reason.as_bytes());
                 return;
             };
-            Some(held)
+            Some(acquired)
         }
     };
     let table = Arc::clone(&binding.table);
-    let (link, proved) = (Link::Quic(quic), Proved { peer, chain });
-    let connection = Connection::start_greeting(shared, link, proved, table, hello);
+    let (link, auth) = (Link::Quic(quic), PeerAuth { peer, chain });
+    let connection = Connection::start_with_hello(shared, link, auth, table, hello);
     binding
         .live()
         .insert(connection.id(), connection.downgrade());
@@ -392,12 +406,12 @@ async fn serve(binding: Arc<BindingInner>, incoming: Incoming, place: Place, sha
     if connection.ready().await.is_ok() {
         binding
             .counts
-            .shook_hands(binding.shared.exec.now() - since);
+            .record_handshake(binding.shared.exec.now() - start);
     }
     let cause = connection.closed().await;
     binding.counts.closed(&cause);
     binding.live().remove(&connection.id());
-    // What it sent may still wait for a reader.
-    connection.served().await;
-    drop((place, peer_place));
+    // Keep the permits until the connection's messages have been queued.
+    connection.fully_delivered().await;
+    drop((permit, peer_permit));
 }

@@ -1,49 +1,44 @@
-//! A restart without a gap: giving a bound socket away, and taking it on.
-//! `[weida DR-10]`, `[wire 22]`
+//! Zero-downtime restart: passes a bound socket to a successor process.
 
 use std::io;
 use std::sync::Arc;
 
 use weida_core::{Error, Result, codes};
 
-use super::Bound as _;
+use super::BindingControl as _;
 use super::binding::Binding;
 use crate::connection::halves;
-use crate::drain::COMING_IN;
+use crate::drain::HANDSHAKE_GRACE;
 use crate::handoff::{self, Handoff};
-use crate::socket::Socket;
+use crate::socket::ClosableUdpSocket;
 
 impl Binding {
-    /// Hands this binding's socket over to a successor, which tells the clients
-    /// to redial once it serves.
+    /// Hands this binding's socket over to a successor process.
     ///
-    /// From the call on nothing new is let in; when it returns, this process
-    /// neither reads nor sends on the socket, and the successor may serve it
-    /// with [`Listener::bind_quic_socket`](crate::Listener::bind_quic_socket).
-    /// What arrives in between waits in the kernel. This runtime may live on.
+    /// The binding stops accepting immediately. When the call returns, this process no longer uses
+    /// the socket, and the successor can serve it with
+    /// [`Listener::bind_quic_socket`](crate::Listener::bind_quic_socket). Datagrams that arrive in
+    /// between wait in the kernel. The runtime itself keeps running.
     ///
-    /// Every connection is closed with RESTARTING, but the close packets are
-    /// held in the [`Handoff`] and not sent: clients learn of the restart when
-    /// the successor calls [`Binding::take_over`]. They see
-    /// [`LossCause::PeerRestarting`](crate::LossCause::PeerRestarting) and redial
-    /// at once, whatever their `stop_on_peer_closed` says. If it never does, or
-    /// a close is lost, the successor's answer to their next packet ends the
-    /// connection and they redial on their normal schedule.
+    /// All connections are closed with RESTARTING, but the close packets are stored in the
+    /// [`Handoff`] instead of being sent. When the successor calls [`Binding::take_over`], clients
+    /// see [`LossCause::PeerRestarting`](crate::LossCause::PeerRestarting) and reconnect
+    /// immediately, regardless of `stop_on_peer_closed`. A client that does not receive its close
+    /// packet gets a stateless reset and reconnects with its normal backoff.
     ///
-    /// Open transfers are lost with their connections, as at any close: drain
-    /// first what matters. The wait for closes is bounded by
-    /// [`RuntimeConfig::shutdown_timeout`](crate::RuntimeConfig::shutdown_timeout).
+    /// Open transfers are lost, so drain first if they matter. Closing the connections takes at
+    /// most [`RuntimeConfig::shutdown_timeout`](crate::RuntimeConfig::shutdown_timeout).
     ///
     /// # Cancel safety
     ///
-    /// Not safe: dropping the future closes the socket, and clients notice by
-    /// their idle timeout.
+    /// This method is not cancel safe. Dropping the future closes the socket, and clients notice
+    /// only through their idle timeout.
     ///
     /// # Panics
     ///
-    /// On a simulated network, which has no socket to hand over; on a binding
-    /// closed by [`Binding::close`] or [`Runtime::shutdown`](crate::Runtime::shutdown);
-    /// and when the system has no descriptor left.
+    /// Panics on a simulated network, if the binding was closed by [`Binding::close`] or
+    /// [`Runtime::shutdown`](crate::Runtime::shutdown), or if the process is out of file
+    /// descriptors.
     pub async fn hand_over(self) -> Handoff {
         let binding = self.inner();
         let socket = binding
@@ -53,66 +48,65 @@ impl Binding {
         let shared = self.shared();
         let (exec, limit) = (&shared.exec, shared.config.shutdown_timeout);
         binding.stop_accepting();
-        // What has not been let in yet waits in the kernel, or sends its Initial
-        // again.
-        exec.timeout(COMING_IN.min(limit), binding.came_in()).await;
+        // New clients wait in the kernel's buffer or retransmit their Initial packet.
+        exec.timeout(HANDSHAKE_GRACE.min(limit), binding.handshakes_done())
+            .await;
 
-        assert!(socket.hold(), "the binding is closed");
-        let held = Held(socket);
+        assert!(socket.pause(), "the binding is closed");
+        let guard = HandoffGuard(socket);
         let connections = binding.connections();
         let reason = b"server restarting";
         binding.close_with(halves::varint(codes::RESTARTING), reason);
         let closed = async {
             for connection in &connections {
-                // A connection says that it is gone after its close is built.
+                // quinn reports the close after it has built the close packet.
                 connection.link().closed().await;
             }
         };
         exec.timeout(limit, closed).await;
-        held.release(self.local_addr())
+        guard.release(self.local_addr())
     }
 
-    /// Sends the close packets a predecessor held in its [`Handoff`], so that
-    /// its clients redial into this binding. Returns how many were sent.
+    /// Sends the close packets from a predecessor's [`Handoff`], so that its clients reconnect to
+    /// this binding. Returns the number of packets sent.
     ///
-    /// `held` is the second half of [`Handoff::into_parts`]. Call this after the
-    /// endpoints the clients use are registered: they redial within one round
-    /// trip, and a path that is not registered yet refuses them. Each datagram
-    /// is sent once. `[weida DR-10]`
+    /// `held` is the second value from [`Handoff::into_parts`]. Register all endpoints first:
+    /// clients reconnect within one round trip, and unknown paths are rejected. Each packet is sent
+    /// once.
     ///
-    /// The bytes must come over a channel as trusted as the one that carried the
-    /// socket: whoever can write them makes this binding send up to 4096
-    /// datagrams of at most 1500 bytes from its port to addresses they choose,
-    /// except multicast, broadcast, the unspecified address and port 0.
+    /// `held` must come from a trusted channel. An attacker who controls it can make this binding
+    /// send up to 4096 datagrams of up to 1500 bytes to any unicast address.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`] of kind `InvalidData` for bytes that are not a hand-over or
-    /// break a bound, and of kind `InvalidInput` for one of a socket bound to
-    /// another address, or on a simulated network; nothing is sent then. The
-    /// system's error when it refuses to send.
+    /// Returns [`Error::Io`], without sending anything, with kind `InvalidData` if `held` is
+    /// malformed or exceeds a limit, or with kind `InvalidInput` if it belongs to another address
+    /// or the network is simulated. Errors from sending are passed through.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves the rest unsent.
+    /// Dropping the future leaves the remaining packets unsent.
     pub async fn take_over(&self, held: &[u8]) -> Result<usize> {
         let Some(socket) = self.inner().socket().os() else {
-            let what = "a simulated network does not support handoff";
-            return Err(Error::Io(io::Error::new(io::ErrorKind::InvalidInput, what)));
+            let message = "a simulated network does not support handoff";
+            return Err(Error::Io(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                message,
+            )));
         };
         let datagrams = handoff::decode(held, self.local_addr())?;
         for datagram in &datagrams {
             socket.send(datagram).await?;
         }
-        self.inner().took_over();
+        self.inner().mark_taken_over();
         Ok(datagrams.len())
     }
 }
 
-/// A held socket, closed if nobody takes it.
-struct Held<'a>(&'a Arc<Socket>);
+/// Guard for a socket that is being handed over. Closes the socket unless it is released.
+struct HandoffGuard<'a>(&'a Arc<ClosableUdpSocket>);
 
-impl Held<'_> {
+impl HandoffGuard<'_> {
     fn release(self, local_addr: std::net::SocketAddr) -> Handoff {
         let released = self
             .0
@@ -123,7 +117,7 @@ impl Held<'_> {
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for HandoffGuard<'_> {
     fn drop(&mut self) {
         drop(self.0.release());
     }

@@ -1,60 +1,62 @@
-//! One in-process binding of a listener: a bus name and nothing else.
+//! The in-process binding of a listener.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use weida_core::{CloseReason, Error, InprocAddr, LossCause, Result, codes};
 
-use super::places::Places;
-use super::table::Table;
-use super::{Bound, Idle};
-use crate::connection::{Connection, Link, Proved};
-use crate::local::inproc::{self, Allowance, Bus, End, Registered};
-use crate::shared::{Life, Shared};
+use super::limiter::ConnectionLimiter;
+use super::table::EndpointTable;
+use super::{BindingControl, BoxedWait};
+use crate::connection::{Connection, Link, PeerAuth};
+use crate::local::inproc::{self, BusListener, BusRegistration, InprocLink, LinkLimits};
+use crate::shared::{RuntimeGuard, RuntimeShared};
 
-/// One in-process binding: a bus name, with no socket, no TLS and no
-/// credentials.
+/// An in-process binding, identified by a bus name. It has no socket and uses no TLS.
 ///
-/// Dropping it frees the name: a dial of it then fails as to a closed port, and
-/// a lost address waits for the name to be bound again. Connections that are up
-/// stay until either side ends them. `[weida RD-6]`
+/// Dropping it releases the name. New connection attempts are then refused, and reconnecting peers
+/// wait until the name is bound again. Established connections stay open.
 pub struct LocalBinding {
-    inner: Arc<BusInner>,
+    inner: Arc<InprocListener>,
     bus: Arc<str>,
-    _life: Arc<Life>,
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl LocalBinding {
-    /// Starts answering for `table` on `bus`.
-    pub(super) fn serve(life: &Arc<Life>, table: &Arc<Table>, bus: &str) -> Result<Self> {
-        let shared = &life.shared;
+    /// Starts serving `table` on `bus`.
+    pub(super) fn serve(
+        runtime: &Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        bus: &str,
+    ) -> Result<Self> {
+        let shared = &runtime.shared;
         shared.config.check_guarantees()?;
         if shared.is_draining() {
             return Err(Error::ConnectionLost(LossCause::LocallyClosed));
         }
-        // A name is what an address can say, so that it can be dialled.
+        // The name must be usable in an address.
         InprocAddr::parse(&format!("weida+inproc://{bus}/"))
             .ok()
             .filter(|addr| addr.bus == bus)
             .ok_or_else(|| Error::InvalidAddress(format!("invalid bus name: {bus:?}")))?;
-        let inner = Arc::new(BusInner {
+        let inner = Arc::new(InprocListener {
             shared: Arc::clone(shared),
             table: Arc::clone(table),
-            places: Arc::default(),
+            limiter: Arc::default(),
             name: Mutex::new(None),
         });
         let name = inproc::register(bus, inner.clone())?;
         *inner.name.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
-        let bound: Weak<BusInner> = Arc::downgrade(&inner);
-        shared.track_binding(bound);
+        let weak: Weak<InprocListener> = Arc::downgrade(&inner);
+        shared.track_binding(weak);
         Ok(Self {
             inner,
             bus: bus.into(),
-            _life: Arc::clone(life),
+            _runtime: Arc::clone(runtime),
         })
     }
 
-    /// The bus this binding answers on.
+    /// Returns the bus name.
     pub fn bus(&self) -> &str {
         &self.bus
     }
@@ -74,46 +76,46 @@ impl fmt::Debug for LocalBinding {
     }
 }
 
-struct BusInner {
-    shared: Arc<Shared>,
-    table: Arc<Table>,
-    places: Arc<Places>,
-    /// Held while the name is ours.
-    name: Mutex<Option<Registered>>,
+struct InprocListener {
+    shared: Arc<RuntimeShared>,
+    table: Arc<EndpointTable>,
+    limiter: Arc<ConnectionLimiter>,
+    /// The name registration. `None` after the binding is closed.
+    name: Mutex<Option<BusRegistration>>,
 }
 
-impl Bus for BusInner {
-    fn admit(&self, end: End) -> Result<()> {
+impl BusListener for InprocListener {
+    fn admit(&self, end: InprocLink) -> Result<()> {
         if self.shared.is_draining() {
             let reason = CloseReason::new(codes::SHUTDOWN, b"draining");
             return Err(Error::ConnectionLost(LossCause::PeerClosed(Some(reason))));
         }
         let max = self.shared.config.max_connections;
-        let Some(place) = self.places.enter(max) else {
+        let Some(permit) = self.limiter.admit_connection(max) else {
             let reason = format!("more than {max} connections");
             let reason = CloseReason::new(codes::LIMIT_EXCEEDED, reason.as_bytes());
             return Err(Error::LimitExceeded(Some(reason)));
         };
-        // Nobody is proved. [weida S8-3]
-        let nobody = Proved {
+        // In-process peers are anonymous.
+        let anonymous = PeerAuth {
             peer: None,
             chain: None,
         };
         let table = Arc::clone(&self.table);
-        let connection = Connection::start(&self.shared, Link::Inproc(end), nobody, table);
+        let connection = Connection::start(&self.shared, Link::Inproc(end), anonymous, table);
         self.shared.tasks.spawn(async move {
-            connection.served().await;
-            drop(place);
+            connection.fully_delivered().await;
+            drop(permit);
         });
         Ok(())
     }
 
-    fn allowance(&self) -> Allowance {
-        Allowance::of(&self.shared.config.limits)
+    fn link_limits(&self) -> LinkLimits {
+        LinkLimits::from_limits(&self.shared.config.limits)
     }
 }
 
-impl Bound for BusInner {
+impl BindingControl for InprocListener {
     fn close_now(&self) {
         let name = self
             .name
@@ -123,15 +125,15 @@ impl Bound for BusInner {
         drop(name);
     }
 
-    fn came_in(&self) -> Idle<'_> {
+    fn handshakes_done(&self) -> BoxedWait<'_> {
         Box::pin(std::future::ready(()))
     }
 
-    fn wait_idle(&self) -> Idle<'_> {
+    fn wait_idle(&self) -> BoxedWait<'_> {
         Box::pin(std::future::ready(()))
     }
 
-    fn free(&self) {
+    fn release_address(&self) {
         self.close_now();
     }
 }

@@ -1,4 +1,4 @@
-//! Namespaces of endpoint paths, and the bindings that make them reachable.
+//! Listeners, which hold endpoints by path, and the bindings that make them reachable.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
@@ -9,106 +9,108 @@ use weida_core::Result;
 
 use crate::endpoint::{BusMember, Paired, Publisher, Puller, Radio, Replier, Respondent};
 use crate::network::NetworkSocket;
-use crate::pubsub::Registry;
-use crate::shared::Life;
-use crate::socket::Socket;
+use crate::pubsub::SubscriptionRegistry;
+use crate::shared::RuntimeGuard;
+use crate::socket::ClosableUdpSocket;
 use crate::stream::Acceptor;
 use crate::tls::{ClientTls, ServerTls};
 
+mod accept_backoff;
 pub(crate) mod binding;
 mod hand_over;
+mod limiter;
 mod local;
-mod mishaps;
-mod places;
-pub(crate) mod seat;
+pub(crate) mod pair_slot;
 pub(crate) mod table;
 mod unix;
 
 pub use binding::Binding;
-use binding::Origin;
+use binding::SocketOrigin;
 pub use local::LocalBinding;
-use table::Table;
+use table::EndpointTable;
 pub use unix::UnixBinding;
 
-/// A boxed wait of a [`Bound`].
-type Idle<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+/// A boxed future returned by [`Bound`].
+type BoxedWait<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// A binding as the runtime ends it. Its connections are the runtime's own to
-/// close.
-pub(crate) trait Bound: Send + Sync + 'static {
-    /// Ends acceptance, without waiting.
+/// Shutdown interface of a binding. The runtime closes the connections separately.
+pub(crate) trait BindingControl: Send + Sync + 'static {
+    /// Stops accepting connections without waiting.
     fn close_now(&self);
-    /// Waits until nobody is in the middle of coming in.
-    fn came_in(&self) -> Idle<'_>;
-    /// Waits until nothing is left on the transport.
-    fn wait_idle(&self) -> Idle<'_>;
-    /// Gives the address back under handles that survive. `[weida DR-7]`
-    fn free(&self);
+    /// Waits until no handshake is in progress.
+    fn handshakes_done(&self) -> BoxedWait<'_>;
+    /// Waits until the transport has no connections left.
+    fn wait_idle(&self) -> BoxedWait<'_>;
+    /// Releases the address, even if handles to the binding still exist.
+    fn release_address(&self);
 }
 
-/// One externally reachable namespace of endpoint paths.
+/// A set of server endpoints, addressed by path.
 ///
-/// Not a socket and not a transport: it owns the table of paths and no
-/// credentials. Several bindings may serve it, each with an identity and a
-/// client trust of its own, and all of them reach the same endpoints.
-/// `[weida 2.1]`
+/// A listener has no socket or credentials of its own. Make it reachable with one or more bindings.
+/// Each binding has its own identity and client trust, and all of them serve the same endpoints.
 #[derive(Clone, Debug)]
 pub struct Listener {
-    life: Arc<Life>,
-    table: Arc<Table>,
+    runtime: Arc<RuntimeGuard>,
+    table: Arc<EndpointTable>,
 }
 
 impl Listener {
-    pub(crate) fn new(life: Arc<Life>) -> Self {
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>) -> Self {
         Self {
-            life,
-            table: Table::serving(Arc::new(Registry::default())),
+            runtime,
+            table: EndpointTable::for_listener(Arc::new(SubscriptionRegistry::default())),
         }
     }
 
-    /// Binds this namespace to a UDP address, port 0 for one the system picks.
+    /// Binds this listener to a UDP address. With port 0, the system picks a port.
     ///
-    /// A bare [`Identity`](crate::Identity) accepts anonymous clients; a
-    /// [`ServerTls`] may require them to prove a key.
+    /// A plain [`Identity`](crate::Identity) accepts anonymous clients. Use a [`ServerTls`] to
+    /// require client authentication.
     ///
     /// # Errors
     ///
-    /// [`Error::Tls`](crate::Error::Tls) for material that does not load or an empty client trust;
-    /// [`Error::Io`](crate::Error::Io) when the address cannot be bound; [`Error::Negotiation`](crate::Error::Negotiation)
-    /// for a guarantee this version does not honour.
+    /// - [`Error::Tls`](crate::Error::Tls) if the identity fails to load or the client trust is
+    ///   empty.
+    /// - [`Error::Io`](crate::Error::Io) if the address cannot be bound.
+    /// - [`Error::Negotiation`](crate::Error::Negotiation) if a configured guarantee is
+    ///   unsupported.
     ///
     /// # Cancel safety
     ///
-    /// Safe: it does not wait.
+    /// This method is cancel safe. It never waits.
     pub async fn bind_quic(&self, addr: SocketAddr, tls: impl Into<ServerTls>) -> Result<Binding> {
-        let shared = &self.life.shared;
+        let shared = &self.runtime.shared;
         let socket = shared.config.network.bind(&shared.exec, addr)?;
-        self.bind(socket, &tls.into(), Origin::Bound).await
+        self.bind(socket, &tls.into(), SocketOrigin::Bound).await
     }
 
-    /// Binds this namespace to a UDP socket that is bound already, as it is: by a
-    /// predecessor that called [`Binding::hand_over`], or by whatever starts this
-    /// process. It is the system's, also in a runtime on a simulated network.
+    /// Serves this listener on a UDP socket that is already bound, for example by a service manager
+    /// or by a predecessor that called [`Binding::hand_over`]. The socket is used even if the
+    /// runtime has a simulated network.
     ///
-    /// A predecessor may have clients, so packets of connections that are not
-    /// known here are left unanswered until [`Binding::take_over`], or for 5 s.
-    /// `[weida DR-10]`
+    /// A predecessor may still have clients, so the binding sends no stateless resets until
+    /// [`Binding::take_over`] is called or 5 s have passed.
     ///
     /// # Errors
     ///
-    /// As [`Listener::bind_quic`].
+    /// Same as [`Listener::bind_quic`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: it does not wait. Once polled, the socket is the binding's.
+    /// This method never waits. The binding owns the socket from the first poll.
     pub async fn bind_quic_socket(
         &self,
         socket: UdpSocket,
         tls: impl Into<ServerTls>,
     ) -> Result<Binding> {
-        let socket = Socket::from_std(&self.life.shared.exec, socket)?;
-        self.bind(NetworkSocket::Os(socket), &tls.into(), Origin::Given)
-            .await
+        let socket = ClosableUdpSocket::from_std(&self.runtime.shared.exec, socket)?;
+        self.bind(
+            NetworkSocket::Os(socket),
+            &tls.into(),
+            SocketOrigin::Inherited,
+        )
+        .await
     }
 
     #[expect(
@@ -119,128 +121,127 @@ impl Listener {
         &self,
         socket: NetworkSocket,
         tls: &ServerTls,
-        origin: Origin,
+        origin: SocketOrigin,
     ) -> Result<Binding> {
-        Binding::serve(&self.life, &self.table, socket, tls, origin)
+        Binding::serve(&self.runtime, &self.table, socket, tls, origin)
     }
 
-    /// Answers on an in-process bus: `weida+inproc://BUS/PATH` reaches the same
-    /// endpoints from this process, with the same frames and the same HELLO, and
-    /// without TLS. A peer on a bus is nobody: its identity is `None`.
-    /// `[weida S8-3]`
+    /// Binds this listener to an in-process bus, so that `weida+inproc://BUS/PATH` reaches its
+    /// endpoints from within this process.
+    ///
+    /// The frames and HELLO are the same as on QUIC, but there is no TLS and all peers are
+    /// anonymous.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidAddress`](crate::Error::InvalidAddress) for a name that
-    /// no address can hold: empty, above 256 bytes, with `/`, `@` or a control
-    /// byte; [`Error::AlreadyRegistered`](crate::Error::AlreadyRegistered) when
-    /// something in this process answers on it;
-    /// [`Error::Negotiation`](crate::Error::Negotiation) for a guarantee this
-    /// version does not honour.
+    /// - [`Error::InvalidAddress`](crate::Error::InvalidAddress) if the name is empty, exceeds 256
+    ///   bytes, or contains `/`, `@` or a control character.
+    /// - [`Error::AlreadyRegistered`](crate::Error::AlreadyRegistered) if the name is already bound
+    ///   in this process.
+    /// - [`Error::Negotiation`](crate::Error::Negotiation) if a configured guarantee is
+    ///   unsupported.
     pub fn bind_inproc(&self, bus: &str) -> Result<LocalBinding> {
-        LocalBinding::serve(&self.life, &self.table, bus)
+        LocalBinding::serve(&self.runtime, &self.table, bus)
     }
 
-    /// Serves this namespace on an `AF_UNIX` stream socket at `path`:
-    /// `weida+unix://PERCENT-ENCODED-PATH/ENDPOINT` reaches the same endpoints,
-    /// with the same frames and the same HELLO. There is no TLS: the kernel says
-    /// who a peer is, and every arrival carries its user, group and process.
+    /// Binds this listener to a Unix stream socket at `path`, so that
+    /// `weida+unix://PERCENT-ENCODED-PATH/ENDPOINT` reaches its endpoints.
     ///
-    /// The socket is made in a private directory beside `path`, with mode 0600,
-    /// and renamed into place. One that nobody listens on any more is replaced.
-    /// `path` must be in a directory where nobody else can put another file in
-    /// its place. `[weida TR-3]`
+    /// The frames and HELLO are the same as on QUIC, but there is no TLS. Peers are identified by
+    /// the user, group and process IDs that the kernel reports.
+    ///
+    /// The socket is created with mode 0600 in a private directory next to `path` and then renamed.
+    /// A stale socket file is replaced. Other users must not be able to replace files in the
+    /// directory of `path`.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidAddress`](crate::Error::InvalidAddress) for a path that
-    /// is empty or longer than a socket address holds (107 bytes);
-    /// [`Error::Io`](crate::Error::Io) with `AddrInUse` when something listens
-    /// there, `AlreadyExists` for anything else there, `PermissionDenied` for a
-    /// directory others can write; [`Error::Negotiation`](crate::Error::Negotiation)
-    /// for a guarantee this version does not honour.
+    /// - [`Error::InvalidAddress`](crate::Error::InvalidAddress) if the path is empty or exceeds
+    ///   107 bytes.
+    /// - [`Error::Io`](crate::Error::Io) with kind `AddrInUse` if a process listens at `path`,
+    ///   `AlreadyExists` if another kind of file exists there, or `PermissionDenied` if other users
+    ///   can write to the directory.
+    /// - [`Error::Negotiation`](crate::Error::Negotiation) if a configured guarantee is
+    ///   unsupported.
     pub fn bind_unix(&self, path: impl AsRef<Path>) -> Result<UnixBinding> {
-        UnixBinding::serve(&self.life, &self.table, path.as_ref())
+        UnixBinding::serve(&self.runtime, &self.table, path.as_ref())
     }
 
     /// Registers a replier at `path`.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidEndpointPath`](crate::Error::InvalidEndpointPath);
-    /// [`Error::AlreadyRegistered`](crate::Error::AlreadyRegistered) whatever
-    /// pattern holds the path. `[weida AD-3]`
+    /// - [`Error::InvalidEndpointPath`](crate::Error::InvalidEndpointPath) if the path is invalid.
+    /// - [`Error::AlreadyRegistered`](crate::Error::AlreadyRegistered) if an endpoint of any
+    ///   pattern uses the path.
     pub fn replier(&self, path: &str) -> Result<Replier> {
-        Replier::register(Arc::clone(&self.life), &self.table, path)
+        Replier::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Registers a puller at `path`; errors as [`Listener::replier`].
+    /// Registers a puller at `path`.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn puller(&self, path: &str) -> Result<Puller> {
-        Puller::register(Arc::clone(&self.life), &self.table, path)
+        Puller::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Registers a publisher at `path`. Subscriptions that arrived before are
-    /// served from now on. `[weida S17-6]`
+    /// Registers a publisher at `path`. It also serves subscriptions that arrived earlier.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn publisher(&self, path: &str) -> Result<Publisher> {
-        Publisher::register(Arc::clone(&self.life), &self.table, path)
+        Publisher::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Registers the bound end of a pair at `path`, for exactly one peer: the
-    /// first connection that sends to it, until that connection ends. What any
-    /// other sends meanwhile is refused with LIMIT_EXCEEDED. `[wire 10]`
+    /// Registers the bound end of a pair at `path`.
+    ///
+    /// The first connection that sends to the path becomes the peer until it closes. Transfers from
+    /// other connections are rejected with LIMIT_EXCEEDED.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn pair(&self, path: &str) -> Result<Paired> {
-        Paired::register(Arc::clone(&self.life), &self.table, path)
+        Paired::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Registers a respondent at `path`, which answers surveys; errors as
-    /// [`Listener::replier`].
+    /// Registers a survey respondent at `path`.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn respondent(&self, path: &str) -> Result<Respondent> {
-        Respondent::register(Arc::clone(&self.life), &self.table, path)
+        Respondent::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Registers a member of a bus at `path`, which dials the other members on
-    /// the terms of `tls`: the one endpoint that is bound and dials.
+    /// Registers a bus member at `path`. It uses `tls` to connect to the other members.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn bus(&self, path: &str, tls: impl Into<ClientTls>) -> Result<BusMember> {
-        BusMember::register(Arc::clone(&self.life), &self.table, path, tls.into())
+        BusMember::register(Arc::clone(&self.runtime), &self.table, path, tls.into())
     }
 
-    /// Registers a radio at `path`: segments to whoever joined, the newest of each
-    /// topic; errors as [`Listener::replier`]. Nothing inbound is accepted there
-    /// but joins.
+    /// Registers a radio at `path`. The path accepts joins but no messages.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn radio(&self, path: &str) -> Result<Radio> {
-        Radio::register(Arc::clone(&self.life), &self.table, path)
+        Radio::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Registers a raw acceptor at `path`: both stream kinds, no pattern.
+    /// Registers a raw acceptor at `path`, which receives both kinds of stream without imposing a
+    /// pattern.
     ///
     /// # Errors
     ///
-    /// As [`Listener::replier`].
+    /// Same as [`Listener::replier`].
     pub fn acceptor(&self, path: &str) -> Result<Acceptor> {
-        Acceptor::register(Arc::clone(&self.life), &self.table, path)
+        Acceptor::register(Arc::clone(&self.runtime), &self.table, path)
     }
 }

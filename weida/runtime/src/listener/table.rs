@@ -1,9 +1,8 @@
-//! The flat table of paths one namespace serves.
+//! Maps paths to endpoints.
 //!
-//! A listener has one, shared by all its bindings; so has every dialled
-//! connection, empty until a subscriber registers the path its copies arrive on.
-//! A lookup is byte equality and nothing else: no splitting, no prefix, no
-//! wildcard. `[weida AD-1, AD-2, AD-3]`
+//! A listener has one table, shared by all its bindings. Each dialed connection also has one, in
+//! which subscribers register the path on which they receive. Paths are compared as bytes, without
+//! prefixes or wildcards.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,98 +13,105 @@ use tokio_util::sync::CancellationToken;
 use weida_core::{Error, Result};
 use weida_protocol::SubscriptionHeader;
 
-use super::seat::Seat;
-use crate::connection::{Connection, Delivered, Offer as _};
-use crate::pubsub::Registry;
-use crate::queue::Queue;
-use crate::radio::Tuned;
+use super::pair_slot::PairSlot;
+use crate::connection::{Connection, Offer as _, PendingDelivery};
+use crate::pubsub::SubscriptionRegistry;
+use crate::queue::EndpointQueue;
+use crate::radio::DishInbox;
 use crate::stream::Incoming;
 use crate::transfer::{IncomingRequest, IncomingTransfer};
 
-/// What serves a path.
+/// The endpoint registered at a path.
 #[derive(Clone, Debug)]
-pub(crate) enum Served {
-    /// Exchanges, answered.
-    Replier(Arc<Queue<IncomingRequest>>),
-    /// One-way transfers; a puller's, or the copies of a subscriber.
-    Puller(Arc<Queue<IncomingTransfer>>),
-    /// One-way transfers of one connection at a time.
-    Pair(Arc<Seat>),
-    /// Segments, of streams and of flows.
-    Dish(Arc<Tuned>),
-    /// Nothing inbound: the path only sends.
+pub(crate) enum EndpointHandler {
+    /// Receives exchanges.
+    Replier(Arc<EndpointQueue<IncomingRequest>>),
+    /// Receives one-way transfers, for a puller or a subscriber.
+    Puller(Arc<EndpointQueue<IncomingTransfer>>),
+    /// Receives one-way transfers from one connection at a time.
+    Pair(Arc<PairSlot>),
+    /// Receives segments, as streams or datagrams.
+    Dish(Arc<DishInbox>),
+    /// Only sends.
     Publisher,
-    /// Both stream kinds and subscription events.
-    Raw(Arc<Queue<Incoming>>),
+    /// Receives both kinds of stream, and subscription events.
+    Raw(Arc<EndpointQueue<Incoming>>),
 }
 
-/// What became of a SUBSCRIBE. Never sent anywhere. `[weida S17-1]`
+/// The local outcome of a SUBSCRIBE. It is never sent to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recorded {
-    /// Recorded; whoever serves the path may be told.
+pub(crate) enum SubscribeOutcome {
+    /// The filter was recorded.
     New,
-    /// The connection held this filter already.
+    /// The connection already had this filter.
     Repeated,
-    /// This side publishes nothing.
+    /// This side does not publish.
     Ignored,
-    /// One more than the connection may hold; it must be closed.
+    /// The connection exceeded its subscription limit and must be closed.
     OverLimit {
-        /// `max_subscriptions`.
+        /// The value of `max_subscriptions`.
         max: usize,
     },
 }
 
-/// The paths of one namespace and the subscriptions made on them.
-pub(crate) struct Table {
-    served: RwLock<HashMap<Box<str>, Served>>,
-    /// `None` on a dialled connection, which publishes nothing. `[weida S17-7]`
-    registry: Option<Arc<Registry>>,
-    /// Registered paths whose holder is on its way out; done when it is gone.
-    leaving: Mutex<HashMap<Box<str>, CancellationToken>>,
+/// The endpoints and subscriptions of a listener or a dialed connection.
+pub(crate) struct EndpointTable {
+    handlers: RwLock<HashMap<Box<str>, EndpointHandler>>,
+    /// `None` on a dialed connection, which cannot publish.
+    registry: Option<Arc<SubscriptionRegistry>>,
+    /// Paths that are about to be unregistered. Each token is cancelled when that has happened.
+    closing: Mutex<HashMap<Box<str>, CancellationToken>>,
 }
 
-impl Table {
-    /// The namespace of a listener.
-    pub(crate) fn serving(registry: Arc<Registry>) -> Arc<Self> {
+impl EndpointTable {
+    /// Creates the table of a listener.
+    pub(crate) fn for_listener(registry: Arc<SubscriptionRegistry>) -> Arc<Self> {
         Arc::new(Self {
-            served: RwLock::default(),
+            handlers: RwLock::default(),
             registry: Some(registry),
-            leaving: Mutex::default(),
+            closing: Mutex::default(),
         })
     }
 
-    /// The namespace of a dialled connection.
-    pub(crate) fn dialled() -> Arc<Self> {
+    /// Creates the table of a dialed connection.
+    pub(crate) fn for_dialed() -> Arc<Self> {
         Arc::new(Self {
-            served: RwLock::default(),
+            handlers: RwLock::default(),
             registry: None,
-            leaving: Mutex::default(),
+            closing: Mutex::default(),
         })
     }
 
-    /// What serves exactly `path`.
-    pub(crate) fn served(&self, path: &str) -> Option<Served> {
-        self.served
+    /// Returns the endpoint registered at `path`.
+    pub(crate) fn get(&self, path: &str) -> Option<EndpointHandler> {
+        self.handlers
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .get(path)
             .cloned()
     }
 
-    /// Registers `served` at `path` until what it gives back is dropped.
+    /// Registers `handler` at `path` until the returned guard is dropped.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidEndpointPath`], or [`Error::AlreadyRegistered`] whatever
-    /// pattern holds the path.
-    pub(crate) fn register(self: &Arc<Self>, path: &str, served: Served) -> Result<Registered> {
+    /// Returns [`Error::InvalidEndpointPath`] for an invalid path and [`Error::AlreadyRegistered`]
+    /// for one in use.
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        path: &str,
+        handler: EndpointHandler,
+    ) -> Result<PathRegistration> {
         weida_core::validate_endpoint_path(path)?;
-        let mut paths = self.served.write().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = self
+            .handlers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         match paths.entry(path.into()) {
             Entry::Occupied(_) => Err(Error::AlreadyRegistered),
             Entry::Vacant(free) => {
-                free.insert(served);
-                Ok(Registered {
+                free.insert(handler);
+                Ok(PathRegistration {
                     table: Arc::clone(self),
                     path: path.into(),
                 })
@@ -113,72 +119,74 @@ impl Table {
         }
     }
 
-    /// [`Table::register`], after a holder that is on its way out.
+    /// Like [`EndpointTable::register`], but waits if the current registration is about to be
+    /// dropped.
     ///
     /// # Errors
     ///
-    /// As [`Table::register`].
+    /// Same as [`EndpointTable::register`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped wait registers nothing.
-    pub(crate) async fn register_after(
+    /// This method is cancel safe.
+    pub(crate) async fn register_when_free(
         self: &Arc<Self>,
         path: &str,
-        served: &Served,
-    ) -> Result<Registered> {
-        let mut seen_nobody_leave = false;
+        handler: &EndpointHandler,
+    ) -> Result<PathRegistration> {
+        let mut retried = false;
         loop {
-            match self.register(path, served.clone()) {
-                Err(Error::AlreadyRegistered) => match self.leaving(path) {
-                    Some(left) => left.cancelled_owned().await,
-                    None if seen_nobody_leave => return Err(Error::AlreadyRegistered),
-                    // It may have left between the two looks.
-                    None => seen_nobody_leave = true,
+            match self.register(path, handler.clone()) {
+                Err(Error::AlreadyRegistered) => match self.closing(path) {
+                    Some(token) => token.cancelled_owned().await,
+                    None if retried => return Err(Error::AlreadyRegistered),
+                    // The registration may have been dropped between the two lookups, so retry
+                    // once.
+                    None => retried = true,
                 },
-                registered => return registered,
+                registration => return registration,
             }
         }
     }
 
-    /// Resolves once the holder of `path` is gone, if it is on its way out.
-    fn leaving(&self, path: &str) -> Option<CancellationToken> {
-        let leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
-        leaving.get(path).cloned()
+    /// If `path` is about to be unregistered, returns a token that is cancelled when it is.
+    fn closing(&self, path: &str) -> Option<CancellationToken> {
+        let closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        closing.get(path).cloned()
     }
 
-    /// The subscriptions of this namespace; `None` on a dialled connection.
-    pub(crate) fn registry(&self) -> Option<&Arc<Registry>> {
+    /// Returns the subscription registry, or `None` on a dialed connection.
+    pub(crate) fn registry(&self) -> Option<&Arc<SubscriptionRegistry>> {
         self.registry.as_ref()
     }
 
-    /// Records a SUBSCRIBE whose filter is well-formed.
+    /// Records a SUBSCRIBE with a valid filter.
     pub(crate) fn subscribe(
         &self,
         connection: &Connection,
         header: &SubscriptionHeader<'_>,
-    ) -> Recorded {
+    ) -> SubscribeOutcome {
         match &self.registry {
             Some(registry) => registry.subscribe(connection, header),
-            None => Recorded::Ignored,
+            None => SubscribeOutcome::Ignored,
         }
     }
 
-    /// Withdraws a subscription; whether the connection held it.
+    /// Removes a subscription and returns whether it existed.
     pub(crate) fn unsubscribe(&self, connection: &Connection, path: &str, filter: &str) -> bool {
         self.registry
             .as_ref()
             .is_some_and(|registry| registry.unsubscribe(connection, path, filter))
     }
 
-    /// Drops everything `connection` held, on every path. Gives back the words of
-    /// its departure that must wait. `[weida PS-14]`
-    pub(crate) fn connection_closed(&self, connection: &Connection) -> Vec<Delivered> {
+    /// Removes all subscriptions of `connection` and notifies raw acceptors. Returns the
+    /// notifications that must wait for queue capacity.
+    pub(crate) fn connection_closed(&self, connection: &Connection) -> Vec<PendingDelivery> {
         let Some(registry) = &self.registry else {
             return Vec::new();
         };
-        let departed = |path: Box<str>| {
-            let Some(Served::Raw(queue)) = self.served(&path) else {
+        let notify = |path: Box<str>| {
+            let Some(EndpointHandler::Raw(queue)) = self.get(&path) else {
                 return None;
             };
             queue.offer(Incoming::Unsubscribed {
@@ -187,54 +195,54 @@ impl Table {
             })
         };
         let paths = registry.connection_closed(connection).into_iter();
-        paths.filter_map(departed).collect()
+        paths.filter_map(notify).collect()
     }
 }
 
-impl fmt::Debug for Table {
+impl fmt::Debug for EndpointTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Table").finish_non_exhaustive()
     }
 }
 
-/// A registered path; dropping it frees the path.
+/// Guard for a registered path. Dropping it unregisters the path.
 #[derive(Debug)]
-pub(crate) struct Registered {
-    table: Arc<Table>,
+pub(crate) struct PathRegistration {
+    table: Arc<EndpointTable>,
     path: Arc<str>,
 }
 
-impl Registered {
+impl PathRegistration {
     pub(crate) fn path(&self) -> &Arc<str> {
         &self.path
     }
 
-    /// Says that this will be dropped soon, for whoever waits to succeed
-    /// it.
-    pub(crate) fn leave(&self) {
+    /// Marks the registration as about to be dropped, so that [`EndpointTable::register_when_free`]
+    /// waits for it.
+    pub(crate) fn mark_closing(&self) {
         self.table
-            .leaving
+            .closing
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert((*self.path).into(), CancellationToken::new());
     }
 }
 
-impl Drop for Registered {
+impl Drop for PathRegistration {
     fn drop(&mut self) {
         self.table
-            .served
+            .handlers
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&*self.path);
-        let waited_for = self
+        let token = self
             .table
-            .leaving
+            .closing
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&*self.path);
-        if let Some(waited_for) = waited_for {
-            waited_for.cancel();
+        if let Some(token) = token {
+            token.cancel();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One `AF_UNIX` binding of a listener. `[wire 20]`
+//! The Unix socket binding of a listener.
 
 use std::fmt;
 use std::io;
@@ -9,64 +9,68 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use weida_core::{Error, LossCause, Result};
 
-use super::table::Table;
-use super::{Bound, Idle};
-use crate::local::unix::{Acceptor, Groups, Knock, Node};
-use crate::shared::{Life, Shared};
+use super::table::EndpointTable;
+use super::{BindingControl, BoxedWait};
+use crate::local::unix::{FlushRequest, GroupTable, SocketFile, UnixAcceptor};
+use crate::shared::{RuntimeGuard, RuntimeShared};
 
-mod door;
+mod accept;
 
-/// One `AF_UNIX` binding: a socket file, removed when this drops, if it is
-/// still the same file.
+/// A Unix socket on which a listener accepts connections.
 ///
-/// It serves until it is dropped or its runtime ends; connections that are up
-/// stay until either side ends them.
+/// The binding serves until it is dropped or its runtime shuts down. The socket file is then
+/// removed, unless it has been replaced. Established connections stay open.
 pub struct UnixBinding {
-    inner: Arc<SocketInner>,
+    inner: Arc<UnixBindingInner>,
     path: PathBuf,
-    _life: Arc<Life>,
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl UnixBinding {
     /// Starts serving `table` at `path`.
-    pub(super) fn serve(life: &Arc<Life>, table: &Arc<Table>, path: &Path) -> Result<Self> {
-        let shared = &life.shared;
+    pub(super) fn serve(
+        runtime: &Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &Path,
+    ) -> Result<Self> {
+        let shared = &runtime.shared;
         shared.config.check_guarantees()?;
         if shared.is_draining() {
             return Err(Error::ConnectionLost(LossCause::LocallyClosed));
         }
-        let (listener, node) = Node::bind(path).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidInput => Error::InvalidAddress(error.to_string()),
-            _ => error.into(),
-        })?;
-        let path = node.path().to_owned();
-        let acceptor = Acceptor::new(&shared.exec, listener)?;
+        let (listener, socket_file) =
+            SocketFile::bind(path).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidInput => Error::InvalidAddress(error.to_string()),
+                _ => error.into(),
+            })?;
+        let path = socket_file.path().to_owned();
+        let acceptor = UnixAcceptor::new(&shared.exec, listener)?;
         let max = shared.config.max_connections;
-        let max_queueing = shared.config.max_handshakes.max(1);
-        let (door, knocks) = mpsc::channel(1);
-        let inner = Arc::new(SocketInner {
+        let max_waiting = shared.config.max_handshakes.max(1);
+        let (flush_requests, flush_receiver) = mpsc::channel(1);
+        let inner = Arc::new(UnixBindingInner {
             shared: Arc::clone(shared),
             table: Arc::clone(table),
             groups: Arc::default(),
-            places: Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS))),
-            queueing: Arc::new(Semaphore::new(max_queueing.min(Semaphore::MAX_PERMITS))),
-            node: Mutex::new(Some(node)),
+            connection_permits: Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS))),
+            waiting_permits: Arc::new(Semaphore::new(max_waiting.min(Semaphore::MAX_PERMITS))),
+            socket_file: Mutex::new(Some(socket_file)),
             stop: shared.stop.child_token(),
-            door,
+            flush_requests,
         });
-        let bound: Weak<SocketInner> = Arc::downgrade(&inner);
-        shared.track_binding(bound);
+        let weak: Weak<UnixBindingInner> = Arc::downgrade(&inner);
+        shared.track_binding(weak);
         shared
             .tasks
-            .spawn(door::accept(Arc::clone(&inner), acceptor, knocks));
+            .spawn(accept::accept(Arc::clone(&inner), acceptor, flush_receiver));
         Ok(Self {
             inner,
             path,
-            _life: Arc::clone(life),
+            _runtime: Arc::clone(runtime),
         })
     }
 
-    /// The socket path bound.
+    /// Returns the path of the socket file.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -86,40 +90,40 @@ impl fmt::Debug for UnixBinding {
     }
 }
 
-struct SocketInner {
-    shared: Arc<Shared>,
-    table: Arc<Table>,
-    groups: Arc<Groups>,
-    /// Groups at once: `max_connections`.
-    places: Arc<Semaphore>,
-    /// Peers that wait for one of them: `max_handshakes`. Sockets of groups come
-    /// through the same acceptor, so it cannot leave peers to the kernel's queue.
-    queueing: Arc<Semaphore>,
-    node: Mutex<Option<Node>>,
+struct UnixBindingInner {
+    shared: Arc<RuntimeShared>,
+    table: Arc<EndpointTable>,
+    groups: Arc<GroupTable>,
+    /// Limits the number of groups to `max_connections`.
+    connection_permits: Arc<Semaphore>,
+    /// Limits the peers waiting for a connection permit to `max_handshakes`. They cannot be left in
+    /// the kernel's backlog, because the sockets of existing groups arrive through it too.
+    waiting_permits: Arc<Semaphore>,
+    socket_file: Mutex<Option<SocketFile>>,
     stop: CancellationToken,
-    door: mpsc::Sender<Knock>,
+    flush_requests: mpsc::Sender<FlushRequest>,
 }
 
-impl Bound for SocketInner {
+impl BindingControl for UnixBindingInner {
     fn close_now(&self) {
         self.stop.cancel();
-        let node = self
-            .node
+        let socket_file = self
+            .socket_file
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        drop(node);
+        drop(socket_file);
     }
 
-    fn came_in(&self) -> Idle<'_> {
+    fn handshakes_done(&self) -> BoxedWait<'_> {
         Box::pin(std::future::ready(()))
     }
 
-    fn wait_idle(&self) -> Idle<'_> {
+    fn wait_idle(&self) -> BoxedWait<'_> {
         Box::pin(std::future::ready(()))
     }
 
-    fn free(&self) {
+    fn release_address(&self) {
         self.close_now();
     }
 }

@@ -1,8 +1,8 @@
-//! The transports that stay on one machine: in process, and over local sockets.
+//! Local transports: in-process buses and Unix sockets.
 //!
-//! Same frames, same HELLO, same negotiation as over QUIC; no TLS. An in-process
-//! peer is nobody, a socket peer is whom the kernel named. `[wire 20]`,
-//! `[weida 13]`
+//! They use the same frames and HELLO negotiation as QUIC, but no TLS. In-process peers are
+//! anonymous, and Unix socket peers are identified by the kernel. See
+//! `docs/wire-protocol.md#local-transports`.
 
 pub(crate) mod inproc;
 pub(crate) mod unix;

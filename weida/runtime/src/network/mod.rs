@@ -1,9 +1,7 @@
-//! Where the UDP sockets of a runtime live.
+//! Selects between system UDP sockets and a simulated network.
 //!
-//! Everything that opens a QUIC endpoint asks a [`Network`] for its socket:
-//! the system's, or one of a simulated network in tests. Without the feature
-//! `test-util` there is only the first, and nothing is decided at run time.
-//! `[weida 15.1]`
+//! Every QUIC endpoint gets its socket from a [`Network`]. Without the `test-util` feature, only
+//! system sockets exist and there is no run-time dispatch.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +11,7 @@ use quinn::AsyncUdpSocket;
 
 use crate::exec::Exec;
 use crate::reset::ResetKey;
-use crate::socket::Socket;
+use crate::socket::ClosableUdpSocket;
 use crate::transport;
 
 #[cfg(feature = "test-util")]
@@ -22,63 +20,61 @@ mod sim;
 #[cfg(feature = "test-util")]
 pub use sim::{SimLink, SimNet, SimStats};
 
-/// Where a runtime's QUIC sockets live: the system's UDP, which is the default,
-/// or, with the cargo feature `test-util`, a `SimNet` that the runtimes of one
-/// test share. Local transports are not affected.
+/// The network for a runtime's QUIC sockets. The default is system UDP. With the `test-util`
+/// feature, runtimes can share a simulated `SimNet` instead. Local transports are not affected.
 #[derive(Clone, Debug, Default)]
 pub struct Network {
     #[cfg(feature = "test-util")]
-    sim: Option<sim::Host>,
+    sim: Option<sim::SimHost>,
 }
 
 #[cfg(feature = "test-util")]
 impl Network {
-    /// A new host on `net`. Give every runtime of one test the same [`SimNet`];
-    /// clones of this value are the same host.
+    /// Creates a new host on `net`. Clones of the result are the same host. Use one [`SimNet`] for
+    /// all runtimes of a test.
     pub fn sim(net: &SimNet) -> Self {
         Self {
             sim: Some(net.new_host()),
         }
     }
 
-    /// The host `ip` on `net`, so that a successor comes back where its
-    /// predecessor was.
+    /// Returns the host with address `ip` on `net`, for example to restart a server at the same
+    /// address.
     pub fn sim_at(net: &SimNet, ip: std::net::IpAddr) -> Self {
         Self {
             sim: Some(net.host(ip)),
         }
     }
 
-    /// The address of this host on its simulated network, which links and
-    /// partitions go by; `None` on the system's.
+    /// Returns this host's simulated address, or `None` on the system network.
     pub fn ip(&self) -> Option<std::net::IpAddr> {
-        self.sim.as_ref().map(sim::Host::ip)
+        self.sim.as_ref().map(sim::SimHost::ip)
     }
 }
 
 impl Network {
-    /// A socket bound to `addr`.
+    /// Binds a socket to `addr`.
     pub(crate) fn bind(&self, exec: &Exec, addr: SocketAddr) -> io::Result<NetworkSocket> {
         #[cfg(feature = "test-util")]
         if let Some(host) = &self.sim {
             return host.bind(exec, addr).map(NetworkSocket::Sim);
         }
-        Socket::bind(exec, addr).map(NetworkSocket::Os)
+        ClosableUdpSocket::bind(exec, addr).map(NetworkSocket::Os)
     }
 }
 
-/// A bound socket of a [`Network`], closable while handles survive.
+/// A bound socket that can be closed while other handles to it exist.
 #[derive(Clone, Debug)]
 pub(crate) enum NetworkSocket {
-    /// The system's.
-    Os(Arc<Socket>),
-    /// One of a simulated network.
+    /// A system socket.
+    Os(Arc<ClosableUdpSocket>),
+    /// A simulated socket.
     #[cfg(feature = "test-util")]
     Sim(Arc<sim::SimSocket>),
 }
 
 impl NetworkSocket {
-    /// The socket in the shape quinn asks for.
+    /// Returns the socket for use by quinn.
     pub(crate) fn quinn(&self) -> Arc<dyn AsyncUdpSocket> {
         match self {
             Self::Os(socket) => Arc::clone(socket) as _,
@@ -95,8 +91,7 @@ impl NetworkSocket {
         }
     }
 
-    /// Gives the address back. Everything sent from here on is discarded.
-    /// `[weida DR-7]`
+    /// Releases the address. Later sends are discarded.
     pub(crate) fn close(&self) {
         match self {
             Self::Os(socket) => socket.close(),
@@ -105,8 +100,8 @@ impl NetworkSocket {
         }
     }
 
-    /// Settings of a QUIC endpoint on this socket: on a simulated network QUIC's
-    /// own chance follows the seed too, so that a run can be repeated.
+    /// Returns the endpoint configuration for this socket. On a simulated network it also seeds
+    /// quinn's random number generator, which makes runs reproducible.
     pub(crate) fn endpoint_config(&self, reset: Option<ResetKey>) -> quinn::EndpointConfig {
         let config = transport::endpoint_config(reset);
         match self {
@@ -120,8 +115,8 @@ impl NetworkSocket {
         }
     }
 
-    /// The system's socket, if it is one.
-    pub(crate) fn os(&self) -> Option<&Arc<Socket>> {
+    /// Returns the system socket, or `None` on a simulated network.
+    pub(crate) fn os(&self) -> Option<&Arc<ClosableUdpSocket>> {
         match self {
             Self::Os(socket) => Some(socket),
             #[cfg(feature = "test-util")]

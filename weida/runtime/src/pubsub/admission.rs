@@ -1,9 +1,8 @@
-//! The application's say in whose copies are sent. `[weida PS-16]`, DESIGN D12
+//! Admission callbacks, with which the application accepts or declines subscriptions.
 //!
-//! A decision here is local. Nothing on the wire answers a SUBSCRIBE, and the
-//! connection lives. A filter that a publisher declines stays recorded and keeps
-//! its place under `max_subscriptions`; a join that a radio refuses is not
-//! recorded. `[weida S17-13, S17-14]`, `[wire 21]`
+//! Decisions are local: SUBSCRIBE has no response, and the connection stays open. A filter that a
+//! publisher declines is still recorded and counts against `max_subscriptions`. A join that a radio
+//! rejects is not recorded. See `docs/decisions/0007-subscription-verdicts.md`.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,96 +13,101 @@ use weida_core::PeerIdentity;
 use crate::radio::Join;
 use crate::tls::PeerChain;
 
-/// One filter a subscriber asks for. Peer and chain are what the transport
-/// proved; nothing in here is a claim about who somebody is.
+/// A subscription passed to an admission callback. `peer` and `peer_chain` are authenticated by the
+/// transport.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct SubscriptionRequest<'a> {
-    /// Who asks; `None` if the peer proved nothing. Two `None` are two peers.
+    /// The authenticated subscriber, or `None` if it is anonymous. Anonymous subscribers cannot be
+    /// told apart.
     pub peer: Option<&'a PeerIdentity>,
-    /// The certificate chain behind a proved key, if it was small enough to be
-    /// kept.
+    /// The subscriber's certificate chain, unless it exceeds the size limit.
     pub peer_chain: Option<&'a PeerChain>,
     /// The publisher's path.
     pub path: &'a str,
-    /// The filter, well-formed. It selects topics; it grants nothing.
+    /// The requested filter. It is syntactically valid, but chosen by the subscriber.
     pub filter: &'a str,
 }
 
-/// What becomes of a filter's copies.
+/// The decision of a publisher's admission callback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Recorded, and its copies are sent.
+    /// Record the filter and send matching messages.
     Record,
-    /// Recorded, and its copies are not sent but counted as
+    /// Record the filter, but drop matching messages and count them in
     /// [`TopicDrops::declined`](crate::TopicDrops::declined).
     DeclineCopies,
 }
 
-/// What becomes of one filter.
+/// The outcome of admission for one filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum AdmissionDecision {
     Record,
-    /// Recorded, and its copies are not sent.
+    /// Record the filter but withhold its copies.
     Decline,
-    /// Not recorded.
+    /// Do not record the filter.
     Refuse,
 }
 
-type DecideCopies = dyn Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync;
-type DecideJoins = dyn Fn(&Join<'_>) -> bool + Send + Sync;
+type PublisherCallback = dyn Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync;
+type RadioCallback = dyn Fn(&Join<'_>) -> bool + Send + Sync;
 
-enum Decide {
-    Copies(Box<DecideCopies>),
-    Joins(Box<DecideJoins>),
+enum Callback {
+    Publisher(Box<PublisherCallback>),
+    Radio(Box<RadioCallback>),
 }
 
-/// An installed decision. One call at a time.
-pub(super) struct Hook(Mutex<Decide>);
+/// An installed admission callback. The mutex serializes calls.
+pub(super) struct AdmissionHook(Mutex<Callback>);
 
-impl Hook {
-    /// A publisher's.
-    pub(super) fn on_copies(
+impl AdmissionHook {
+    /// Wraps a publisher's callback.
+    pub(super) fn for_publisher(
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) -> Self {
-        Self(Mutex::new(Decide::Copies(Box::new(decide))))
+        Self(Mutex::new(Callback::Publisher(Box::new(decide))))
     }
 
-    /// A radio's.
-    pub(super) fn on_joins(decide: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static) -> Self {
-        Self(Mutex::new(Decide::Joins(Box::new(decide))))
+    /// Wraps a radio's callback.
+    pub(super) fn for_radio(decide: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static) -> Self {
+        Self(Mutex::new(Callback::Radio(Box::new(decide))))
     }
 
-    /// What the application says. A panic says no: what cannot decide must not
-    /// let anybody in.
-    pub(super) fn decide(&self, request: &SubscriptionRequest<'_>) -> Verdict {
+    /// Calls the callback. A panic denies the request.
+    pub(super) fn decide(&self, request: &SubscriptionRequest<'_>) -> AdmissionDecision {
         let decide = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (answer, no) = match &*decide {
-            Decide::Copies(decide) => {
-                let yes = || decide(request) == Admission::Record;
-                (catch_unwind(AssertUnwindSafe(yes)), Verdict::Decline)
+        let (admitted, denial) = match &*decide {
+            Callback::Publisher(decide) => {
+                let call = || decide(request) == Admission::Record;
+                (
+                    catch_unwind(AssertUnwindSafe(call)),
+                    AdmissionDecision::Decline,
+                )
             }
-            Decide::Joins(decide) => {
-                let join = Join::of(request);
-                let yes = || decide(&join);
-                (catch_unwind(AssertUnwindSafe(yes)), Verdict::Refuse)
+            Callback::Radio(decide) => {
+                let join = Join::from_request(request);
+                let call = || decide(&join);
+                (
+                    catch_unwind(AssertUnwindSafe(call)),
+                    AdmissionDecision::Refuse,
+                )
             }
         };
-        match answer {
-            Ok(true) => Verdict::Record,
-            Ok(false) => no,
+        match admitted {
+            Ok(true) => AdmissionDecision::Record,
+            Ok(false) => denial,
             Err(_) => {
                 tracing::error!(
                     path = request.path,
                     "admission callback panicked; request denied"
                 );
-                no
+                denial
             }
         }
     }
 }
 
-impl fmt::Debug for Hook {
+impl fmt::Debug for AdmissionHook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hook").finish_non_exhaustive()
     }

@@ -1,34 +1,32 @@
-//! How many payload bytes may wait for one subscriber connection.
-//! `[weida PS-8, INV-5]`
+//! Limits the payload bytes queued for one subscriber connection.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::task::Waker;
 
-/// The bytes queued toward one connection, over all its paths and transfers.
+/// The byte budget of one connection, shared by all its paths.
 ///
-/// Charged when a copy is queued and given back when the transport took it, so
-/// it covers what waits and what is being written.
+/// Bytes are charged when a copy is queued and released when the transport has accepted it.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct ByteBudget {
     queued: AtomicUsize,
     max: usize,
-    /// Cheap sign that somebody waits, so that giving back takes no lock.
-    awaited: AtomicBool,
-    waiting: Mutex<Vec<Waker>>,
+    /// Whether any waker is registered, so that `release` can usually skip the lock.
+    has_waiters: AtomicBool,
+    waiters: Mutex<Vec<Waker>>,
 }
 
-impl Budget {
+impl ByteBudget {
     pub(crate) fn new(max: usize) -> Self {
         Self {
             queued: AtomicUsize::new(0),
             max,
-            awaited: AtomicBool::new(false),
-            waiting: Mutex::default(),
+            has_waiters: AtomicBool::new(false),
+            waiters: Mutex::default(),
         }
     }
 
-    /// Takes `bytes` if they fit.
+    /// Charges `bytes` and returns `true` if they fit.
     pub(crate) fn try_charge(&self, bytes: usize) -> bool {
         let within = |queued: usize| {
             let queued = queued.checked_add(bytes)?;
@@ -39,33 +37,33 @@ impl Budget {
             .is_ok()
     }
 
-    /// Gives `bytes` back and wakes whoever waits for room.
+    /// Releases `bytes` and wakes all waiters.
     pub(crate) fn release(&self, bytes: usize) {
         self.queued.fetch_sub(bytes, Ordering::AcqRel);
-        self.room();
+        self.wake_waiters();
     }
 
-    /// Wakes whoever waits: there may be room, here or in a queue.
-    pub(super) fn room(&self) {
-        if self.awaited.swap(false, Ordering::AcqRel) {
-            let waiting = std::mem::take(&mut *self.lock());
-            waiting.into_iter().for_each(Waker::wake);
+    /// Wakes all tasks that wait for capacity in this budget or in a queue.
+    pub(super) fn wake_waiters(&self) {
+        if self.has_waiters.swap(false, Ordering::AcqRel) {
+            let waiters = std::mem::take(&mut *self.lock());
+            waiters.into_iter().for_each(Waker::wake);
         }
     }
 
-    /// Has `waker` woken by the next [`Budget::release`]. Register first and
-    /// try after, or a release in between is missed.
-    pub(super) fn wake_on_room(&self, waker: &Waker) {
-        let mut waiting = self.lock();
-        if !waiting.iter().any(|known| known.will_wake(waker)) {
-            waiting.push(waker.clone());
+    /// Registers `waker` for the next [`ByteBudget::release`]. Register before trying to charge, to
+    /// avoid a lost wakeup.
+    pub(super) fn register_waker(&self, waker: &Waker) {
+        let mut waiters = self.lock();
+        if !waiters.iter().any(|known| known.will_wake(waker)) {
+            waiters.push(waker.clone());
         }
-        drop(waiting);
-        self.awaited.store(true, Ordering::Release);
+        drop(waiters);
+        self.has_waiters.store(true, Ordering::Release);
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Waker>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cfg(test)]
@@ -79,8 +77,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_holds_exactly_its_bound() {
-        let budget = Budget::new(10);
+    fn charges_succeed_up_to_the_exact_limit() {
+        let budget = ByteBudget::new(10);
         assert!(budget.try_charge(4) && budget.try_charge(6));
         assert!(!budget.try_charge(1) && budget.try_charge(0));
         assert!(!budget.try_charge(usize::MAX));

@@ -1,38 +1,38 @@
-//! What a publisher dropped, per topic and cause. `[weida PS-9]`
+//! Counts a publisher's dropped copies per topic and cause.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// What a publisher dropped on one topic, by cause.
+/// Numbers of copies that a publisher dropped on one topic, by cause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicDrops {
-    /// The topic the dropped copies were published on.
+    /// The topic of the dropped copies.
     pub topic: Arc<str>,
-    /// Copies for a subscriber whose byte budget was exhausted.
+    /// Dropped because the subscriber's byte budget was exhausted.
     pub subscriber_budget: u64,
-    /// Copies for a subscriber whose queue was full.
+    /// Dropped because the subscriber's queue was full.
     pub subscriber_queue: u64,
-    /// Copies for a subscriber that had parked no connection (local sockets).
+    /// Dropped because a Unix socket subscriber had no parked connection.
     pub no_parked_connection: u64,
-    /// Copies the application declined; see
+    /// Declined by the application. See
     /// [`Publisher::with_admission`](crate::Publisher::with_admission).
     pub declined: u64,
-    /// Copies whose frame head is larger than the subscriber reads.
+    /// Dropped because the header or datagram exceeded the subscriber's size limit.
     pub too_large: u64,
     /// RADIO copies reset because a newer segment opened on the topic.
     pub superseded: u64,
-    /// RADIO copies reset because the dish's maximum age passed.
+    /// RADIO copies reset because they exceeded their maximum age.
     pub expired: u64,
-    /// RADIO datagrams for a dish that carries no datagrams.
+    /// RADIO datagrams dropped because the dish does not accept datagrams.
     pub no_datagrams: u64,
-    /// Segment copies that lost layers above 0 and kept layer 0.
+    /// Segment copies that lost higher layers but kept layer 0.
     pub layers_cut: u64,
 }
 
 impl TopicDrops {
-    fn none(topic: Arc<str>) -> Self {
+    fn new(topic: Arc<str>) -> Self {
         Self {
             topic,
             subscriber_budget: 0,
@@ -47,7 +47,7 @@ impl TopicDrops {
         }
     }
 
-    /// Every cause summed.
+    /// Returns the sum over all causes.
     pub fn total(&self) -> u64 {
         self.subscriber_budget
             + self.subscriber_queue
@@ -61,31 +61,30 @@ impl TopicDrops {
     }
 }
 
-/// Why a copy was not sent.
+/// Reason why a copy was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DropCause {
     /// The subscriber's byte budget is exhausted.
     Budget,
     /// The subscriber's queue is full.
     Queue,
-    /// The subscriber has parked no connection.
-    NoneParked,
-    /// The application declined it.
+    /// The subscriber has no parked connection.
+    NoParkedConnection,
+    /// The admission callback declined the subscription.
     Declined,
-    /// The subscriber reads no head this large, or no datagram.
+    /// The header or datagram exceeds the subscriber's size limit.
     TooLarge,
     /// A newer segment opened on the topic.
     Superseded,
-    /// It got older than the dish wants.
+    /// The copy exceeded its maximum age.
     Expired,
-    /// The dish carries no datagrams, or refuses them.
+    /// The dish does not support datagrams or rejected the flow.
     NoDatagrams,
-    /// Only layers above 0 were cut.
+    /// Only layers above 0 were dropped.
     LayersCut,
 }
 
-/// Counts drops: every one in the total, and by topic for as many topics as it
-/// may know. `[weida INV-7]`
+/// Counts all drops in total, and per topic for a bounded number of topics.
 #[derive(Debug)]
 pub(crate) struct DropTable {
     total: AtomicU64,
@@ -107,7 +106,7 @@ impl DropTable {
         let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         if !topics.contains_key(topic) && topics.len() < self.max_topics {
             let topic: Arc<str> = topic.into();
-            topics.insert(Arc::clone(&topic), TopicDrops::none(topic));
+            topics.insert(Arc::clone(&topic), TopicDrops::new(topic));
         }
         let Some(drops) = topics.get_mut(topic) else {
             return;
@@ -115,7 +114,7 @@ impl DropTable {
         match cause {
             DropCause::Budget => drops.subscriber_budget += 1,
             DropCause::Queue => drops.subscriber_queue += 1,
-            DropCause::NoneParked => drops.no_parked_connection += 1,
+            DropCause::NoParkedConnection => drops.no_parked_connection += 1,
             DropCause::Declined => drops.declined += 1,
             DropCause::TooLarge => drops.too_large += 1,
             DropCause::Superseded => drops.superseded += 1,
@@ -129,7 +128,7 @@ impl DropTable {
         self.total.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn on(&self, topic: &str) -> Option<TopicDrops> {
+    pub(crate) fn for_topic(&self, topic: &str) -> Option<TopicDrops> {
         let topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         topics.get(topic).cloned()
     }
@@ -145,14 +144,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ps_9_every_cause_is_its_own_count_and_part_of_the_total() {
+    fn each_cause_is_counted_separately_and_in_the_total() {
         let table = DropTable::new(8);
         for (times, cause) in [
             (1, DropCause::Budget),
             (2, DropCause::Queue),
             (3, DropCause::Declined),
             (4, DropCause::TooLarge),
-            (5, DropCause::NoneParked),
+            (5, DropCause::NoParkedConnection),
             (6, DropCause::Superseded),
             (7, DropCause::Expired),
             (8, DropCause::NoDatagrams),
@@ -160,7 +159,7 @@ mod tests {
         ] {
             (0..times).for_each(|_| table.count("a", cause));
         }
-        let drops = table.on("a").unwrap();
+        let drops = table.for_topic("a").unwrap();
         assert_eq!(
             [
                 drops.subscriber_budget,
@@ -176,18 +175,18 @@ mod tests {
             [1, 2, 3, 4, 5, 6, 7, 8, 9]
         );
         assert_eq!((drops.total(), table.total()), (45, 45));
-        assert_eq!(table.on("b"), None);
+        assert_eq!(table.for_topic("b"), None);
         assert_eq!(table.all(), [drops]);
     }
 
     #[test]
-    fn inv_7_topics_past_the_bound_count_in_the_total_only() {
+    fn topics_beyond_the_limit_count_only_in_the_total() {
         let table = DropTable::new(2);
         for topic in ["a", "b", "c", "a"] {
             table.count(topic, DropCause::Queue);
         }
         assert_eq!((table.total(), table.all().len()), (4, 2));
-        assert_eq!(table.on("a").unwrap().subscriber_queue, 2);
-        assert_eq!(table.on("c"), None);
+        assert_eq!(table.for_topic("a").unwrap().subscriber_queue, 2);
+        assert_eq!(table.for_topic("c"), None);
     }
 }

@@ -1,5 +1,4 @@
-//! A streamed publish: one payload written chunk by chunk to a stream per
-//! subscriber, never held whole. `[weida PS-12]`
+//! Streamed publishing: writes a payload chunk by chunk to one stream per subscriber.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,50 +11,48 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use weida_core::{Error, Result, TraceContext};
 
-use super::budget::Budget;
+use super::budget::ByteBudget;
 use super::path::Recipient;
-use super::{DropCause, DropTable, Path};
+use super::{DropCause, DropTable, PathSubscriptions};
 use crate::connection::{Connection, SendHalf};
 use crate::exec::Exec;
 
-/// Chunks one copy may have waiting. `[wire 18]`
+/// Maximum number of queued chunks per copy.
 const MAX_QUEUED_CHUNKS: usize = 1024;
 
-/// A publish in progress.
+/// A streamed message that is being published.
 ///
-/// The subscribers are fixed when it is opened; who comes later gets the next
-/// message. A subscriber that cannot take a chunk loses *this* message: its
-/// stream is reset, so that a part is never taken for the whole, and it is
-/// counted. The others go on, and its subscription stays.
+/// The subscribers are fixed when the message is opened. If a subscriber cannot accept a chunk, its
+/// stream is reset and the drop is counted. It stays subscribed, and other subscribers are
+/// unaffected.
 ///
-/// The chunk, not the payload, is bounded by
-/// [`Limits::subscriber_buffer_bytes`](weida_core::Limits::subscriber_buffer_bytes).
-/// One `Bytes` is shared by all copies. Dropping the handle before
-/// [`FanOut::finish`] aborts every copy. `[weida S17-19]`
+/// [`Limits::subscriber_buffer_bytes`](weida_core::Limits::subscriber_buffer_bytes) limits the size
+/// of a chunk, not of the payload. All copies share each chunk's buffer. Dropping the handle before
+/// [`FanOut::finish`] aborts all copies.
 #[must_use = "a fan-out that is dropped is aborted"]
 pub struct FanOut {
     topic: Arc<str>,
-    copies: Vec<Arc<Feed>>,
+    copies: Vec<Arc<StreamedCopy>>,
     drops: Arc<DropTable>,
     exec: Exec,
     max_chunk_bytes: usize,
-    /// The topic is above its cap: nobody is reached and every write fails.
-    refused: bool,
-    /// A `write_within` was dropped midway: who has the chunk is not known.
-    broken: bool,
+    /// Whether the topic exceeds its size limit, in which case every write fails.
+    topic_too_long: bool,
+    /// Whether a `write_within` was cancelled, so that only some subscribers have its chunk.
+    interrupted: bool,
 }
 
 impl FanOut {
     pub(crate) fn open(
-        path: &Path,
+        path: &PathSubscriptions,
         topic: &str,
         trace: Option<TraceContext>,
         drops: &Arc<DropTable>,
         exec: &Exec,
     ) -> Self {
-        let (copies, refused) = match path.open(topic, trace, drops) {
+        let (copies, topic_too_long) = match path.open(topic, trace, drops) {
             Ok((head, targets)) => {
-                let start = |target| Feed::start(target, head.clone());
+                let start = |target| StreamedCopy::start(target, head.clone());
                 (targets.into_iter().map(start).collect(), false)
             }
             Err(_) => (Vec::new(), true),
@@ -66,35 +63,36 @@ impl FanOut {
             drops: Arc::clone(drops),
             exec: exec.clone(),
             max_chunk_bytes: path.max_payload_bytes(),
-            refused,
-            broken: false,
+            topic_too_long,
+            interrupted: false,
         }
     }
 
-    /// The topic this is published on.
+    /// Returns the topic of this message.
     pub fn topic(&self) -> &str {
         &self.topic
     }
 
-    /// Subscribers still receiving. It only falls.
+    /// Returns the number of subscribers that are still receiving. It never increases.
     pub fn subscribers(&self) -> usize {
-        self.copies.iter().filter(|copy| !copy.is_over()).count()
+        self.copies.iter().filter(|copy| !copy.has_ended()).count()
     }
 
-    /// Writes `chunk` to every subscriber still receiving, waits up to `limit`
-    /// for those without room, and returns how many are left. `limit` is for
-    /// the whole call: the slow ones are waited for together.
+    /// Writes `chunk` to all remaining subscribers and returns their number.
+    ///
+    /// Waits up to `limit` in total for subscribers without capacity. Those that still have none
+    /// lose the message.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a chunk above the budget of a subscriber,
-    /// or any chunk under a topic above 256 bytes: nothing is written or
-    /// aborted. [`Error::Canceled`] after a call that was dropped midway.
+    /// - [`Error::LimitExceeded`] if the chunk exceeds the subscriber byte budget or the topic
+    ///   exceeds 256 bytes. Nothing is written or aborted.
+    /// - [`Error::Canceled`] if an earlier call was cancelled.
     ///
     /// # Cancel safety
     ///
-    /// Not safe: a dropped call abandons the message for everybody, because
-    /// some have the chunk and some do not.
+    /// This method is not cancel safe. Cancelling it aborts the message for all subscribers,
+    /// because only some of them may have received the chunk.
     pub async fn write_within(
         &mut self,
         chunk: impl Into<Bytes>,
@@ -102,7 +100,7 @@ impl FanOut {
     ) -> Result<usize> {
         let chunk = chunk.into();
         self.check(&chunk)?;
-        self.copies.retain(|copy| !copy.is_over());
+        self.copies.retain(|copy| !copy.has_ended());
         let mut waiting = Vec::new();
         for copy in &self.copies {
             if let Err(cause) = copy.push(&chunk) {
@@ -110,12 +108,12 @@ impl FanOut {
             }
         }
         if !waiting.is_empty() {
-            self.broken = true;
-            let room = poll_fn(|cx| {
+            self.interrupted = true;
+            let pushed = poll_fn(|cx| {
                 waiting.retain_mut(|(copy, cause)| match copy.poll_push(cx, &chunk) {
                     Ok(()) => false,
-                    Err(now) => {
-                        *cause = now;
+                    Err(current_cause) => {
+                        *cause = current_cause;
                         true
                     }
                 });
@@ -125,42 +123,40 @@ impl FanOut {
                     Poll::Pending
                 }
             });
-            let in_time = self.exec.timeout(limit, room).await;
-            self.broken = false;
+            let in_time = self.exec.timeout(limit, pushed).await;
+            self.interrupted = false;
             if in_time.is_none() {
                 for (copy, cause) in waiting {
-                    self.lose(&copy, cause);
+                    self.drop_copy(&copy, cause);
                 }
             }
         }
-        self.copies.retain(|copy| !copy.is_over());
+        self.copies.retain(|copy| !copy.has_ended());
         Ok(self.copies.len())
     }
 
-    /// Writes `chunk` without ever waiting: a subscriber without room right now
-    /// loses the message. Returns how many are left. For payloads that a later
-    /// one supersedes.
+    /// Writes `chunk` without waiting and returns the number of remaining subscribers. A subscriber
+    /// without capacity loses the message. Use this for messages that later ones supersede.
     ///
     /// # Errors
     ///
-    /// As [`FanOut::write_within`].
+    /// Same as [`FanOut::write_within`].
     pub fn write_now(&mut self, chunk: impl Into<Bytes>) -> Result<usize> {
         let chunk = chunk.into();
         self.check(&chunk)?;
         for copy in &self.copies {
             if let Err(cause) = copy.push(&chunk) {
-                self.lose(copy, cause);
+                self.drop_copy(copy, cause);
             }
         }
-        self.copies.retain(|copy| !copy.is_over());
+        self.copies.retain(|copy| !copy.has_ended());
         Ok(self.copies.len())
     }
 
-    /// Ends the message and returns how many subscribers were handed all of it,
-    /// as far as this side can tell: every chunk and the FIN are queued. No
-    /// receipt comes back.
+    /// Finishes the message and returns the number of subscribers for which all chunks and the FIN
+    /// are queued. There are no receipts.
     pub fn finish(mut self) -> usize {
-        if self.broken {
+        if self.interrupted {
             return 0; // dropping self resets every copy
         }
         let copies = std::mem::take(&mut self.copies);
@@ -168,17 +164,17 @@ impl FanOut {
     }
 
     fn check(&self, chunk: &Bytes) -> Result<()> {
-        if self.broken {
+        if self.interrupted {
             return Err(Error::Canceled);
         }
-        if self.refused || chunk.len() > self.max_chunk_bytes {
+        if self.topic_too_long || chunk.len() > self.max_chunk_bytes {
             return Err(Error::LimitExceeded(None));
         }
         Ok(())
     }
 
-    fn lose(&self, copy: &Feed, cause: DropCause) {
-        // One that ended by itself, by a stop or a loss, is not our drop.
+    fn drop_copy(&self, copy: &StreamedCopy, cause: DropCause) {
+        // Do not count copies that the subscriber stopped or that were lost with their connection.
         if copy.abort() {
             self.drops.count(&self.topic, cause);
         }
@@ -202,19 +198,18 @@ impl fmt::Debug for FanOut {
     }
 }
 
-/// One copy: the chunks on their way to one subscriber, and the task that
-/// writes them.
-struct Feed {
+/// One subscriber's copy: a queue of chunks and the task that writes them.
+struct StreamedCopy {
     connection: Connection,
-    budget: Arc<Budget>,
+    budget: Arc<ByteBudget>,
     abort: CancellationToken,
-    state: Mutex<FeedState>,
+    state: Mutex<CopyState>,
 }
 
 #[derive(Default)]
-struct FeedState {
+struct CopyState {
     chunks: VecDeque<Bytes>,
-    /// The task's, while it waits for a chunk.
+    /// Wakes the task when a chunk is queued.
     waker: Option<Waker>,
     phase: Phase,
 }
@@ -223,39 +218,39 @@ struct FeedState {
 enum Phase {
     #[default]
     Open,
-    /// The FIN follows what is queued.
+    /// The FIN follows the queued chunks.
     Finished,
-    /// Aborted here, stopped by the subscriber, or lost.
-    Over,
+    /// Aborted locally, stopped by the subscriber, or lost with the connection.
+    Ended,
 }
 
-impl Feed {
+impl StreamedCopy {
     fn start(target: Recipient, head: Bytes) -> Arc<Self> {
         let Recipient {
             connection,
             budget,
             reserved,
         } = target;
-        let feed = Arc::new(Self {
+        let copy = Arc::new(Self {
             connection,
             budget,
             abort: CancellationToken::new(),
             state: Mutex::default(),
         });
-        let task = Arc::clone(&feed);
-        feed.connection.shared().tasks.spawn(async move {
+        let task = Arc::clone(&copy);
+        copy.connection.shared().tasks.spawn(async move {
             tokio::select! {
                 biased;
-                // The stream is dropped unfinished, which resets it.
+                // Dropping the unfinished stream resets it.
                 () = task.abort.cancelled() => {}
                 () = task.write(head, reserved) => {}
             }
             task.end();
         });
-        feed
+        copy
     }
 
-    /// Queues `chunk`; one that is over swallows it.
+    /// Queues `chunk`. A copy that has ended discards it.
     fn push(&self, chunk: &Bytes) -> Result<(), DropCause> {
         let mut state = self.lock();
         if state.phase != Phase::Open || chunk.is_empty() {
@@ -272,48 +267,48 @@ impl Feed {
         Ok(())
     }
 
-    /// [`Feed::push`] that wakes `cx` once there may be room.
+    /// Like [`StreamedCopy::push`], and wakes `cx` when capacity may be available.
     fn poll_push(&self, cx: &Context<'_>, chunk: &Bytes) -> Result<(), DropCause> {
-        self.budget.wake_on_room(cx.waker());
+        self.budget.register_waker(cx.waker());
         self.push(chunk)
     }
 
-    /// Whether the FIN is queued behind every chunk.
+    /// Queues the FIN. Returns `false` if the copy has already ended.
     fn finish(&self) -> bool {
         let mut state = self.lock();
         if state.phase != Phase::Open {
             return false;
         }
         state.phase = Phase::Finished;
-        self.connection.shared().copies.add();
+        self.connection.shared().pending_writes.add();
         wake(state);
         true
     }
 
-    /// Whether this call is what ended the copy.
+    /// Aborts the copy. Returns `false` if it was no longer open.
     fn abort(&self) -> bool {
         let mut state = self.lock();
         let open = state.phase == Phase::Open;
         if open {
-            state.phase = Phase::Over;
+            state.phase = Phase::Ended;
             self.abort.cancel();
         }
         open
     }
 
-    fn is_over(&self) -> bool {
-        self.lock().phase == Phase::Over
+    fn has_ended(&self) -> bool {
+        self.lock().phase == Phase::Ended
     }
 
-    /// Gives back what will not be written.
+    /// Releases the budget of all unwritten chunks.
     fn end(&self) {
         let mut state = self.lock();
-        let before = std::mem::replace(&mut state.phase, Phase::Over);
-        let left: usize = state.chunks.drain(..).map(|chunk| chunk.len()).sum();
+        let before = std::mem::replace(&mut state.phase, Phase::Ended);
+        let unwritten: usize = state.chunks.drain(..).map(|chunk| chunk.len()).sum();
         drop(state);
-        self.budget.release(left);
+        self.budget.release(unwritten);
         if before == Phase::Finished {
-            self.connection.shared().copies.settle(1);
+            self.connection.shared().pending_writes.complete(1);
         }
     }
 
@@ -325,22 +320,22 @@ impl Feed {
                 Err(_) => return,
             },
         };
-        // The head is the first write, and at once: it is how the subscriber
-        // learns of the stream.
+        // Write the head immediately, so that the subscriber sees the stream before the first
+        // chunk.
         let mut written = stream.write_chunks(&mut [head]).await;
         while written.is_ok()
             && let Some(chunk) = self.next().await
         {
-            let charged = Charged(&self.budget, chunk.len());
+            let guard = BudgetGuard(&self.budget, chunk.len());
             written = stream.write_chunks(&mut [chunk]).await;
-            drop(charged);
+            drop(guard);
         }
         if written.and_then(|()| stream.finish()).is_ok() {
-            self.connection.park_receipt(stream);
+            self.connection.track_receipt(stream);
         }
     }
 
-    /// The next chunk; `None` is the FIN.
+    /// Waits for the next chunk. Returns `None` at the FIN.
     async fn next(&self) -> Option<Bytes> {
         poll_fn(|cx| {
             let mut state = self.lock();
@@ -356,21 +351,21 @@ impl Feed {
         .await
     }
 
-    fn lock(&self) -> MutexGuard<'_, FeedState> {
+    fn lock(&self) -> MutexGuard<'_, CopyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A chunk being written; its bytes go back however that ends.
-struct Charged<'a>(&'a Budget, usize);
+/// Releases a chunk's bytes from the budget on drop.
+struct BudgetGuard<'a>(&'a ByteBudget, usize);
 
-impl Drop for Charged<'_> {
+impl Drop for BudgetGuard<'_> {
     fn drop(&mut self) {
         self.0.release(self.1);
     }
 }
 
-fn wake(mut state: MutexGuard<'_, FeedState>) {
+fn wake(mut state: MutexGuard<'_, CopyState>) {
     let waker = state.waker.take();
     drop(state);
     if let Some(waker) = waker {

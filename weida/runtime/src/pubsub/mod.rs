@@ -1,13 +1,13 @@
-//! Publish and subscribe: who subscribed to what on one namespace.
+//! Publish/subscribe: subscription tracking and fan-out for one listener.
 //!
 //! ```text
-//! SUBSCRIBE ─▶ Registry ─▶ Path ─▶ FilterIndex        publish ─▶ Path ─▶ Writer ─▶ stream
-//!              per listener  per path  by shape                    match    per (connection, path)
+//! SUBSCRIBE ─▶ SubscriptionRegistry ─▶ PathSubscriptions ─▶ FilterIndex
+//! publish   ─▶ PathSubscriptions ─▶ CopyWriter per connection ─▶ one stream per copy
 //! ```
 //!
-//! A subscription's only name is (connection, path, filter); it is recorded
-//! whether or not somebody publishes there, never answered, and gone with its
-//! connection. `[wire 21]`, `[weida S17-1 to S17-7, S17-26]`
+//! A *copy* is one subscriber's instance of a published message. A subscription is identified by
+//! connection, path and filter. It is recorded even if no publisher serves the path, is never
+//! acknowledged, and ends with its connection. See `docs/decisions/0007-subscription-verdicts.md`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use weida_protocol::SubscriptionHeader;
 
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId};
-use crate::listener::table::Recorded;
+use crate::listener::table::SubscribeOutcome;
 use crate::radio::Join;
 
 mod admission;
@@ -25,11 +25,11 @@ mod budget;
 mod drops;
 mod fanout;
 mod index;
-mod interest;
-mod lane;
+mod options;
 mod path;
 mod pending;
-mod terms;
+mod sender;
+mod subscriptions;
 mod writer;
 
 pub use admission::{Admission, SubscriptionRequest};
@@ -37,206 +37,211 @@ pub use drops::TopicDrops;
 pub use fanout::FanOut;
 pub use path::Published;
 
-pub(crate) use budget::Budget;
+pub(crate) use budget::ByteBudget;
 pub(crate) use drops::{DropCause, DropTable};
-pub(crate) use interest::Interest;
-pub(crate) use path::{Listening, Path, Said, check_topic};
-pub(crate) use pending::Pending;
-pub(crate) use terms::FilterTerms;
-pub(crate) use writer::{Copy, Numbered, Writer, reserve};
+pub(crate) use options::FilterOptions;
+pub(crate) use path::{PathSubscriptions, PublishMeta, SegmentRecipient, check_topic};
+pub(crate) use pending::PendingWrites;
+pub(crate) use subscriptions::FilterSet;
+pub(crate) use writer::{CopyWriter, MessageCopy, UnnumberedHead, reserve};
 
-use admission::{Hook, Verdict};
-use path::Kept;
+use admission::{AdmissionDecision, AdmissionHook};
+use path::RecordResult;
 
-/// Who subscribed to what on one listener.
+/// The subscriptions of one listener.
 ///
-/// Connections call it for well-formed frames; publishers take their path from
-/// it. Its lock covers recording only: a publish locks nothing but its path.
+/// The lock is taken only when subscriptions change. Publishing locks only its own path.
 #[derive(Debug, Default)]
-pub(crate) struct Registry {
+pub(crate) struct SubscriptionRegistry {
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    paths: HashMap<Box<str>, Arc<Path>>,
-    connections: HashMap<ConnectionId, Held>,
+    paths: HashMap<Box<str>, Arc<PathSubscriptions>>,
+    connections: HashMap<ConnectionId, ConnectionSubscriptions>,
 }
 
-/// What one connection holds over all paths.
+/// The subscriptions of one connection across all paths.
 #[derive(Debug)]
-struct Held {
-    /// Paths with a filter or an unwritten copy of it, each once.
-    paths: Vec<Arc<Path>>,
+struct ConnectionSubscriptions {
+    /// Paths on which the connection has a filter or an unwritten copy, without duplicates.
+    paths: Vec<Arc<PathSubscriptions>>,
     filters: usize,
-    budget: Arc<Budget>,
+    budget: Arc<ByteBudget>,
 }
 
-/// A filter as it is recorded.
+/// A filter to record, with its admission result.
 #[derive(Clone, Copy, Debug)]
-struct Wanted<'a> {
+struct NewFilter<'a> {
     filter: &'a Filter,
-    terms: FilterTerms,
-    /// Its copies are not sent.
+    options: FilterOptions,
+    /// Whether copies for this filter are withheld.
     declined: bool,
 }
 
-impl Registry {
-    /// How many filters one connection holds over all paths.
+impl SubscriptionRegistry {
+    /// Returns the number of filters that `connection` has across all paths.
     pub(crate) fn filters_of(&self, connection: ConnectionId) -> usize {
         let state = self.lock();
         state
             .connections
             .get(&connection)
-            .map_or(0, |held| held.filters)
+            .map_or(0, |subscriptions| subscriptions.filters)
     }
 
-    /// Records one filter of one connection, whatever serves the path now.
+    /// Records a filter for a connection, regardless of which endpoint serves the path.
     pub(crate) fn subscribe(
         &self,
         connection: &Connection,
         header: &SubscriptionHeader<'_>,
-    ) -> Recorded {
+    ) -> SubscribeOutcome {
         let path = header.endpoint;
         let Ok(filter) = &header.filter.parse::<Filter>() else {
-            return Recorded::Ignored; // the decoder lets none through
+            return SubscribeOutcome::Ignored; // unreachable: the decoder validates filters
         };
-        let terms = FilterTerms::of(header);
+        let options = FilterOptions::from_header(header);
         let max = connection.shared().config.limits.max_subscriptions;
-        // A filter that is withdrawn while it is asked for again is a new one, whatever the next look finds.
+        // If the filter is removed while the callback runs, report it as new even after a retry.
         let mut is_new = false;
         loop {
-            let (at, repeated) = {
+            let (existing, repeated) = {
                 let state = self.lock();
                 let known = state.paths.get(path);
-                let repeated = known.is_some_and(|path| path.holds(connection.id(), filter));
-                let held = state.connections.get(&connection.id());
-                if !repeated && held.map_or(0, |held| held.filters) >= max {
-                    return Recorded::OverLimit { max };
+                let repeated = known.is_some_and(|path| path.has_filter(connection.id(), filter));
+                let subscriptions = state.connections.get(&connection.id());
+                if !repeated
+                    && subscriptions.map_or(0, |subscriptions| subscriptions.filters) >= max
+                {
+                    return SubscribeOutcome::OverLimit { max };
                 }
                 (known.cloned(), repeated)
             };
-            // The application is asked outside every lock.
-            let (hook, epoch) = at.as_ref().map_or((None, 0), |at| at.hook());
-            let verdict = hook.map_or(Verdict::Record, |hook| {
-                path::ask(&hook, connection, path, filter.as_str())
+            // Call the application without holding any lock.
+            let (hook, epoch) = existing
+                .as_ref()
+                .map_or((None, 0), |existing| existing.hook());
+            let verdict = hook.map_or(AdmissionDecision::Record, |hook| {
+                path::call_hook(&hook, connection, path, filter.as_str())
             });
-            if verdict == Verdict::Refuse {
-                if at.is_some_and(|at| at.hook().1 != epoch) {
+            if verdict == AdmissionDecision::Refuse {
+                if existing.is_some_and(|existing| existing.hook().1 != epoch) {
                     continue;
                 }
-                // A filter held already is left alone: taking it away is
-                // an eviction.
-                return Recorded::Ignored;
+                // A rejected repeat leaves the existing filter in place; only `evict` removes it.
+                return SubscribeOutcome::Ignored;
             }
-            let wanted = Wanted {
+            let new_filter = NewFilter {
                 filter,
-                terms,
-                declined: verdict == Verdict::Decline,
+                options,
+                declined: verdict == AdmissionDecision::Decline,
             };
-            match self.record(connection, path, &wanted, epoch, max) {
-                Some(Recorded::New) if repeated => is_new = true,
-                Some(Recorded::Repeated) if is_new => return Recorded::New,
-                Some(recorded) => return recorded,
+            match self.record(connection, path, &new_filter, epoch, max) {
+                Some(SubscribeOutcome::New) if repeated => is_new = true,
+                Some(SubscribeOutcome::Repeated) if is_new => return SubscribeOutcome::New,
+                Some(outcome) => return outcome,
                 None => {}
             }
         }
     }
 
-    /// `None` if the answer is out of date.
+    /// Records the filter. Returns `None` if the admission callback was replaced since `epoch`.
     fn record(
         &self,
         connection: &Connection,
         name: &str,
-        wanted: &Wanted<'_>,
+        new_filter: &NewFilter<'_>,
         epoch: u64,
         max: usize,
-    ) -> Option<Recorded> {
+    ) -> Option<SubscribeOutcome> {
         let config = &connection.shared().config;
         let mut state = self.lock();
-        // A head may be read after its connection was cleaned up here.
+        // The frame may be dispatched after its connection was removed from the registry.
         if !connection.is_live() {
-            return Some(Recorded::Ignored);
+            return Some(SubscribeOutcome::Ignored);
         }
         let path = state.path(name, config);
-        let held = state
-            .connections
-            .entry(connection.id())
-            .or_insert_with(|| Held {
-                paths: Vec::new(),
-                filters: 0,
-                budget: Arc::new(Budget::new(config.limits.subscriber_buffer_bytes)),
-            });
-        if held.filters >= max && !path.holds(connection.id(), wanted.filter) {
-            // It may have been made for this one.
-            state.forget_if_idle(&path);
-            return Some(Recorded::OverLimit { max });
+        let subscriptions =
+            state
+                .connections
+                .entry(connection.id())
+                .or_insert_with(|| ConnectionSubscriptions {
+                    paths: Vec::new(),
+                    filters: 0,
+                    budget: Arc::new(ByteBudget::new(config.limits.subscriber_buffer_bytes)),
+                });
+        if subscriptions.filters >= max && !path.has_filter(connection.id(), new_filter.filter) {
+            // The path may have been created just for this filter.
+            state.remove_if_idle(&path);
+            return Some(SubscribeOutcome::OverLimit { max });
         }
-        match path.record(connection, &held.budget, wanted, epoch) {
-            Kept::Stale => {
-                state.forget_if_idle(&path);
+        match path.record(connection, &subscriptions.budget, new_filter, epoch) {
+            RecordResult::Stale => {
+                state.remove_if_idle(&path);
                 None
             }
-            Kept::Repeated => Some(Recorded::Repeated),
-            Kept::New => {
-                held.filters += 1;
-                if !held.paths.iter().any(|known| Arc::ptr_eq(known, &path)) {
-                    held.paths.push(path);
+            RecordResult::Repeated => Some(SubscribeOutcome::Repeated),
+            RecordResult::New => {
+                subscriptions.filters += 1;
+                if !subscriptions
+                    .paths
+                    .iter()
+                    .any(|known| Arc::ptr_eq(known, &path))
+                {
+                    subscriptions.paths.push(path);
                 }
-                Some(Recorded::New)
+                Some(SubscribeOutcome::New)
             }
         }
     }
 
-    /// Withdraws one filter; whether the connection held it. `[weida S17-16]`
+    /// Removes a filter and returns whether the connection had it.
     pub(crate) fn unsubscribe(&self, connection: &Connection, path: &str, filter: &str) -> bool {
         let mut state = self.lock();
         let State { paths, connections } = &mut *state;
-        let (Some(path), Some(held)) = (paths.get(path), connections.get_mut(&connection.id()))
+        let (Some(path), Some(subscriptions)) =
+            (paths.get(path), connections.get_mut(&connection.id()))
         else {
             return false;
         };
-        let removed = path.withdraw(connection.id(), filter);
+        let removed = path.unsubscribe(connection.id(), filter);
         if removed {
-            held.filters -= 1;
-            // Swept at every withdrawal, so that paths a peer came by and left
-            // do not add up.
-            let mut left = Vec::new();
-            held.paths.retain(|path| {
-                let concerned = path.concerns(connection.id());
-                if !concerned {
-                    left.push(Arc::clone(path));
+            subscriptions.filters -= 1;
+            // Prune on every removal, so that a peer cannot accumulate unused paths.
+            let mut unused = Vec::new();
+            subscriptions.paths.retain(|path| {
+                let in_use = path.is_used_by(connection.id());
+                if !in_use {
+                    unused.push(Arc::clone(path));
                 }
-                concerned
+                in_use
             });
-            left.iter().for_each(|path| state.forget_if_idle(path));
+            unused.iter().for_each(|path| state.remove_if_idle(path));
         }
         removed
     }
 
-    /// Forgets a connection that is gone; the paths it held anything on, each
-    /// once. `[weida PS-14, S8-22]`
+    /// Removes all subscriptions of a closed connection and returns the affected paths.
     pub(crate) fn connection_closed(&self, connection: &Connection) -> Vec<Box<str>> {
         let mut state = self.lock();
-        let Some(held) = state.connections.remove(&connection.id()) else {
+        let Some(subscriptions) = state.connections.remove(&connection.id()) else {
             return Vec::new();
         };
-        let mut names = Vec::with_capacity(held.paths.len());
-        for path in held.paths {
+        let mut names = Vec::with_capacity(subscriptions.paths.len());
+        for path in subscriptions.paths {
             path.drop_connection(connection.id());
-            state.forget_if_idle(&path);
+            state.remove_if_idle(&path);
             names.push((**path.name()).into());
         }
         names
     }
 
-    /// The path for a publisher, with whatever was recorded before it came.
-    /// `[weida S17-6]`
-    pub(crate) fn attach(self: &Arc<Self>, path: &str, config: &RuntimeConfig) -> Attached {
+    /// Attaches a publisher to `path`, keeping any subscriptions recorded earlier.
+    pub(crate) fn attach(self: &Arc<Self>, path: &str, config: &RuntimeConfig) -> PathAttachment {
         let mut state = self.lock();
         let path = state.path(path, config);
         path.attach();
-        Attached {
+        PathAttachment {
             registry: Arc::clone(self),
             path,
         }
@@ -248,59 +253,56 @@ impl Registry {
 }
 
 impl State {
-    fn path(&mut self, name: &str, config: &RuntimeConfig) -> Arc<Path> {
+    fn path(&mut self, name: &str, config: &RuntimeConfig) -> Arc<PathSubscriptions> {
         if let Some(path) = self.paths.get(name) {
             return Arc::clone(path);
         }
-        let path = Path::new(name, config);
+        let path = PathSubscriptions::new(name, config);
         self.paths.insert(name.into(), Arc::clone(&path));
         path
     }
 
-    fn forget_if_idle(&mut self, path: &Path) {
+    fn remove_if_idle(&mut self, path: &PathSubscriptions) {
         if path.is_idle() {
             self.paths.remove(&**path.name());
         }
     }
 }
 
-/// A publisher's hold on its path; dropping it gives the path up. Recorded
-/// subscriptions stay for a successor.
+/// A publisher's attachment to its path. Subscriptions outlive it and apply to the next publisher.
 #[derive(Debug)]
-pub(crate) struct Attached {
-    registry: Arc<Registry>,
-    path: Arc<Path>,
+pub(crate) struct PathAttachment {
+    registry: Arc<SubscriptionRegistry>,
+    path: Arc<PathSubscriptions>,
 }
 
-impl Attached {
-    pub(crate) fn path(&self) -> &Arc<Path> {
+impl PathAttachment {
+    pub(crate) fn path(&self) -> &Arc<PathSubscriptions> {
         &self.path
     }
 
-    /// Lets `decide` say whose copies are sent; see
+    /// Installs a publisher's admission callback. See
     /// [`Publisher::with_admission`](crate::Publisher::with_admission).
     pub(crate) fn admit(
         &self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) {
-        self.path.admit(Hook::on_copies(decide));
+        self.path.admit(AdmissionHook::for_publisher(decide));
     }
 
-    /// Lets `decide` say which joins are recorded; those held already and
-    /// refused are withdrawn.
+    /// Installs a radio's admission callback and removes existing joins that it rejects.
     pub(crate) fn admit_joins(&self, decide: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static) {
-        for (connection, filter) in self.path.admit(Hook::on_joins(decide)) {
+        for (connection, filter) in self.path.admit(AdmissionHook::for_radio(decide)) {
             self.registry
                 .unsubscribe(&connection, self.path.name(), &filter);
         }
     }
 
-    /// Withdraws `filter` from every connection that proved to be `peer`; how
-    /// many held it.
+    /// Removes `filter` from all connections of `peer` and returns how many had it.
     pub(crate) fn evict(&self, peer: &PeerIdentity, filter: &str) -> usize {
         let connections = self.path.connections().into_iter();
-        let of_peer = connections.filter(|connection| connection.peer().as_ref() == Some(peer));
-        of_peer
+        let matching = connections.filter(|connection| connection.peer().as_ref() == Some(peer));
+        matching
             .filter(|connection| {
                 self.registry
                     .unsubscribe(connection, self.path.name(), filter)
@@ -309,10 +311,10 @@ impl Attached {
     }
 }
 
-impl Drop for Attached {
+impl Drop for PathAttachment {
     fn drop(&mut self) {
         self.path.detach();
-        self.registry.lock().forget_if_idle(&self.path);
+        self.registry.lock().remove_if_idle(&self.path);
     }
 }
 
@@ -321,10 +323,10 @@ mod tests {
     use super::*;
     use crate::{Runtime, Trust};
 
-    /// Two heads that are read at once find the same room, and the path of the one
-    /// that is too many is made before it is refused.
+    /// Two concurrent SUBSCRIBE frames can both pass the first limit check. The second is then
+    /// rejected after its path was created.
     #[tokio::test]
-    async fn inv_14_a_filter_too_many_leaves_no_path() {
+    async fn filter_over_the_limit_leaves_no_path_entry() {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let _bus = listener.bind_inproc("no-path-is-left").unwrap();
@@ -333,17 +335,23 @@ mod tests {
             .await
             .unwrap();
         let connections = runtime.shared().connections();
-        let connection = connections.iter().find(|it| it.is_live()).unwrap();
-        let registry = Registry::default();
-        let wanted = Wanted {
+        let connection = connections
+            .iter()
+            .find(|connection| connection.is_live())
+            .unwrap();
+        let registry = SubscriptionRegistry::default();
+        let new_filter = NewFilter {
             filter: &"a".parse().unwrap(),
-            terms: FilterTerms::default(),
+            options: FilterOptions::default(),
             declined: false,
         };
-        let recorded = registry.record(connection, "/new", &wanted, 0, 0);
-        assert!(matches!(recorded, Some(Recorded::OverLimit { max: 0 })));
+        let outcome = registry.record(connection, "/new", &new_filter, 0, 0);
+        assert!(matches!(
+            outcome,
+            Some(SubscribeOutcome::OverLimit { max: 0 })
+        ));
         assert!(registry.lock().paths.is_empty());
-        let recorded = registry.record(connection, "/new", &wanted, 0, 1);
-        assert!(matches!(recorded, Some(Recorded::New)));
+        let outcome = registry.record(connection, "/new", &new_filter, 0, 1);
+        assert!(matches!(outcome, Some(SubscribeOutcome::New)));
     }
 }

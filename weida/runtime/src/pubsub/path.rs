@@ -1,4 +1,4 @@
-//! One publisher path: who holds which filters, and what a publish does.
+//! The subscriptions at one path, and the fan-out of published messages.
 
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,64 +7,64 @@ use bytes::{Bytes, BytesMut};
 use weida_core::{Error, Filter, Result, TraceContext};
 use weida_protocol::{DataHeader, Extensions, FrameKind, encode_frame};
 
-use super::admission::{Hook, SubscriptionRequest, Verdict};
-use super::budget::Budget;
-use super::index::Holder;
-use super::writer::{Copy, reserve};
-use super::{DropCause, DropTable, FilterTerms, Wanted};
+use super::admission::{AdmissionDecision, AdmissionHook, SubscriptionRequest};
+use super::budget::ByteBudget;
+use super::index::FilterEntry;
+use super::writer::{MessageCopy, reserve};
+use super::{DropCause, DropTable, FilterOptions, NewFilter};
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId, SendHalf};
 
 mod state;
 
-use state::{Held, State};
+use state::{PathState, Subscription};
 
-/// Payloads up to this size share one allocation with their frame head, so
-/// that a copy is one chunk; larger ones stay the caller's own buffer.
+/// Payloads up to this size are copied into the same buffer as their frame head. Larger ones are
+/// shared without copying.
 const ONE_CHUNK_BYTES: usize = 4 << 10;
-/// Head bytes beside path, topic and trace: preamble, keys, lengths, numbers.
-const HEAD_ROOM_BYTES: usize = 48;
+/// Estimated size of a frame head, excluding path, topic and trace context.
+const HEAD_OVERHEAD_BYTES: usize = 48;
 
 /// The subscriptions at one path, with or without a publisher.
-pub(crate) struct Path {
+pub(crate) struct PathSubscriptions {
     name: Arc<str>,
     max_payload_bytes: usize,
-    state: Mutex<State>,
+    state: Mutex<PathState>,
 }
 
-/// What recording a filter came to.
+/// Result of recording a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kept {
+pub(super) enum RecordResult {
     New,
     Repeated,
-    /// The hook changed while it was asked; ask the new one.
+    /// The admission callback was replaced in the meantime and must be called again.
     Stale,
 }
 
-/// One subscriber a streamed publish goes to.
+/// A subscriber that receives a streamed message.
 pub(super) struct Recipient {
     pub(super) connection: Connection,
-    pub(super) budget: Arc<Budget>,
-    /// Its stream, where that must be there already.
+    pub(super) budget: Arc<ByteBudget>,
+    /// The stream reserved at publish time, on transports that require it.
     pub(super) reserved: Option<SendHalf>,
 }
 
-/// One dish a segment goes to.
-pub(crate) struct Listening {
+/// A dish that receives a segment.
+pub(crate) struct SegmentRecipient {
     pub(crate) connection: Connection,
-    /// What waits for it, over all its paths.
-    pub(crate) budget: Arc<Budget>,
-    /// Those of all its filters that match.
-    pub(crate) terms: FilterTerms,
-    /// The largest frame header it reads.
+    /// The byte budget of its connection.
+    pub(crate) budget: Arc<ByteBudget>,
+    /// The combined options of all its matching filters.
+    pub(crate) options: FilterOptions,
+    /// The dish's header size limit.
     pub(crate) max_header_bytes: u64,
 }
 
-/// What a publisher says of a message beside its topic.
+/// Metadata of a published message, other than its topic.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Said<'a> {
+pub(crate) struct PublishMeta<'a> {
     pub(crate) trace: Option<TraceContext>,
-    /// Beside the trace only.
+    /// Set only together with `trace`.
     pub(crate) tracestate: Option<&'a str>,
     pub(crate) content_type: Option<&'a str>,
     pub(crate) extensions: Extensions<'a>,
@@ -72,22 +72,22 @@ pub(crate) struct Said<'a> {
     pub(crate) needs_capability: bool,
 }
 
-/// What became of one message at its publisher.
+/// The result of publishing one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Published {
-    /// Copies queued, one for each connection that wanted it.
+    /// Number of copies queued, one per matching connection.
     pub copies: usize,
-    /// Copies that a connection wanted and did not get; each counted by cause.
+    /// Number of matching connections for which the copy was dropped.
     pub dropped: usize,
 }
 
-impl Path {
+impl PathSubscriptions {
     pub(super) fn new(name: &str, config: &RuntimeConfig) -> Arc<Self> {
         let limits = &config.limits;
         Arc::new(Self {
             name: name.into(),
             max_payload_bytes: limits.subscriber_buffer_bytes,
-            state: Mutex::new(State::new(&config.guarantees, limits)),
+            state: Mutex::new(PathState::new(&config.guarantees, limits)),
         })
     }
 
@@ -95,7 +95,7 @@ impl Path {
         &self.name
     }
 
-    /// Largest payload, or chunk of a streamed one, that fits a subscriber.
+    /// Returns the maximum size of a payload, or of a chunk of a streamed payload.
     pub(super) fn max_payload_bytes(&self) -> usize {
         self.max_payload_bytes
     }
@@ -108,127 +108,123 @@ impl Path {
         self.lock().filters
     }
 
-    // === subscriptions ===
-
-    pub(super) fn holds(&self, connection: ConnectionId, filter: &str) -> bool {
+    pub(super) fn has_filter(&self, connection: ConnectionId, filter: &str) -> bool {
         let state = self.lock();
         let member = state.by_connection.get(&connection);
         member
-            .and_then(|at| state.members[*at as usize].as_ref())
+            .and_then(|index| state.members[*index as usize].as_ref())
             .is_some_and(|member| member.filters.contains_key(filter))
     }
 
-    /// The installed hook, and the installation it belongs to.
-    pub(super) fn hook(&self) -> (Option<Arc<Hook>>, u64) {
+    /// Returns the admission callback and its epoch.
+    pub(super) fn hook(&self) -> (Option<Arc<AdmissionHook>>, u64) {
         let state = self.lock();
         (state.hook.clone(), state.hook_epoch)
     }
 
-    /// Records `wanted`, with the answer that the hook of `epoch` gave.
+    /// Records `new_filter`, provided that the callback of `epoch` is still installed.
     pub(super) fn record(
         &self,
         connection: &Connection,
-        budget: &Arc<Budget>,
-        wanted: &Wanted<'_>,
+        budget: &Arc<ByteBudget>,
+        new_filter: &NewFilter<'_>,
         epoch: u64,
-    ) -> Kept {
-        let Wanted {
+    ) -> RecordResult {
+        let NewFilter {
             filter,
-            terms,
+            options,
             declined,
-        } = *wanted;
-        let held = Held { declined, terms };
+        } = *new_filter;
+        let subscription = Subscription { declined, options };
         let mut state = self.lock();
         if state.hook_epoch != epoch {
-            return Kept::Stale;
+            return RecordResult::Stale;
         }
-        let at = state.member(connection, budget);
-        let Some(member) = &mut state.members[at as usize] else {
-            return Kept::Stale;
+        let index = state.member(connection, budget);
+        let Some(member) = &mut state.members[index as usize] else {
+            return RecordResult::Stale;
         };
         match member.filters.entry(filter.clone()) {
             Entry::Occupied(mut known) => {
-                known.insert(held);
-                state.index.set_declined(filter, at, declined);
-                Kept::Repeated
+                known.insert(subscription);
+                state.index.set_declined(filter, index, declined);
+                RecordResult::Repeated
             }
             Entry::Vacant(free) => {
-                free.insert(held);
-                let member = at;
-                state.index.insert(filter, Holder { member, declined });
+                free.insert(subscription);
+                let member = index;
+                state.index.insert(filter, FilterEntry { member, declined });
                 state.filters += 1;
-                Kept::New
+                RecordResult::New
             }
         }
     }
 
-    /// Withdraws one filter; whether it was held.
-    pub(super) fn withdraw(&self, connection: ConnectionId, filter: &str) -> bool {
+    /// Removes a filter and returns whether the connection had it.
+    pub(super) fn unsubscribe(&self, connection: ConnectionId, filter: &str) -> bool {
         let mut state = self.lock();
-        let Some(at) = state.by_connection.get(&connection).copied() else {
+        let Some(index) = state.by_connection.get(&connection).copied() else {
             return false;
         };
-        let Some(member) = &mut state.members[at as usize] else {
+        let Some(member) = &mut state.members[index as usize] else {
             return false;
         };
         let Some((filter, _)) = member.filters.remove_entry(filter) else {
             return false;
         };
         let last = member.filters.is_empty();
-        state.index.remove(&filter, at);
+        state.index.remove(&filter, index);
         state.filters -= 1;
         if last
-            && let Some(member) = state.forget(at)
-            && !member.writer.leave()
+            && let Some(member) = state.remove_member(index)
+            && !member.writer.close()
         {
-            state.leaving.insert(connection, member.writer);
+            state.draining.insert(connection, member.writer);
         }
         true
     }
 
-    /// Whether `connection` has a filter or an unwritten copy here.
-    pub(super) fn concerns(&self, connection: ConnectionId) -> bool {
+    /// Returns whether `connection` has a filter or an unwritten copy at this path.
+    pub(super) fn is_used_by(&self, connection: ConnectionId) -> bool {
         let mut state = self.lock();
         state.by_connection.contains_key(&connection) || {
-            state.leaving.retain(|_, writer| !writer.is_over());
-            state.leaving.contains_key(&connection)
+            state.draining.retain(|_, writer| !writer.has_ended());
+            state.draining.contains_key(&connection)
         }
     }
 
-    /// Forgets everything of a connection that is gone. `[weida S17-26]`
+    /// Removes the filters and queued copies of a closed connection.
     pub(super) fn drop_connection(&self, connection: ConnectionId) {
         let mut state = self.lock();
-        if let Some(writer) = state.leaving.remove(&connection) {
+        if let Some(writer) = state.draining.remove(&connection) {
             writer.abandon();
         }
-        let Some(at) = state.by_connection.get(&connection).copied() else {
+        let Some(index) = state.by_connection.get(&connection).copied() else {
             return;
         };
-        let Some(member) = state.forget(at) else {
+        let Some(member) = state.remove_member(index) else {
             return;
         };
         state.filters -= member.filters.len();
         for filter in member.filters.keys() {
-            state.index.remove(filter, at);
+            state.index.remove(filter, index);
         }
         drop(state);
         member.writer.abandon();
     }
 
-    /// Whether nothing needs this path to be remembered.
+    /// Returns whether the path has no publisher, subscriber or queued copy.
     pub(super) fn is_idle(&self) -> bool {
         let state = self.lock();
-        state.by_connection.is_empty() && state.leaving.is_empty() && state.publishers == 0
+        state.by_connection.is_empty() && state.draining.is_empty() && state.publishers == 0
     }
 
-    // === publisher ===
-
-    /// A publisher serves this path from now on.
+    /// Records that a publisher serves this path.
     pub(super) fn attach(&self) {
         self.lock().publishers += 1;
     }
 
-    /// It no longer does. Its decisions go with it.
+    /// Records that a publisher has left, and removes its admission callback.
     pub(super) fn detach(&self) {
         let mut state = self.lock();
         state.publishers = state.publishers.saturating_sub(1);
@@ -237,43 +233,42 @@ impl Path {
         }
     }
 
-    /// Installs `hook` and asks it about every filter already held. Until it
-    /// answered for one, that one's copies are declined. Returns those it
-    /// refuses to have here at all. `[weida PS-16]`
-    pub(super) fn admit(&self, hook: Hook) -> Vec<(Connection, Filter)> {
+    /// Installs `hook` and applies it to all existing filters, which are declined until their call
+    /// returns. Returns the filters that it rejects.
+    pub(super) fn admit(&self, hook: AdmissionHook) -> Vec<(Connection, Filter)> {
         let mut refused = Vec::new();
         let hook = Arc::new(hook);
-        let (epoch, held) = {
+        let (epoch, existing) = {
             let mut state = self.lock();
             state.install(Some(Arc::clone(&hook)), true);
-            (state.hook_epoch, state.held())
+            (state.hook_epoch, state.subscriptions())
         };
-        for (connection, filter) in held {
-            let verdict = ask(&hook, &connection, &self.name, &filter);
-            let declined = verdict != Verdict::Record;
+        for (connection, filter) in existing {
+            let decision = call_hook(&hook, &connection, &self.name, &filter);
+            let declined = decision != AdmissionDecision::Record;
             let mut state = self.lock();
             if state.hook_epoch != epoch {
                 return Vec::new(); // a later hook replaced this one
             }
             let id = connection.id();
-            let Some(at) = state.by_connection.get(&id).copied() else {
+            let Some(index) = state.by_connection.get(&id).copied() else {
                 continue;
             };
-            let member = state.members[at as usize].as_mut();
+            let member = state.members[index as usize].as_mut();
             let Some(known) = member.and_then(|member| member.filters.get_mut(&filter)) else {
                 continue;
             };
             known.declined = declined;
-            state.index.set_declined(&filter, at, declined);
+            state.index.set_declined(&filter, index, declined);
             drop(state);
-            if verdict == Verdict::Refuse {
+            if decision == AdmissionDecision::Refuse {
                 refused.push((connection, filter));
             }
         }
         refused
     }
 
-    /// The connections subscribed here.
+    /// Returns the subscribed connections.
     pub(crate) fn connections(&self) -> Vec<Connection> {
         let state = self.lock();
         let members = state.members.iter().flatten();
@@ -282,42 +277,42 @@ impl Path {
             .collect()
     }
 
-    /// Who wants segments of `topic`, and on which terms. `[wire 15.4]`
-    pub(crate) fn audience(&self, topic: &str) -> Vec<Listening> {
+    /// Returns the dishes with a filter that matches `topic`.
+    pub(crate) fn segment_recipients(&self, topic: &str) -> Vec<SegmentRecipient> {
         let mut state = self.lock();
-        state.collect(topic);
-        let heard = state.hits.iter().filter_map(|at| {
-            let member = state.members[*at as usize].as_ref()?;
+        state.find_matches(topic);
+        let recipients = state.hits.iter().filter_map(|index| {
+            let member = state.members[*index as usize].as_ref()?;
             if member.declined {
                 return None;
             }
             let matching = member.filters.iter();
-            let matching =
-                matching.filter(|(filter, held)| !held.declined && filter.matches(topic));
-            let terms = matching
-                .map(|(_, held)| held.terms)
-                .reduce(FilterTerms::and)?;
-            Some(Listening {
+            let matching = matching
+                .filter(|(filter, subscription)| !subscription.declined && filter.matches(topic));
+            let options = matching
+                .map(|(_, subscription)| subscription.options)
+                .reduce(FilterOptions::merge)?;
+            Some(SegmentRecipient {
                 connection: member.writer.connection().clone(),
                 budget: Arc::clone(member.writer.budget()),
-                terms,
+                options,
                 max_header_bytes: member.max_header_bytes,
             })
         });
-        heard.collect()
+        recipients.collect()
     }
 
-    /// Queues one copy per matching subscriber; returns how many, and how many
-    /// were not.
+    /// Queues one copy per matching subscriber.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`], before anything is queued.
+    /// Returns [`Error::LimitExceeded`], without queueing anything, if the topic, payload or
+    /// metadata is too large.
     pub(crate) fn publish(
         &self,
         topic: &str,
         payload: Bytes,
-        said: &Said<'_>,
+        meta: &PublishMeta<'_>,
         drops: &DropTable,
     ) -> Result<Published> {
         check_topic(topic)?;
@@ -325,7 +320,7 @@ impl Path {
             return Err(Error::LimitExceeded(None));
         }
         let mut state = self.lock();
-        state.collect(topic);
+        state.find_matches(topic);
         let sequence = state.take_number(topic);
         let mut published = Published::default();
         if state.hits.is_empty() {
@@ -333,15 +328,16 @@ impl Path {
         }
         let payload_bytes = payload.len();
         let length = Some(payload_bytes as u64);
-        let encoded = self.encode(topic, length, said, sequence, payload);
-        let (header_bytes, chunks) = encoded.inspect_err(|_| state.give_back(topic, sequence))?;
-        let copy = Copy::shared(chunks, payload_bytes);
-        for at in &state.hits {
-            let Some(member) = &state.members[*at as usize] else {
+        let encoded = self.encode(topic, length, meta, sequence, payload);
+        let (header_bytes, chunks) =
+            encoded.inspect_err(|_| state.return_number(topic, sequence))?;
+        let copy = MessageCopy::shared(chunks, payload_bytes);
+        for index in &state.hits {
+            let Some(member) = &state.members[*index as usize] else {
                 continue;
             };
-            let sent = match member.refuses(header_bytes) {
-                None if said.needs_capability && !member.writer.connection().has_capability() => {
+            let sent = match member.drop_cause(header_bytes) {
+                None if meta.needs_capability && !member.writer.connection().has_capability() => {
                     Err(DropCause::TooLarge)
                 }
                 None => member.writer.push(&copy),
@@ -358,12 +354,11 @@ impl Path {
         Ok(published)
     }
 
-    /// The frame head of a streamed publish and the subscribers it goes to,
-    /// fixed now.
+    /// Returns the frame head and the recipients for a streamed message.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a topic above its cap.
+    /// Returns [`Error::LimitExceeded`] if the topic is too long.
     pub(super) fn open(
         &self,
         topic: &str,
@@ -372,21 +367,21 @@ impl Path {
     ) -> Result<(Bytes, Vec<Recipient>)> {
         check_topic(topic)?;
         let mut state = self.lock();
-        state.collect(topic);
+        state.find_matches(topic);
         let sequence = state.take_number(topic);
-        let said = Said {
+        let meta = PublishMeta {
             trace,
-            ..Said::default()
+            ..PublishMeta::default()
         };
-        let encoded = self.encode(topic, None, &said, sequence, Bytes::new());
+        let encoded = self.encode(topic, None, &meta, sequence, Bytes::new());
         let (header_bytes, [head, _]) =
-            encoded.inspect_err(|_| state.give_back(topic, sequence))?;
+            encoded.inspect_err(|_| state.return_number(topic, sequence))?;
         let mut targets = Vec::with_capacity(state.hits.len());
-        for at in &state.hits {
-            let Some(member) = &state.members[*at as usize] else {
+        for index in &state.hits {
+            let Some(member) = &state.members[*index as usize] else {
                 continue;
             };
-            let reserved = match member.refuses(header_bytes) {
+            let reserved = match member.drop_cause(header_bytes) {
                 None => reserve(member.writer.connection()),
                 Some(cause) => Err(cause),
             };
@@ -402,35 +397,36 @@ impl Path {
         Ok((head, targets))
     }
 
-    /// The frame of one message, and its header's length. Encoded once, shared
-    /// by all copies. `[weida PS-11]`
+    /// Encodes a message once for all copies. Returns the header length and the chunks.
     fn encode(
         &self,
         topic: &str,
         content_len: Option<u64>,
-        said: &Said<'_>,
+        meta: &PublishMeta<'_>,
         sequence: Option<u64>,
         payload: Bytes,
     ) -> Result<(u64, [Bytes; 2])> {
-        let trace = said.trace.map(|trace| trace.to_traceparent());
+        let trace = meta.trace.map(|trace| trace.to_traceparent());
         let header = DataHeader {
             content_len,
-            content_type: said.content_type,
+            content_type: meta.content_type,
             topic: Some(topic),
             traceparent: trace.as_deref(),
-            tracestate: said.tracestate,
+            tracestate: meta.tracestate,
             sequence,
-            extensions: said.extensions,
+            extensions: meta.extensions,
             ..DataHeader::addressed(&self.name)
         };
         let joined = payload.len() <= ONE_CHUNK_BYTES;
-        let head_room =
-            HEAD_ROOM_BYTES + self.name.len() + topic.len() + trace.as_ref().map_or(0, String::len);
-        let body_room = if joined { payload.len() } else { 0 };
-        let mut frame = BytesMut::with_capacity(head_room + body_room);
+        let head_capacity = HEAD_OVERHEAD_BYTES
+            + self.name.len()
+            + topic.len()
+            + trace.as_ref().map_or(0, String::len);
+        let body_capacity = if joined { payload.len() } else { 0 };
+        let mut frame = BytesMut::with_capacity(head_capacity + body_capacity);
         encode_frame(FrameKind::Data, &header, &mut frame)
             .map_err(|_| Error::LimitExceeded(None))?;
-        // Magic, kind and a length of one byte, or two above 63.
+        // Magic, kind, and a length of one byte, or two bytes above 63.
         let preamble_bytes = if frame.len() <= 3 + 63 { 3 } else { 4 };
         let header_bytes = (frame.len() - preamble_bytes) as u64;
         if joined {
@@ -440,12 +436,12 @@ impl Path {
         Ok((header_bytes, [frame.freeze(), payload]))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PathState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl std::fmt::Debug for Path {
+impl std::fmt::Debug for PathSubscriptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Path")
             .field("name", &self.name)
@@ -453,8 +449,13 @@ impl std::fmt::Debug for Path {
     }
 }
 
-/// What a hook is asked about `filter` of `connection`: proved facts only.
-pub(super) fn ask(hook: &Hook, connection: &Connection, path: &str, filter: &str) -> Verdict {
+/// Calls `hook` for `filter` with the authenticated identity of `connection`.
+pub(super) fn call_hook(
+    hook: &AdmissionHook,
+    connection: &Connection,
+    path: &str,
+    filter: &str,
+) -> AdmissionDecision {
     let (peer, chain) = (connection.peer(), connection.chain());
     let request = SubscriptionRequest {
         peer: peer.as_ref(),

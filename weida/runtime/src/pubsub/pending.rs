@@ -1,66 +1,66 @@
-//! What was promised and the transport does not have yet, the copies of a publish,
-//! the bodies of an outbox and the rests of requests that were answered early: a
-//! drain waits for it before it waits for receipts. `[weida DR-2]`
+//! Counts messages that were accepted for sending but not yet written to the transport: published
+//! copies, outbox messages, and the remainders of requests that were answered early. A drain waits
+//! for them before it waits for receipts.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// How many finished copies and bodies of one runtime wait to be written.
+/// The number of unwritten messages of one runtime.
 #[derive(Debug, Default)]
-pub(crate) struct Pending {
-    copies: AtomicUsize,
-    /// Bodies that an outbox took and could not write.
-    given_up: AtomicU64,
-    /// A drain waits, so the last copy out says so.
-    awaited: AtomicBool,
-    none_left: Notify,
+pub(crate) struct PendingWrites {
+    count: AtomicUsize,
+    /// Number of outbox messages that were discarded.
+    abandoned: AtomicU64,
+    /// Whether a drain is waiting and must be notified when the count reaches zero.
+    has_waiter: AtomicBool,
+    emptied: Notify,
 }
 
-impl Pending {
+impl PendingWrites {
     pub(crate) fn add(&self) {
-        self.copies.fetch_add(1, Ordering::AcqRel);
+        self.count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// `copies` were written, lost or given up.
-    pub(crate) fn settle(&self, copies: usize) {
-        let before = self.copies.fetch_sub(copies, Ordering::AcqRel);
-        if before == copies && self.awaited.load(Ordering::Acquire) {
-            self.none_left.notify_waiters();
+    /// Removes `copies` messages that were written, lost or discarded.
+    pub(crate) fn complete(&self, copies: usize) {
+        let before = self.count.fetch_sub(copies, Ordering::AcqRel);
+        if before == copies && self.has_waiter.load(Ordering::Acquire) {
+            self.emptied.notify_waiters();
         }
     }
 
-    /// `bodies` of an outbox come to nothing.
-    pub(crate) fn give_up(&self, bodies: usize) {
-        self.given_up.fetch_add(bodies as u64, Ordering::AcqRel);
-        self.settle(bodies);
+    /// Removes `bodies` outbox messages and counts them as abandoned.
+    pub(crate) fn abandon(&self, bodies: usize) {
+        self.abandoned.fetch_add(bodies as u64, Ordering::AcqRel);
+        self.complete(bodies);
     }
 
-    /// Bodies that outboxes gave up so far.
-    pub(crate) fn given_up(&self) -> u64 {
-        self.given_up.load(Ordering::Acquire)
+    /// Returns the total number of abandoned outbox messages.
+    pub(crate) fn abandoned(&self) -> u64 {
+        self.abandoned.load(Ordering::Acquire)
     }
 
-    /// Copies not written now.
+    /// Returns the number of unwritten messages.
     pub(crate) fn count(&self) -> usize {
-        self.copies.load(Ordering::Acquire)
+        self.count.load(Ordering::Acquire)
     }
 
-    /// Waits until there is none.
+    /// Waits until no unwritten message remains.
     ///
     /// # Cancel safety
     ///
-    /// Safe.
-    pub(crate) async fn written(&self) {
-        self.awaited.store(true, Ordering::Release);
+    /// This method is cancel safe.
+    pub(crate) async fn wait_until_empty(&self) {
+        self.has_waiter.store(true, Ordering::Release);
         loop {
-            let mut none_left = std::pin::pin!(self.none_left.notified());
-            // Registered before looking, or the last copy could slip between.
-            none_left.as_mut().enable();
+            let mut emptied = std::pin::pin!(self.emptied.notified());
+            // Register before checking, to avoid a lost wakeup.
+            emptied.as_mut().enable();
             if self.count() == 0 {
                 return;
             }
-            none_left.await;
+            emptied.await;
         }
     }
 }

@@ -1,10 +1,8 @@
-//! Whole copies on their way to one subscriber: a bounded queue and the task
-//! that empties it.
+//! Writes complete messages to one subscriber from a bounded queue.
 //!
-//! A publish puts a copy in and never waits. The task opens one stream per
-//! copy, writes head and payload, finishes, and goes on with the next without
-//! waiting for receipts. It is one per (connection, path), so a subscriber that
-//! does not read one path holds up nothing but that path. `[weida CN-2, PS-10]`
+//! Publishing only queues a copy and never waits. A task writes each copy to its own stream without
+//! waiting for receipts. There is one writer per connection and path, so a subscriber that stops
+//! reading one path does not block its other paths.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,30 +13,30 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
-use super::budget::Budget;
-use super::{DropCause, Pending};
-use crate::connection::head::Frame;
-use crate::connection::{Connection, OpenFail, SendFail, SendHalf};
-use crate::sequence::{self, Unstarted};
+use super::budget::ByteBudget;
+use super::{DropCause, PendingWrites};
+use crate::connection::head::EncodedHead;
+use crate::connection::{Connection, OpenError, SendError, SendHalf};
+use crate::sequence::{self, StartError};
 
-/// Copies one (connection, path) may have waiting. `[wire 18]`
+/// Maximum number of queued copies per connection and path.
 pub(super) const MAX_QUEUED_COPIES: usize = 1024;
-/// Copies written in a row before other tasks get a turn.
+/// Number of copies written before yielding to other tasks.
 const BATCH: u32 = 64;
 
-/// One copy of one message. Its chunks are shared with every other copy.
+/// One subscriber's copy of a message. All copies share the same buffers.
 #[derive(Clone, Debug)]
-pub(crate) struct Copy {
+pub(crate) struct MessageCopy {
     /// Frame head and payload; the second may be empty.
     chunks: [Bytes; 2],
-    /// What the copy counts in its subscriber's budget.
+    /// The amount charged to the subscriber's budget.
     payload_bytes: usize,
-    /// Stands in for the first chunk.
-    numbered: Option<Arc<Numbered>>,
+    /// If set, replaces the first chunk.
+    numbered: Option<Arc<UnnumberedHead>>,
 }
 
-impl Copy {
-    /// A copy that is written as it is.
+impl MessageCopy {
+    /// Creates a copy from fully encoded chunks.
     pub(crate) fn shared(chunks: [Bytes; 2], payload_bytes: usize) -> Self {
         Self {
             chunks,
@@ -47,8 +45,8 @@ impl Copy {
         }
     }
 
-    /// A copy whose head gets a number of its connection as it is written.
-    pub(crate) fn numbered(head: Numbered, payload: &Bytes) -> Self {
+    /// Creates a copy whose sequence number is assigned when it is written.
+    pub(crate) fn numbered(head: UnnumberedHead, payload: &Bytes) -> Self {
         Self {
             chunks: [Bytes::new(), payload.clone()],
             payload_bytes: payload.len(),
@@ -57,37 +55,37 @@ impl Copy {
     }
 }
 
-/// A head without its number, and the path it counts in. `[wire 13]`
+/// A frame head without a sequence number, and the path that scopes the number.
 #[derive(Debug)]
-pub(crate) struct Numbered {
-    head: Frame,
+pub(crate) struct UnnumberedHead {
+    head: EncodedHead,
     path: Arc<str>,
 }
 
-impl Numbered {
-    pub(crate) fn new(head: Frame, path: &Arc<str>) -> Self {
+impl UnnumberedHead {
+    pub(crate) fn new(head: EncodedHead, path: &Arc<str>) -> Self {
         let path = Arc::clone(path);
         Self { head, path }
     }
 }
 
-/// The queue of one (connection, path).
-pub(crate) struct Writer {
+/// The send queue of one connection and path.
+pub(crate) struct CopyWriter {
     connection: Connection,
-    budget: Arc<Budget>,
-    /// Counts copies that were queued and came to nothing, for whoever asks.
+    budget: Arc<ByteBudget>,
+    /// Optional counter for copies that were queued but then rejected or lost.
     lost: Option<Arc<AtomicU64>>,
-    queue: Mutex<Queue>,
+    queue: Mutex<WriterState>,
 }
 
 #[derive(Default)]
-struct Queue {
-    /// Each with its stream, where that must be there already.
-    copies: VecDeque<(Copy, Option<SendHalf>)>,
-    /// The task's, while it waits for a copy.
+struct WriterState {
+    /// Queued copies, each with its reserved stream if the transport requires one.
+    copies: VecDeque<(MessageCopy, Option<SendHalf>)>,
+    /// Wakes the task when a copy is queued.
     waker: Option<Waker>,
     phase: Phase,
-    /// The task holds a copy it took out.
+    /// Whether the task is writing a copy.
     writing: bool,
 }
 
@@ -95,23 +93,23 @@ struct Queue {
 enum Phase {
     #[default]
     Open,
-    /// The subscriber left the path; what is queued is still written.
-    Leaving,
-    /// The task is gone.
+    /// The subscriber has unsubscribed. Queued copies are still written.
+    Draining,
+    /// The task has ended.
     Ended,
 }
 
-impl Writer {
-    /// A writer for `connection` and the task that serves it.
-    pub(super) fn start(connection: &Connection, budget: &Arc<Budget>) -> Arc<Self> {
+impl CopyWriter {
+    /// Creates a writer for `connection` and spawns its task.
+    pub(super) fn start(connection: &Connection, budget: &Arc<ByteBudget>) -> Arc<Self> {
         Self::serve(connection, budget, None)
     }
 
-    /// [`Writer::start`], counting in `lost` what was queued and then refused or
-    /// lost with its connection.
-    pub(crate) fn counting(
+    /// Like [`CopyWriter::start`], and counts in `lost` the queued copies that are rejected or
+    /// lost.
+    pub(crate) fn with_loss_counter(
         connection: &Connection,
-        budget: &Arc<Budget>,
+        budget: &Arc<ByteBudget>,
         lost: Arc<AtomicU64>,
     ) -> Arc<Self> {
         Self::serve(connection, budget, Some(lost))
@@ -119,7 +117,7 @@ impl Writer {
 
     fn serve(
         connection: &Connection,
-        budget: &Arc<Budget>,
+        budget: &Arc<ByteBudget>,
         lost: Option<Arc<AtomicU64>>,
     ) -> Arc<Self> {
         let writer = Arc::new(Self {
@@ -140,14 +138,13 @@ impl Writer {
         &self.connection
     }
 
-    pub(super) fn budget(&self) -> &Arc<Budget> {
+    pub(super) fn budget(&self) -> &Arc<ByteBudget> {
         &self.budget
     }
 
-    /// Queues `copy`, or says which bound is reached. Never waits.
-    pub(crate) fn push(&self, copy: &Copy) -> Result<(), DropCause> {
-        // Dropped unused, if a bound stands in the way below, it is closed, and
-        // its peer parks another.
+    /// Queues `copy` without waiting, or returns the reason for dropping it.
+    pub(crate) fn push(&self, copy: &MessageCopy) -> Result<(), DropCause> {
+        // If a limit is hit below, the reserved socket is closed and the peer parks a new one.
         let reserved = reserve(&self.connection)?;
         let mut queue = self.lock();
         if queue.copies.len() >= MAX_QUEUED_COPIES || queue.phase != Phase::Open {
@@ -160,97 +157,96 @@ impl Writer {
         queue.copies.push_back((copy.clone(), reserved));
         let waker = queue.waker.take();
         drop(queue);
-        // Only a sleeping task is woken: a busy one looks again by itself.
+        // A busy task has no waker registered and finds the copy by itself.
         if let Some(waker) = waker {
             waker.wake();
         }
         Ok(())
     }
 
-    /// Takes no more copies; what is queued is still written. Returns whether
-    /// nothing was, so that this writer is over.
-    pub(crate) fn leave(&self) -> bool {
+    /// Stops accepting copies but still writes the queued ones. Returns `true` if there are none.
+    pub(crate) fn close(&self) -> bool {
         let mut queue = self.lock();
         if queue.phase == Phase::Open {
-            queue.phase = Phase::Leaving;
+            queue.phase = Phase::Draining;
         }
-        let over = queue.copies.is_empty() && !queue.writing;
+        let idle = queue.copies.is_empty() && !queue.writing;
         let waker = queue.waker.take();
         drop(queue);
         if let Some(waker) = waker {
             waker.wake();
         }
-        over
+        idle
     }
 
-    /// Takes copies again, if the task has not ended. A subscriber that comes
-    /// and goes gets no second queue while the first is not empty.
-    pub(super) fn rejoin(&self) -> bool {
+    /// Resumes accepting copies and returns `true`, unless the task has ended. Reusing the writer
+    /// keeps a subscriber that resubscribes from accumulating queues.
+    pub(super) fn reopen(&self) -> bool {
         let mut queue = self.lock();
-        if queue.phase == Phase::Leaving {
+        if queue.phase == Phase::Draining {
             queue.phase = Phase::Open;
         }
         queue.phase == Phase::Open
     }
 
-    /// Whether the task ended.
-    pub(super) fn is_over(&self) -> bool {
+    /// Returns whether the task has ended.
+    pub(super) fn has_ended(&self) -> bool {
         self.lock().phase == Phase::Ended
     }
 
-    /// Takes no more copies and forgets what is queued. The connection is gone.
+    /// Discards all queued copies after the connection closed.
     pub(crate) fn abandon(&self) {
         let mut queue = self.lock();
         queue.phase = Phase::Ended;
-        let forgotten = std::mem::take(&mut queue.copies);
+        let discarded = std::mem::take(&mut queue.copies);
         let waker = queue.waker.take();
         drop(queue);
-        for (copy, _) in &forgotten {
+        for (copy, _) in &discarded {
             self.budget.release(copy.payload_bytes);
         }
-        self.pending().settle(forgotten.len());
-        self.count_lost(forgotten.len());
+        self.pending().complete(discarded.len());
+        self.count_lost(discarded.len());
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
     async fn run(&self) {
-        let mut in_a_row = 0;
+        let mut batch = 0;
         while let Some((mut copy, reserved)) = self.next().await {
             let written = self.write(&mut copy, reserved).await;
             self.budget.release(copy.payload_bytes);
-            self.pending().settle(1);
+            self.pending().complete(1);
             match written {
-                Written::Settled => {}
-                Written::Refused => self.count_lost(1),
-                Written::ConnectionGone => {
+                WriteResult::Sent => {}
+                WriteResult::Stopped => self.count_lost(1),
+                WriteResult::ConnectionLost => {
                     self.count_lost(1);
                     self.abandon();
                     return;
                 }
             }
-            in_a_row += 1;
-            if in_a_row == BATCH {
-                in_a_row = 0;
+            batch += 1;
+            if batch == BATCH {
+                batch = 0;
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// The oldest copy; `None` once over.
-    async fn next(&self) -> Option<(Copy, Option<SendHalf>)> {
+    /// Waits for the next copy. Returns `None` once the writer is closed and empty.
+    async fn next(&self) -> Option<(MessageCopy, Option<SendHalf>)> {
         poll_fn(|cx| {
             let mut queue = self.lock();
             let copy = queue.copies.pop_front();
             queue.writing = copy.is_some();
             match queue.phase {
-                Phase::Open | Phase::Leaving if copy.is_some() => Poll::Ready(copy),
+                Phase::Open | Phase::Draining if copy.is_some() => Poll::Ready(copy),
                 Phase::Open => {
                     queue.waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
-                Phase::Leaving | Phase::Ended => {
+                Phase::Draining | Phase::Ended => {
                     queue.phase = Phase::Ended;
                     Poll::Ready(None)
                 }
@@ -259,38 +255,38 @@ impl Writer {
         .await
     }
 
-    /// One stream. A stop from the subscriber ends this copy and no other.
-    async fn write(&self, copy: &mut Copy, reserved: Option<SendHalf>) -> Written {
-        if let Some(Numbered { head, path }) = copy.numbered.as_deref() {
+    /// Writes one copy to a new stream. If the subscriber stops it, other copies are unaffected.
+    async fn write(&self, copy: &mut MessageCopy, reserved: Option<SendHalf>) -> WriteResult {
+        if let Some(UnnumberedHead { head, path }) = copy.numbered.as_deref() {
             let head = head.clone();
             let payload = Some(&*copy.chunks[1]);
             return match sequence::start(&self.connection, path, head, payload).await {
-                Ok(stream) => self.settled(stream),
-                Err(Unstarted::Lost) => Written::ConnectionGone,
-                Err(Unstarted::Error(_)) if self.connection.link().is_gone() => {
-                    Written::ConnectionGone
+                Ok(stream) => self.sent(stream),
+                Err(StartError::ConnectionLost) => WriteResult::ConnectionLost,
+                Err(StartError::Failed(_)) if self.connection.link().is_closed() => {
+                    WriteResult::ConnectionLost
                 }
-                Err(Unstarted::Error(_)) => Written::Refused,
+                Err(StartError::Failed(_)) => WriteResult::Stopped,
             };
         }
         let mut stream = match reserved {
             Some(stream) => stream,
             None => match self.connection.open_uni().await {
                 Ok(stream) => stream,
-                Err(_) => return Written::ConnectionGone,
+                Err(_) => return WriteResult::ConnectionLost,
             },
         };
         let used = 1 + usize::from(!copy.chunks[1].is_empty());
         match stream.write_last(&mut copy.chunks[..used]).await {
-            Ok(()) => self.settled(stream),
-            Err(SendFail::Lost(_)) => Written::ConnectionGone,
-            Err(SendFail::Stopped(_) | SendFail::Closed) => Written::Refused,
+            Ok(()) => self.sent(stream),
+            Err(SendError::Lost(_)) => WriteResult::ConnectionLost,
+            Err(SendError::Stopped(_) | SendError::Closed) => WriteResult::Stopped,
         }
     }
 
-    fn settled(&self, stream: SendHalf) -> Written {
-        self.connection.park_receipt(stream);
-        Written::Settled
+    fn sent(&self, stream: SendHalf) -> WriteResult {
+        self.connection.track_receipt(stream);
+        WriteResult::Sent
     }
 
     fn count_lost(&self, copies: usize) {
@@ -299,35 +295,36 @@ impl Writer {
         }
     }
 
-    fn pending(&self) -> &Pending {
-        &self.connection.shared().copies
+    fn pending(&self) -> &PendingWrites {
+        &self.connection.shared().pending_writes
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, WriterState> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The stream one copy will go out on, where it must be there already.
+/// Reserves a stream for one copy, on transports that require it.
 pub(crate) fn reserve(connection: &Connection) -> Result<Option<SendHalf>, DropCause> {
     match connection.link().reserve() {
         Ok(reserved) => Ok(reserved),
-        // A link that is gone takes its writers with it; until then a copy
-        // finds no connection on it.
-        Err(OpenFail::NoneParked | OpenFail::Gone(_)) => Err(DropCause::NoneParked),
+        // A closed link is reported like a missing parked connection until its writers are removed.
+        Err(OpenError::NoParkedConnection | OpenError::Closed(_)) => {
+            Err(DropCause::NoParkedConnection)
+        }
     }
 }
 
-/// What came of one copy, as far as the next one is concerned.
+/// Result of writing one copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Written {
-    Settled,
-    /// The peer wanted none of it.
-    Refused,
-    ConnectionGone,
+enum WriteResult {
+    Sent,
+    /// The peer stopped the stream.
+    Stopped,
+    ConnectionLost,
 }
 
-impl fmt::Debug for Writer {
+impl fmt::Debug for CopyWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Writer")
             .field("connection", &self.connection)

@@ -1,14 +1,15 @@
-//! One copy of one segment on its way to one receiver: a stream for each layer.
+//! Sends one segment to one receiver, with one stream per layer.
 //!
 //! ```text
-//! write ─▶ queue of layer 0 ─▶ stream ─┐
-//! write ─▶ queue of layer 1 ─▶ stream ─┼── cut from some layer up: no room, a
-//!   ...                                │   newer segment, its age, a stop
+//! write ─▶ queue of layer 0 ─▶ stream
+//! write ─▶ queue of layer 1 ─▶ stream
+//!   ...
 //! ```
 //!
-//! A copy is of use as far as its layers are whole from 0 up, so what is cut at
-//! one layer is cut above it too. A cut at layer 0 loses the copy, one above it
-//! only thins it out; each of the two is counted once. `[wire 15.4]`
+//! A layer is *cut* (reset) if its queue is full, the segment is superseded or expires, or the
+//! receiver stops it. Each layer depends on those below, so cutting one also cuts all higher
+//! layers. Cutting layer 0 loses the copy, and cutting a higher layer only degrades it. Each of
+//! these is counted once per copy.
 
 use std::fmt;
 use std::future::{Future as _, poll_fn};
@@ -20,83 +21,82 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_core::codes;
 
-use super::layer::{Layer, Phase};
-use super::pace::{Pace, PathState};
-use super::tally::Tally;
-use crate::connection::{Connection, SendFail, SendHalf};
-use crate::pubsub::{Budget, DropCause, reserve};
+use super::drops::DropRecorder;
+use super::grace::{AckDelayEstimator, PathEstimate};
+use super::layer::{Layer, LayerPhase};
+use crate::connection::{Connection, SendError, SendHalf};
+use crate::pubsub::{ByteBudget, DropCause, reserve};
 
-/// Chunks one layer may have waiting. `[wire 18]`
+/// Maximum number of queued chunks per layer.
 const MAX_QUEUED_CHUNKS: usize = 64;
-/// Layers there are.
+/// Number of layers.
 pub(super) const LAYERS: u8 = 16;
-/// How far apart the priorities of two layers are.
+/// Difference between the stream priorities of adjacent layers.
 const LAYER_STEP: i32 = 65_536;
 
-/// What is fixed about one copy.
-pub(super) struct To {
+/// The fixed parameters of one copy.
+pub(super) struct CopyParams {
     pub(super) connection: Connection,
-    pub(super) budget: Arc<Budget>,
-    pub(super) pace: Arc<Pace>,
-    /// Where what is cut here is counted.
-    pub(super) tally: Tally,
-    /// When it is too old to be of use.
+    pub(super) budget: Arc<ByteBudget>,
+    pub(super) ack_delay: Arc<AckDelayEstimator>,
+    /// Counters for this copy's drops.
+    pub(super) drops: DropRecorder,
+    /// The time at which the copy expires.
     pub(super) expires: Option<Instant>,
-    /// The highest layer the receiver wants.
+    /// The highest layer that the receiver requested.
     pub(super) max_layer: u8,
-    /// The largest frame header it reads.
+    /// The receiver's header size limit.
     pub(super) max_header_bytes: u64,
     pub(super) priority: i16,
-    /// The successor takes a layer only where a write has to wait.
+    /// If set, a newer segment cuts a layer only when its write blocks.
     pub(super) follows_upstream: bool,
 }
 
-/// One copy and what is left of it.
+/// One receiver's copy of a segment.
 pub(super) struct SegmentCopy {
-    to: To,
+    params: CopyParams,
     state: Mutex<State>,
 }
 
 struct State {
-    /// As many as were opened.
+    /// The layers up to the highest one opened.
     layers: Vec<Layer>,
-    /// The first layer that is cut, or 16.
+    /// The lowest layer that is cut, or 16 if none is.
     cut: u8,
     superseded: bool,
-    thinned: bool,
+    degraded: bool,
 }
 
-/// The head of one layer's streams, the same for every copy.
+/// The encoded frame head of one layer, shared by all copies.
 #[derive(Clone, Debug)]
-pub(super) struct Head {
+pub(super) struct LayerHead {
     pub(super) bytes: Bytes,
     pub(super) header_bytes: u64,
 }
 
 impl SegmentCopy {
-    pub(super) fn new(to: To) -> Arc<Self> {
+    pub(super) fn new(params: CopyParams) -> Arc<Self> {
         Arc::new(Self {
-            to,
+            params,
             state: Mutex::new(State {
                 layers: Vec::new(),
                 cut: LAYERS,
                 superseded: false,
-                thinned: false,
+                degraded: false,
             }),
         })
     }
 
-    /// Whether nothing of it is on its way any more.
-    pub(super) fn is_settled(&self) -> bool {
+    /// Returns whether no layer is in flight.
+    pub(super) fn is_complete(&self) -> bool {
         let state = self.lock();
-        !state.layers.iter().any(|layer| layer.phase.is_unfinished())
+        !state.layers.iter().any(|layer| layer.phase.is_in_flight())
     }
 
-    /// Puts `chunk` into `layer`, which it opens if need be; whether it is taken.
-    /// A copy that is cut there, or whose receiver wants no such layer, swallows
-    /// it.
-    pub(super) fn write(self: &Arc<Self>, layer: u8, head: &Head, chunk: &Bytes) -> bool {
-        if layer > self.to.max_layer || layer >= self.lock().cut {
+    /// Queues `chunk` on `layer`, opening it if necessary. Returns `false` if the layer is cut or
+    /// the receiver did not request it.
+    pub(super) fn write(self: &Arc<Self>, layer: u8, head: &LayerHead, chunk: &Bytes) -> bool {
+        if layer > self.params.max_layer || layer >= self.lock().cut {
             return false;
         }
         if let Err(cause) = self.open(layer, head) {
@@ -105,7 +105,7 @@ impl SegmentCopy {
         }
         let mut pushed = self.push(layer, chunk);
         if pushed == Err(DropCause::Budget) {
-            // What is above goes first.
+            // Free budget by cutting the higher layers first.
             self.cut_from(layer + 1, Some(DropCause::Budget));
             pushed = self.push(layer, chunk);
         }
@@ -115,20 +115,20 @@ impl SegmentCopy {
         layer < self.lock().cut
     }
 
-    fn open(self: &Arc<Self>, layer: u8, head: &Head) -> Result<(), DropCause> {
+    fn open(self: &Arc<Self>, layer: u8, head: &LayerHead) -> Result<(), DropCause> {
         {
             let state = self.lock();
-            if state.phase(layer) != Phase::Unopened {
+            if state.phase(layer) != LayerPhase::Unopened {
                 return Ok(());
             }
-            if state.superseded && !self.to.follows_upstream {
+            if state.superseded && !self.params.follows_upstream {
                 return Err(DropCause::Superseded);
             }
         }
-        if head.header_bytes > self.to.max_header_bytes {
+        if head.header_bytes > self.params.max_header_bytes {
             return Err(DropCause::TooLarge);
         }
-        let reserved = reserve(&self.to.connection)?;
+        let reserved = reserve(&self.params.connection)?;
         let mut state = self.lock();
         if layer >= state.cut {
             return Ok(());
@@ -137,20 +137,20 @@ impl SegmentCopy {
         drop(state);
         let (copy, head) = (Arc::clone(self), head.bytes.clone());
         let task = async move { copy.run(layer, head, reserved).await };
-        self.to.connection.shared().tasks.spawn(task);
+        self.params.connection.shared().tasks.spawn(task);
         Ok(())
     }
 
     fn push(&self, layer: u8, chunk: &Bytes) -> Result<(), DropCause> {
         let mut state = self.lock();
         let open = state.layer(layer);
-        if open.phase != Phase::Open || chunk.is_empty() {
+        if open.phase != LayerPhase::Open || chunk.is_empty() {
             return Ok(());
         }
         if open.chunks.len() >= MAX_QUEUED_CHUNKS {
             return Err(DropCause::Queue);
         }
-        if !self.to.budget.try_charge(chunk.len()) {
+        if !self.params.budget.try_charge(chunk.len()) {
             return Err(DropCause::Budget);
         }
         open.chunks.push_back(chunk.clone());
@@ -160,25 +160,25 @@ impl SegmentCopy {
         Ok(())
     }
 
-    /// Ends `layer`, if it is open: the FIN follows what is queued.
+    /// Finishes `layer` after its queued chunks, if it is open.
     pub(super) fn finish(&self, layer: u8) {
         let mut state = self.lock();
-        if state.phase(layer) == Phase::Open {
+        if state.phase(layer) == LayerPhase::Open {
             let open = state.layer(layer);
-            open.phase = Phase::Finished;
+            open.phase = LayerPhase::Finished;
             let waker = open.waker.take();
-            self.to.connection.shared().copies.add();
+            self.params.connection.shared().pending_writes.add();
             drop(state);
             wake(waker);
         }
     }
 
-    /// Ends every layer that is open, and gives one that holds none an empty
-    /// layer 0; whether it still holds that.
-    pub(super) fn finish_all(self: &Arc<Self>, head: &Head) -> bool {
+    /// Finishes all open layers, sending an empty layer 0 if none was opened. Returns whether layer
+    /// 0 is intact.
+    pub(super) fn finish_all(self: &Arc<Self>, head: &LayerHead) -> bool {
         let empty = {
             let state = self.lock();
-            let unopened = |layer: &Layer| layer.phase == Phase::Unopened;
+            let unopened = |layer: &Layer| layer.phase == LayerPhase::Unopened;
             state.cut > 0 && state.layers.iter().all(unopened)
         };
         if empty {
@@ -188,14 +188,14 @@ impl SegmentCopy {
             self.finish(layer);
         }
         let state = self.lock();
-        state.cut > 0 && state.phase(0) != Phase::Unopened
+        state.cut > 0 && state.phase(0) != LayerPhase::Unopened
     }
 
-    /// Resets what the application did not finish.
+    /// Resets the layers that the application did not finish.
     pub(super) fn abandon(&self) {
         let open = {
             let state = self.lock();
-            let open = |layer: &Layer| layer.phase == Phase::Open;
+            let open = |layer: &Layer| layer.phase == LayerPhase::Open;
             state.layers.iter().position(open)
         };
         if let Some(from) = open.and_then(|from| u8::try_from(from).ok()) {
@@ -203,17 +203,19 @@ impl SegmentCopy {
         }
     }
 
-    /// A newer segment is there. What its writer has not finished goes at once,
-    /// what is finished and waits to be taken by the transport as soon as that
-    /// makes it wait, and what only waits for its acknowledgement is given what
-    /// its path needs.
+    /// Handles the start of a newer segment. Unfinished layers are cut immediately. Finished layers
+    /// are cut if their write blocks, and get a grace period if they only await acknowledgement.
     pub(super) fn supersede(&self) {
         let mut state = self.lock();
         state.superseded = true;
-        let keeps = self.to.follows_upstream;
-        let open = |layer: &Layer| layer.phase == Phase::Open && !keeps;
+        let keep_open = self.params.follows_upstream;
+        let open = |layer: &Layer| layer.phase == LayerPhase::Open && !keep_open;
         let from = state.layers.iter().position(open);
-        let wakers: Vec<_> = state.layers.iter_mut().map(|it| it.waker.take()).collect();
+        let wakers: Vec<_> = state
+            .layers
+            .iter_mut()
+            .map(|layer| layer.waker.take())
+            .collect();
         drop(state);
         if let Some(from) = from.and_then(|from| u8::try_from(from).ok()) {
             self.cut_from(from, Some(DropCause::Superseded));
@@ -221,60 +223,66 @@ impl SegmentCopy {
         wakers.into_iter().for_each(wake);
     }
 
-    /// Cuts `from` and every layer above it; `cause` is why, if it is this side
-    /// that does.
+    /// Cuts layer `from` and all higher ones. `cause` is the drop cause to count, if any.
     fn cut_from(&self, from: u8, cause: Option<DropCause>) {
         let mut state = self.lock();
         if from >= state.cut {
             return;
         }
         state.cut = from;
-        let (mut left, mut finished, mut lost) = (0, 0, false);
+        let (mut released, mut finished, mut lost) = (0, 0, false);
         let mut wakers = Vec::new();
         for layer in state.layers.iter_mut().skip(usize::from(from)) {
-            lost |= layer.phase.is_unfinished();
-            finished += usize::from(layer.phase == Phase::Finished);
-            left += layer.cut();
+            lost |= layer.phase.is_in_flight();
+            finished += usize::from(layer.phase == LayerPhase::Finished);
+            released += layer.cut();
             wakers.push(layer.waker.take());
         }
-        let thinned = state.thinned;
-        state.thinned |= from > 0 && lost;
+        let degraded = state.degraded;
+        state.degraded |= from > 0 && lost;
         drop(state);
-        self.to.budget.release(left);
-        self.to.connection.shared().copies.settle(finished);
+        self.params.budget.release(released);
+        self.params
+            .connection
+            .shared()
+            .pending_writes
+            .complete(finished);
         wakers.into_iter().for_each(wake);
         match cause {
-            Some(cause) if from == 0 => self.to.tally.count(cause),
-            // A layer that nobody opened is not missed.
-            Some(_) if lost && !thinned => self.to.tally.count(DropCause::LayersCut),
+            Some(cause) if from == 0 => self.params.drops.count(cause),
+            // Count only if an open layer was affected.
+            Some(_) if lost && !degraded => self.params.drops.count(DropCause::LayersCut),
             Some(_) | None => {}
         }
     }
 
-    /// Serves one layer until it is through, cut or lost.
+    /// Writes one layer until it is acknowledged, cut or lost.
     async fn run(&self, layer: u8, head: Bytes, reserved: Option<SendHalf>) {
         let mut stream = reserved;
-        let exec = &self.to.connection.shared().exec;
-        let ended = {
+        let exec = &self.params.connection.shared().exec;
+        let result = {
             let mut writing = pin!(self.write_out(layer, head, &mut stream));
-            let mut deadline = self.to.expires.map(|at| Box::pin(exec.sleep_until(at)));
+            let mut deadline = self
+                .params
+                .expires
+                .map(|deadline| Box::pin(exec.sleep_until(deadline)));
             let mut grace = None;
             poll_fn(|cx| {
-                if self.lock().phase(layer) == Phase::Over {
+                if self.lock().phase(layer) == LayerPhase::Aborted {
                     return Poll::Ready(Err(None));
                 }
                 if let Poll::Ready(written) = writing.as_mut().poll(cx) {
                     return Poll::Ready(written.map_err(|_| None));
                 }
-                let old = deadline.as_mut().map(|deadline| deadline.as_mut().poll(cx));
-                if old.is_some_and(|old| old.is_ready()) {
+                let expired = deadline.as_mut().map(|deadline| deadline.as_mut().poll(cx));
+                if expired.is_some_and(|expired| expired.is_ready()) {
                     return Poll::Ready(Err(Some(DropCause::Expired)));
                 }
                 let mut state = self.lock();
                 let superseded = state.superseded;
                 let layer = state.layer(layer);
-                if layer.phase == Phase::Over {
-                    // Cut since the look above, when there was nobody to wake.
+                if layer.phase == LayerPhase::Aborted {
+                    // The layer was cut since the check above, before a waker was registered.
                     return Poll::Ready(Err(None));
                 }
                 layer.waker = Some(cx.waker().clone());
@@ -282,7 +290,7 @@ impl SegmentCopy {
                     return Poll::Pending;
                 }
                 let Some(sent) = layer.sent else {
-                    return match layer.is_behind() {
+                    return match layer.has_unwritten_data() {
                         true => Poll::Ready(Err(Some(DropCause::Superseded))),
                         false => Poll::Pending,
                     };
@@ -296,8 +304,8 @@ impl SegmentCopy {
             })
             .await
         };
-        match ended {
-            Ok(()) => self.through(layer),
+        match result {
+            Ok(()) => self.mark_acknowledged(layer),
             Err(cause) => {
                 if let Some(mut stream) = stream {
                     stream.reset(codes::CANCELED);
@@ -312,33 +320,33 @@ impl SegmentCopy {
         layer: u8,
         head: Bytes,
         slot: &mut Option<SendHalf>,
-    ) -> Result<(), SendFail> {
+    ) -> Result<(), SendError> {
         let stream = match slot {
             Some(stream) => stream,
-            None => match self.to.connection.open_uni().await {
+            None => match self.params.connection.open_uni().await {
                 Ok(stream) => slot.insert(stream),
-                Err(_) => return Err(SendFail::Closed),
+                Err(_) => return Err(SendError::Closed),
             },
         };
-        stream.set_priority(priority(layer, self.to.priority));
+        stream.set_priority(priority(layer, self.params.priority));
         stream.write_chunks(&mut [head]).await?;
         let mut sent = 0;
         while let Some(chunk) = self.next(layer).await {
-            let charged = Charged(&self.to.budget, chunk.len());
+            let guard = BudgetGuard(&self.params.budget, chunk.len());
             sent += chunk.len();
             stream.write_chunks(&mut [chunk]).await?;
-            drop(charged);
+            drop(guard);
         }
         stream.finish()?;
-        let finished = self.to.connection.shared().exec.now();
+        let finished = self.params.connection.shared().exec.now();
         self.lock().layer(layer).sent = Some(sent);
-        stream.settled().await?;
-        let took = self.to.connection.shared().exec.now() - finished;
-        self.to.pace.took(took);
+        stream.acknowledged().await?;
+        let elapsed = self.params.connection.shared().exec.now() - finished;
+        self.params.ack_delay.record(elapsed);
         Ok(())
     }
 
-    /// The next chunk; `None` is the FIN.
+    /// Waits for the next chunk. Returns `None` at the FIN.
     async fn next(&self, layer: u8) -> Option<Bytes> {
         poll_fn(|cx| {
             let mut state = self.lock();
@@ -347,7 +355,7 @@ impl SegmentCopy {
             layer.writing = next.is_some();
             match next {
                 Some(chunk) => Poll::Ready(Some(chunk)),
-                None if layer.phase == Phase::Finished => Poll::Ready(None),
+                None if layer.phase == LayerPhase::Finished => Poll::Ready(None),
                 None => {
                     layer.waker = Some(cx.waker().clone());
                     Poll::Pending
@@ -357,22 +365,22 @@ impl SegmentCopy {
         .await
     }
 
-    /// What a finished layer of `bytes` is given once it is superseded.
+    /// Returns the grace period for a superseded, finished layer of `bytes` bytes.
     fn grace(&self, bytes: usize) -> std::time::Duration {
-        let stats = self.to.connection.link().stats();
-        let path = stats.map(|stats| PathState {
+        let stats = self.params.connection.link().stats();
+        let path = stats.map(|stats| PathEstimate {
             rtt: stats.path.rtt,
             cwnd: stats.path.cwnd,
         });
-        self.to.pace.grace(path, bytes)
+        self.params.ack_delay.grace(path, bytes)
     }
 
-    fn through(&self, layer: u8) {
+    fn mark_acknowledged(&self, layer: u8) {
         let mut state = self.lock();
         let layer = state.layer(layer);
-        if layer.phase == Phase::Finished {
-            layer.phase = Phase::Through;
-            self.to.connection.shared().copies.settle(1);
+        if layer.phase == LayerPhase::Finished {
+            layer.phase = LayerPhase::Acknowledged;
+            self.params.connection.shared().pending_writes.complete(1);
         }
     }
 
@@ -382,24 +390,24 @@ impl SegmentCopy {
 }
 
 impl State {
-    fn phase(&self, layer: u8) -> Phase {
+    fn phase(&self, layer: u8) -> LayerPhase {
         let layer = self.layers.get(usize::from(layer));
-        layer.map_or(Phase::Unopened, |layer| layer.phase)
+        layer.map_or(LayerPhase::Unopened, |layer| layer.phase)
     }
 
     fn layer(&mut self, layer: u8) -> &mut Layer {
-        let at = usize::from(layer);
-        if self.layers.len() <= at {
-            self.layers.resize_with(at + 1, Layer::default);
+        let index = usize::from(layer);
+        if self.layers.len() <= index {
+            self.layers.resize_with(index + 1, Layer::default);
         }
-        &mut self.layers[at]
+        &mut self.layers[index]
     }
 }
 
-/// A chunk being written; its bytes go back however that ends.
-struct Charged<'a>(&'a Budget, usize);
+/// Releases a chunk's bytes from the budget on drop.
+struct BudgetGuard<'a>(&'a ByteBudget, usize);
 
-impl Drop for Charged<'_> {
+impl Drop for BudgetGuard<'_> {
     fn drop(&mut self) {
         self.0.release(self.1);
     }
@@ -411,15 +419,15 @@ fn wake(waker: Option<Waker>) {
     }
 }
 
-/// The priority of a layer's stream among those of its connection.
-fn priority(layer: u8, own: i16) -> i32 {
-    i32::from(LAYERS - 1 - layer.min(LAYERS - 1)) * LAYER_STEP + i32::from(own)
+/// Returns the stream priority for a layer. Lower layers always take precedence.
+fn priority(layer: u8, topic_priority: i16) -> i32 {
+    i32::from(LAYERS - 1 - layer.min(LAYERS - 1)) * LAYER_STEP + i32::from(topic_priority)
 }
 
 impl fmt::Debug for SegmentCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SegmentCopy")
-            .field("connection", &self.to.connection)
+            .field("connection", &self.params.connection)
             .finish_non_exhaustive()
     }
 }
@@ -429,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wire_15_4_segment_layers_go_in_their_order() {
+    fn lower_layers_always_have_higher_priority() {
         let order: Vec<i32> = (0..LAYERS).map(|layer| priority(layer, 7)).collect();
         assert_eq!((order[0], order[14], order[15]), (983_047, 65_543, 7));
         for layer in 0..LAYERS - 1 {

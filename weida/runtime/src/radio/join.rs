@@ -1,29 +1,27 @@
-//! What a dish asks for, on both ends.
+//! Join options of a dish, and the join as a radio's admission callback sees it.
 
 use std::time::Duration;
 
 use weida_core::{Error, PeerIdentity, Result};
 
-use crate::pubsub::{FilterTerms, SubscriptionRequest};
+use crate::pubsub::{FilterOptions, SubscriptionRequest};
 use crate::tls::PeerChain;
 
-/// A join as a radio's admission sees it; see
-/// [`Radio::with_admission`](crate::Radio::with_admission). Peer and chain are
-/// what the transport proved.
+/// A join passed to the callback of [`Radio::with_admission`](crate::Radio::with_admission). `peer`
+/// and `peer_chain` are authenticated by the transport.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Join<'a> {
-    /// Who asks; `None` if the peer proved nothing. Two `None` are two peers.
+    /// The authenticated dish, or `None` if it is anonymous. Anonymous dishes cannot be told apart.
     pub peer: Option<&'a PeerIdentity>,
-    /// The certificate chain behind a proved key, if it was small enough to be
-    /// kept.
+    /// The dish's certificate chain, unless it exceeds the size limit.
     pub peer_chain: Option<&'a PeerChain>,
-    /// The filter, well-formed. It selects topics; it grants nothing.
+    /// The requested filter. It is syntactically valid, but chosen by the dish.
     pub filter: &'a str,
 }
 
 impl<'a> Join<'a> {
-    pub(crate) fn of(request: &SubscriptionRequest<'a>) -> Self {
+    pub(crate) fn from_request(request: &SubscriptionRequest<'a>) -> Self {
         Self {
             peer: request.peer,
             peer_chain: request.peer_chain,
@@ -32,42 +30,42 @@ impl<'a> Join<'a> {
     }
 }
 
-/// On which terms a dish joins a filter.
+/// Options for joining a filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JoinTerms {
-    /// How old a segment may get: a copy that is unfinished or unacknowledged
-    /// this long after its segment opened is reset at the radio. With several
-    /// matching filters the smallest applies.
+    /// Maximum age of a segment. The radio resets a copy that is still unfinished or unacknowledged
+    /// this long after its segment opened. If several filters match, the smallest value applies.
     pub max_age: Option<Duration>,
-    /// The highest layer wanted, 0 to 15; what is above it is never opened for
-    /// this dish, and that is no drop. With several matching filters the largest
-    /// applies, and one without means every layer.
+    /// Highest layer to receive, from 0 to 15, or `None` for all. Higher layers are not sent and do
+    /// not count as drops. If several filters match, the highest value applies.
     pub max_layer: Option<u8>,
 }
 
 impl JoinTerms {
-    /// Sets how old a segment may get. It travels in milliseconds, rounded up.
+    /// Sets the maximum age of a segment. It is rounded up to whole milliseconds.
     #[must_use]
     pub fn with_max_age(mut self, max_age: Duration) -> Self {
         self.max_age = Some(max_age);
         self
     }
 
-    /// Caps the layers that are sent.
+    /// Sets the highest layer to receive.
     #[must_use]
     pub fn with_max_layer(mut self, max_layer: u8) -> Self {
         self.max_layer = Some(max_layer);
         self
     }
 
+    /// Validates the options.
+    ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a layer there is none of.
-    pub(crate) fn checked(self) -> Result<FilterTerms> {
+    /// Returns [`Error::LimitExceeded`] if `max_layer` exceeds 15.
+    pub(crate) fn validate(self) -> Result<FilterOptions> {
         let Self { max_age, max_layer } = self;
         if max_layer.is_some_and(|layer| layer >= super::MAX_SEGMENT_LAYERS) {
             return Err(Error::LimitExceeded(None));
         }
-        Ok(FilterTerms { max_age, max_layer })
+        Ok(FilterOptions { max_age, max_layer })
     }
 }

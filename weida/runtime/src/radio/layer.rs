@@ -1,58 +1,58 @@
-//! One layer of one copy: what waits for its stream, and how far that is.
+//! The queue and state of one layer of a segment copy.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 
 use bytes::Bytes;
 
-/// A layer's queue and state; its task writes the stream.
+/// One layer of a copy. A task writes its chunks to a stream.
 #[derive(Default)]
 pub(super) struct Layer {
     pub(super) chunks: VecDeque<Bytes>,
-    pub(super) phase: Phase,
-    /// The task's, while it waits; woken by whatever changes this.
+    pub(super) phase: LayerPhase,
+    /// Wakes the task when this layer changes.
     pub(super) waker: Option<Waker>,
-    /// The task has bytes that the transport did not take yet.
+    /// Whether the task has data that the transport has not accepted yet.
     pub(super) writing: bool,
-    /// Everything and the FIN are with the transport: so many bytes.
+    /// The payload size, set once all data and the FIN are written.
     pub(super) sent: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum LayerPhase {
     #[default]
     Unopened,
     Open,
-    /// The FIN follows what is queued.
+    /// The FIN follows the queued chunks.
     Finished,
-    /// The receiver's transport has it.
-    Through,
-    /// Cut here, stopped by the receiver, or lost.
-    Over,
+    /// The receiver's transport has acknowledged the layer.
+    Acknowledged,
+    /// Cut locally, stopped by the receiver, or lost with the connection.
+    Aborted,
 }
 
-impl Phase {
-    pub(super) fn is_unfinished(self) -> bool {
+impl LayerPhase {
+    pub(super) fn is_in_flight(self) -> bool {
         matches!(self, Self::Open | Self::Finished)
     }
 }
 
 impl Layer {
     pub(super) fn open(&mut self) {
-        self.phase = Phase::Open;
-        // Its head is not written yet.
+        self.phase = LayerPhase::Open;
+        // The head has not been written yet.
         self.writing = true;
     }
 
-    /// Whether the transport makes it wait, as far as its task has run.
-    pub(super) fn is_behind(&self) -> bool {
+    /// Returns whether the layer has unwritten data.
+    pub(super) fn has_unwritten_data(&self) -> bool {
         self.writing || !self.chunks.is_empty()
     }
 
-    /// Cuts it; returns how many bytes were queued.
+    /// Aborts the layer and returns the number of bytes that were queued.
     pub(super) fn cut(&mut self) -> usize {
-        if self.phase.is_unfinished() {
-            self.phase = Phase::Over;
+        if self.phase.is_in_flight() {
+            self.phase = LayerPhase::Aborted;
         }
         self.chunks.drain(..).map(|chunk| chunk.len()).sum()
     }

@@ -1,42 +1,43 @@
-//! RADIO/DISH: the newest of each topic, and never a wait for the rest.
+//! RADIO/DISH: delivers the latest segment of each topic and drops outdated ones.
 //!
 //! ```text
-//! Radio ─▶ Segment ─▶ Copy for each dish ─▶ a stream for each layer ─┐
-//!    └──▶ datagram ─▶ CastFlow for each dish and topic ──────────────┼─▶ Tuned ─▶ Dish
-//! Peer  ─▶ Segment ─▶ one Copy ──────────────────────────────────────┘   or any receiver
+//! Radio ─▶ Segment ─▶ SegmentCopy per dish ─▶ stream per layer ─┐
+//!    └──▶ datagram ─▶ DishFlow per dish and topic ──────────────┼─▶ DishInbox ─▶ Dish
+//! Peer  ─▶ Segment ─▶ one SegmentCopy ──────────────────────────┘   or any receiver
 //! ```
 //!
-//! A segment has a number on its topic. Opening the next one supersedes what is
-//! still on its way of the last, and a receiver stops whatever is not newer than
-//! what it had: late is lost. `[wire 15.3, 15.4]`
+//! A *segment* is a numbered unit of a topic, such as a group of video frames, with up to 16
+//! *layers* of decreasing importance. Opening a segment supersedes the previous one, and receivers
+//! discard segments older than the latest they have seen. See
+//! `docs/wire-protocol.md#flows-and-datagrams`.
 //!
-//! - `copy.rs` is one segment on its way to one receiver; `pace.rs` is how long a
-//!   finished one may take once it is superseded.
-//! - `segment.rs` is the application's hand on all copies of one.
-//! - `topics.rs` numbers segments and remembers which copies are the last.
-//! - `cast.rs` is the flow that carries datagrams to one dish.
-//! - `newest.rs` and `tuned.rs` are the receiving side.
+//! - `segment.rs` is the application's handle for writing a segment.
+//! - `copy.rs` sends one segment to one receiver.
+//! - `grace.rs` computes how long a finished copy may continue after it is superseded.
+//! - `topics.rs` numbers segments and tracks the latest copies.
+//! - `dish_flow.rs` sends datagram segments to one dish.
+//! - `latest.rs` and `inbox.rs` are the receiving side.
 
-mod cast;
 mod copy;
-mod dialled;
+mod dish_flow;
+mod drops;
+mod grace;
+mod inbox;
 mod join;
+mod latest;
 mod layer;
-mod newest;
-mod pace;
+mod peer_segments;
 mod segment;
-mod tally;
 mod topics;
 mod transmitter;
-mod tuned;
 
+pub use drops::DishDrops;
+pub use inbox::Received;
 pub use join::{Join, JoinTerms};
 pub use segment::{MAX_SEGMENT_LAYERS, Segment, SegmentTerms};
-pub use tally::DishDrops;
-pub use tuned::Received;
 
-pub(crate) use dialled::DialledSegments;
-pub(crate) use newest::Newest;
-pub(crate) use topics::Outgoing;
+pub(crate) use inbox::DishInbox;
+pub(crate) use latest::LatestSegments;
+pub(crate) use peer_segments::PeerSegments;
+pub(crate) use topics::OutgoingSegments;
 pub(crate) use transmitter::Transmitter;
-pub(crate) use tuned::Tuned;

@@ -1,5 +1,4 @@
-//! The application's hand on one segment, on its way to everybody it was opened
-//! toward.
+//! The application's handle for writing one segment to all its receivers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,31 +8,30 @@ use bytes::Bytes;
 use weida_core::{Error, Result};
 use weida_protocol::{DataHeader, FrameKind};
 
-use super::copy::{Head, LAYERS, SegmentCopy};
-use crate::connection::head::Frame;
+use super::copy::{LAYERS, LayerHead, SegmentCopy};
+use crate::connection::head::EncodedHead;
 
-/// How many layers a segment can have: 0 to 15. `[wire 8.2]`
+/// The number of layers that a segment can have. They are numbered from 0.
 pub const MAX_SEGMENT_LAYERS: u8 = LAYERS;
 
-/// How one segment is sent.
+/// Options for sending one segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SegmentTerms {
-    /// A copy that is unfinished or unacknowledged this long after the segment
-    /// opened is reset. The smaller of this and the dish's own applies.
+    /// Maximum age of a copy. A copy that is still unfinished or unacknowledged this long after the
+    /// segment opened is reset. If the dish requested a smaller value, that applies.
     pub max_age: Option<Duration>,
-    /// Orders this segment among other topics on the same layer of one
-    /// connection; higher goes first. Layer 0 of every topic goes before any
-    /// higher layer. Without effect on local transports.
+    /// Priority relative to other topics on the same layer and connection; higher values are sent
+    /// first. Lower layers always take precedence. Has no effect on local transports.
     pub priority: i16,
-    /// For a relay whose source may still be streaming when the successor opens:
-    /// the successor takes a layer only where a write has to wait, and a layer
-    /// that is finished later has the time a finished one has.
+    /// Set this in a relay whose source may still be streaming this segment when the next one
+    /// opens. The next segment then cuts a layer only if its write blocks, and layers finished
+    /// later still get their grace period.
     pub follows_upstream: bool,
 }
 
 impl SegmentTerms {
-    /// Sets how old a copy may get.
+    /// Sets the maximum age of a copy.
     #[must_use]
     pub fn with_max_age(mut self, max_age: Duration) -> Self {
         self.max_age = Some(max_age);
@@ -55,21 +53,21 @@ impl SegmentTerms {
     }
 }
 
-/// One segment, open toward every receiver it was opened for.
+/// A segment that is being written to its receivers.
 ///
-/// Writing never waits: a receiver without room for a chunk loses what is above
-/// that layer, and then the layer itself, counted; without layer 0 it has lost
-/// the segment. Dropping a segment resets every layer that is not finished, so
-/// that a part is never taken for the whole. `[wire 15.4]`
+/// Writes never wait. A receiver without capacity for a chunk first loses the higher layers and
+/// then that layer itself. Losing layer 0 loses the segment. All such drops are counted. Dropping
+/// the segment resets its unfinished layers, so that receivers cannot mistake them for complete
+/// ones.
 #[must_use = "a segment that is dropped is reset"]
 pub struct Segment {
     path: Arc<str>,
     topic: Arc<str>,
     number: u64,
     copies: Vec<Arc<SegmentCopy>>,
-    /// By layer, made when it is first written.
-    heads: Vec<Option<Head>>,
-    /// One bit for each layer that was finished.
+    /// Encoded heads by layer, created on first write.
+    heads: Vec<Option<LayerHead>>,
+    /// Bit mask of the finished layers.
     finished: u16,
 }
 
@@ -90,34 +88,35 @@ impl Segment {
         }
     }
 
-    /// Its number on its topic.
+    /// Returns the segment's number within its topic.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Its topic.
+    /// Returns the segment's topic.
     pub fn topic(&self) -> &str {
         &self.topic
     }
 
-    /// Hands `chunk` to layer 0 of every copy; returns how many took it.
+    /// Writes `chunk` to layer 0 and returns the number of receivers that accepted it.
     ///
     /// # Errors
     ///
-    /// As [`Segment::write_layer`].
+    /// Same as [`Segment::write_layer`].
     pub fn write(&mut self, chunk: impl Into<Bytes>) -> Result<usize> {
         self.write_layer(0, chunk)
     }
 
-    /// Hands `chunk` to `layer` of every copy that wants it; returns how many
-    /// took it. It never waits. A receiver that wants no such layer is passed
-    /// over, which is no drop. A layer that is opened after the next segment of
-    /// the topic, or past the age, is cut at once.
+    /// Writes `chunk` to `layer` without waiting and returns the number of receivers that accepted
+    /// it.
+    ///
+    /// Receivers that did not request the layer are skipped without counting a drop. A layer that
+    /// is opened after the segment was superseded or has expired is cut immediately.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a layer of 16 or more, or a chunk above
-    /// 4 GiB; [`Error::Runtime`] for a layer that was finished.
+    /// - [`Error::LimitExceeded`] if `layer` exceeds 15 or the chunk exceeds 4 GiB.
+    /// - [`Error::Runtime`] if the layer is already finished.
     pub fn write_layer(&mut self, layer: u8, chunk: impl Into<Bytes>) -> Result<usize> {
         let chunk = chunk.into();
         if layer >= MAX_SEGMENT_LAYERS || u32::try_from(chunk.len()).is_err() {
@@ -127,15 +126,14 @@ impl Segment {
             return Err(Error::Runtime("the layer is already finished".into()));
         }
         let head = self.head(layer)?;
-        let taken = self
+        let accepted = self
             .copies
             .iter()
             .filter(|copy| copy.write(layer, &head, &chunk));
-        Ok(taken.count())
+        Ok(accepted.count())
     }
 
-    /// Ends `layer` wherever it is open; one of 16 or more is ignored. Writing to
-    /// it is an error from here on.
+    /// Finishes `layer`. Later writes to it fail. Layers above 15 are ignored.
     pub fn finish_layer(&mut self, layer: u8) {
         if layer < MAX_SEGMENT_LAYERS {
             self.finished |= 1 << layer;
@@ -143,8 +141,8 @@ impl Segment {
         }
     }
 
-    /// Ends every layer still open, and returns how many copies hold layer 0. One
-    /// to which nothing was written arrives empty.
+    /// Finishes all open layers and returns the number of receivers whose layer 0 is intact. If
+    /// nothing was written, they receive an empty segment.
     pub fn finish(mut self) -> usize {
         let Ok(head) = self.head(0) else {
             return 0;
@@ -153,12 +151,12 @@ impl Segment {
         copies.iter().filter(|copy| copy.finish_all(&head)).count()
     }
 
-    fn head(&mut self, layer: u8) -> Result<Head> {
-        let at = usize::from(layer);
-        if self.heads.len() <= at {
-            self.heads.resize(at + 1, None);
+    fn head(&mut self, layer: u8) -> Result<LayerHead> {
+        let index = usize::from(layer);
+        if self.heads.len() <= index {
+            self.heads.resize(index + 1, None);
         }
-        if let Some(head) = &self.heads[at] {
+        if let Some(head) = &self.heads[index] {
             return Ok(head.clone());
         }
         let header = DataHeader {
@@ -167,12 +165,12 @@ impl Segment {
             layer,
             ..DataHeader::addressed(&self.path)
         };
-        let frame = Frame::encode(FrameKind::Data, &header)?;
-        let head = Head {
+        let frame = EncodedHead::encode(FrameKind::Data, &header)?;
+        let head = LayerHead {
             header_bytes: frame.header_bytes() as u64,
             bytes: frame.into_bytes(),
         };
-        self.heads[at] = Some(head.clone());
+        self.heads[index] = Some(head.clone());
         Ok(head)
     }
 }

@@ -1,5 +1,4 @@
-//! The topics one sender has segments on: their numbers, and which copies are
-//! the last. `[wire 15.4]`
+//! A sender's per-topic state: segment numbers and the copies of the latest segment.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -8,70 +7,69 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use weida_core::{Error, Result};
 
-use super::cast::Cast;
 use super::copy::SegmentCopy;
-use super::pace::Pace;
+use super::dish_flow::DishFlow;
+use super::grace::AckDelayEstimator;
 use crate::connection::ConnectionId;
 
-/// Whose copies are superseded together: a radio's, or one dialling peer's.
+/// Identifies a radio or dialing peer. A segment supersedes only copies from the same sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Owner(u64);
+pub(super) struct SenderId(u64);
 
-impl Owner {
+impl SenderId {
     pub(super) fn next() -> Self {
         static SERIAL: AtomicU64 = AtomicU64::new(0);
         Self(SERIAL.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// Segments toward the peer of one connection.
+/// State of the segments sent on one connection.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
-    topics: Mutex<Topics>,
-    pace: Arc<Pace>,
+pub(crate) struct OutgoingSegments {
+    topics: Mutex<TopicTable>,
+    ack_delay: Arc<AckDelayEstimator>,
 }
 
-impl Outgoing {
-    /// For at most `max` paths and topics.
+impl OutgoingSegments {
+    /// Creates the state for at most `max` combinations of path and topic.
     pub(crate) fn new(max: usize) -> Self {
         Self {
-            topics: Mutex::new(Topics::new(max)),
-            pace: Arc::default(),
+            topics: Mutex::new(TopicTable::new(max)),
+            ack_delay: Arc::default(),
         }
     }
 
-    pub(super) fn topics(&self) -> MutexGuard<'_, Topics> {
+    pub(super) fn topics(&self) -> MutexGuard<'_, TopicTable> {
         self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn pace(&self) -> &Arc<Pace> {
-        &self.pace
+    pub(super) fn ack_delay(&self) -> &Arc<AckDelayEstimator> {
+        &self.ack_delay
     }
 }
 
-/// At most `max` topics. One of which nothing is on its way makes room for a
-/// new one, the least recently used first.
-pub(super) struct Topics {
-    by_name: HashMap<Arc<str>, Topic>,
+/// A table of at most `max` topics. When it is full, the least recently used idle topic is evicted.
+pub(super) struct TopicTable {
+    by_name: HashMap<Arc<str>, TopicState>,
     max: usize,
-    /// Counts uses.
+    /// Logical clock for the LRU order.
     clock: u64,
-    /// Where a topic begins: above the numbers of those that made room, so that
-    /// one that comes again is not late.
+    /// First number for a new topic. It exceeds the numbers of all evicted topics, so that segments
+    /// of a returning topic are not discarded as stale.
     first: u64,
 }
 
-pub(super) struct Topic {
+pub(super) struct TopicState {
     name: Arc<str>,
     next: u64,
-    used: u64,
-    /// Held by what still writes them.
-    last: Vec<(Owner, Weak<SegmentCopy>)>,
-    /// The flows its datagrams go out on, by dish.
-    pub(super) flows: HashMap<ConnectionId, Cast>,
+    last_used: u64,
+    /// The latest copies. Their writer tasks hold the strong references.
+    last: Vec<(SenderId, Weak<SegmentCopy>)>,
+    /// The datagram flows of this topic, by dish connection.
+    pub(super) flows: HashMap<ConnectionId, DishFlow>,
 }
 
-impl Topics {
+impl TopicTable {
     pub(super) fn new(max: usize) -> Self {
         Self {
             by_name: HashMap::new(),
@@ -81,21 +79,20 @@ impl Topics {
         }
     }
 
-    /// The topic `name`, of which the next segment is about to be sent.
+    /// Returns the topic `name`, inserting it if necessary.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] when every place is taken by a topic with a copy
-    /// on its way.
-    pub(super) fn enter(&mut self, name: &str) -> Result<&mut Topic> {
+    /// Returns [`Error::LimitExceeded`] if the table is full and every topic has a copy in flight.
+    pub(super) fn get_or_insert(&mut self, name: &str) -> Result<&mut TopicState> {
         self.clock += 1;
         if !self.by_name.contains_key(name) {
-            self.make_room()?;
+            self.evict_if_full()?;
             let name: Arc<str> = name.into();
-            let topic = Topic {
+            let topic = TopicState {
                 name: Arc::clone(&name),
                 next: self.first,
-                used: 0,
+                last_used: 0,
                 last: Vec::new(),
                 flows: HashMap::new(),
             };
@@ -105,59 +102,59 @@ impl Topics {
             .by_name
             .get_mut(name)
             .ok_or(Error::LimitExceeded(None))?;
-        topic.used = self.clock;
+        topic.last_used = self.clock;
         Ok(topic)
     }
 
-    fn make_room(&mut self) -> Result<()> {
+    fn evict_if_full(&mut self) -> Result<()> {
         if self.by_name.len() < self.max {
             return Ok(());
         }
         let idle = self.by_name.values().filter(|topic| topic.is_idle());
-        let oldest = idle.min_by_key(|topic| topic.used);
+        let oldest = idle.min_by_key(|topic| topic.last_used);
         let oldest = oldest.map(|topic| Arc::clone(&topic.name));
-        let gone = oldest.and_then(|oldest| self.by_name.remove(&oldest));
-        let gone = gone.ok_or(Error::LimitExceeded(None))?;
-        self.first = self.first.max(gone.next);
+        let evicted = oldest.and_then(|oldest| self.by_name.remove(&oldest));
+        let evicted = evicted.ok_or(Error::LimitExceeded(None))?;
+        self.first = self.first.max(evicted.next);
         Ok(())
     }
 }
 
-impl Topic {
+impl TopicState {
     pub(super) fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// Takes the next number and supersedes what `owner` sent last.
-    pub(super) fn succeed(&mut self, owner: Owner) -> u64 {
-        self.last.retain(|(of, copy)| {
+    /// Supersedes the latest copies of `sender` and returns the next segment number.
+    pub(super) fn next_segment(&mut self, sender: SenderId) -> u64 {
+        self.last.retain(|(copy_sender, copy)| {
             let Some(copy) = copy.upgrade() else {
                 return false;
             };
-            let superseded = *of == owner;
+            let superseded = *copy_sender == sender;
             if superseded {
                 copy.supersede();
             }
-            !superseded && !copy.is_settled()
+            !superseded && !copy.is_complete()
         });
         let number = self.next;
         self.next += 1;
         number
     }
 
-    /// Remembers the copies of the segment that was just numbered.
-    pub(super) fn sent(&mut self, owner: Owner, copies: &[Arc<SegmentCopy>]) {
-        let copies = copies.iter().map(|copy| (owner, Arc::downgrade(copy)));
+    /// Stores the copies of the segment that was just numbered.
+    pub(super) fn track(&mut self, sender: SenderId, copies: &[Arc<SegmentCopy>]) {
+        let copies = copies.iter().map(|copy| (sender, Arc::downgrade(copy)));
         self.last.extend(copies);
     }
 
     fn is_idle(&self) -> bool {
         let mut copies = self.last.iter().filter_map(|(_, copy)| copy.upgrade());
-        copies.all(|copy| copy.is_settled())
+        copies.all(|copy| copy.is_complete())
     }
 }
 
-impl fmt::Debug for Topics {
+impl fmt::Debug for TopicTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Topics")
             .field("topics", &self.by_name.len())
@@ -170,21 +167,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wire_15_4_segment_numbers_rise_on_each_topic() {
-        let (mut topics, owner) = (Topics::new(2), Owner::next());
-        let mut next = |topic: &str| topics.enter(topic).unwrap().succeed(owner);
+    fn segment_numbers_increase_per_topic() {
+        let (mut topics, sender) = (TopicTable::new(2), SenderId::next());
+        let mut next = |topic: &str| topics.get_or_insert(topic).unwrap().next_segment(sender);
         assert_eq!([next("a"), next("a"), next("b"), next("a")], [0, 1, 0, 2]);
     }
 
-    /// A topic that made room and comes again must not look late.
     #[test]
-    fn inv_6_topics_of_a_sender_are_bounded_and_never_go_back() {
-        let (mut topics, owner) = (Topics::new(2), Owner::next());
-        let mut next = |topic: &str| topics.enter(topic).unwrap().succeed(owner);
+    fn evicted_topic_resumes_with_a_higher_number() {
+        let (mut topics, sender) = (TopicTable::new(2), SenderId::next());
+        let mut next = |topic: &str| topics.get_or_insert(topic).unwrap().next_segment(sender);
         let numbers = ["a", "a", "b", "c", "a", "b"].map(&mut next);
         assert_eq!(numbers, [0, 1, 0, 2, 2, 3]);
         assert_eq!(topics.by_name.len(), 2);
-        let mut none = Topics::new(0);
-        assert!(none.enter("a").is_err());
+        let mut empty = TopicTable::new(0);
+        assert!(empty.get_or_insert("a").is_err());
     }
 }

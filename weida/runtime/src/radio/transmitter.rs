@@ -1,4 +1,4 @@
-//! What a radio sends, and to whom.
+//! Sends a radio's segments and datagrams to the joined dishes.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -7,41 +7,41 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use weida_core::{Error, Result};
 use weida_protocol::segment_datagram;
 
-use super::cast::Cast;
-use super::copy::{LAYERS, SegmentCopy, To};
-use super::tally::{DishDrops, DishTally, Tally};
-use super::topics::{Owner, Topics};
+use super::copy::{CopyParams, LAYERS, SegmentCopy};
+use super::dish_flow::DishFlow;
+use super::drops::{DishCounters, DishDrops, DropRecorder};
+use super::topics::{SenderId, TopicTable};
 use super::{Segment, SegmentTerms};
 use crate::connection::{Connection, ConnectionId, WeakConnection};
-use crate::pubsub::{DropCause, DropTable, Listening, Path, check_topic};
+use crate::pubsub::{DropCause, DropTable, PathSubscriptions, SegmentRecipient, check_topic};
 
 /// The sending side of one radio.
 pub(crate) struct Transmitter {
-    path: Arc<Path>,
-    owner: Owner,
+    path: Arc<PathSubscriptions>,
+    sender: SenderId,
     drops: Arc<DropTable>,
     state: Mutex<State>,
 }
 
 struct State {
-    topics: Topics,
-    /// Joined connections that something was sent to, or asked about.
-    dishes: HashMap<ConnectionId, Dish>,
+    topics: TopicTable,
+    /// Drop counters per dish connection, created on first use.
+    dishes: HashMap<ConnectionId, DishEntry>,
 }
 
-struct Dish {
+struct DishEntry {
     connection: WeakConnection,
-    tally: Arc<DishTally>,
+    counters: Arc<DishCounters>,
 }
 
 impl Transmitter {
-    pub(crate) fn new(path: &Arc<Path>, max_topics: usize) -> Self {
+    pub(crate) fn new(path: &Arc<PathSubscriptions>, max_topics: usize) -> Self {
         Self {
             path: Arc::clone(path),
-            owner: Owner::next(),
+            sender: SenderId::next(),
             drops: Arc::new(DropTable::new(max_topics)),
             state: Mutex::new(State {
-                topics: Topics::new(max_topics),
+                topics: TopicTable::new(max_topics),
                 dishes: HashMap::new(),
             }),
         }
@@ -51,47 +51,51 @@ impl Transmitter {
         &self.drops
     }
 
-    /// Opens the next segment of `topic` toward everybody joined now, and
-    /// supersedes the one before.
+    /// Opens the next segment of `topic` for all joined dishes and supersedes the previous one.
     pub(crate) fn segment(&self, topic: &str, terms: SegmentTerms) -> Result<Segment> {
         check_topic(topic)?;
         let mut state = self.lock();
         let State { topics, dishes } = &mut *state;
-        let topic = topics.enter(topic)?;
-        let number = topic.succeed(self.owner);
-        let audience = self.path.audience(topic.name());
-        let copies: Vec<_> = audience
+        let topic = topics.get_or_insert(topic)?;
+        let number = topic.next_segment(self.sender);
+        let recipients = self.path.segment_recipients(topic.name());
+        let copies: Vec<_> = recipients
             .into_iter()
-            .filter_map(|to| {
-                let tally = self.tally(dishes, &to, topic.name());
-                self.copy(to, terms, tally)
+            .filter_map(|recipient| {
+                let drops = self.drop_recorder(dishes, &recipient, topic.name());
+                self.copy(recipient, terms, drops)
             })
             .collect();
-        topic.sent(self.owner, &copies);
+        topic.track(self.sender, &copies);
         let segment = Segment::new(self.path.name(), topic.name(), number, copies);
         self.sweep(dishes);
         Ok(segment)
     }
 
-    fn copy(&self, to: Listening, terms: SegmentTerms, tally: Tally) -> Option<Arc<SegmentCopy>> {
-        let Listening {
+    fn copy(
+        &self,
+        recipient: SegmentRecipient,
+        terms: SegmentTerms,
+        drops: DropRecorder,
+    ) -> Option<Arc<SegmentCopy>> {
+        let SegmentRecipient {
             connection,
             budget,
-            terms: wanted,
+            options,
             max_header_bytes,
-        } = to;
-        if connection.link().is_gone() {
+        } = recipient;
+        if connection.link().is_closed() {
             return None;
         }
         let now = connection.shared().exec.now();
-        let max_age = [terms.max_age, wanted.max_age].into_iter().flatten().min();
-        Some(SegmentCopy::new(To {
+        let max_age = [terms.max_age, options.max_age].into_iter().flatten().min();
+        Some(SegmentCopy::new(CopyParams {
             budget,
-            pace: Arc::clone(connection.outgoing().pace()),
-            tally,
-            // A time past the end of the clock is none.
+            ack_delay: Arc::clone(connection.outgoing_segments().ack_delay()),
+            drops,
+            // An expiry time that overflows means no expiry.
             expires: max_age.and_then(|max_age| now.checked_add(max_age)),
-            max_layer: wanted.max_layer.unwrap_or(LAYERS - 1),
+            max_layer: options.max_layer.unwrap_or(LAYERS - 1),
             max_header_bytes,
             priority: terms.priority,
             follows_upstream: terms.follows_upstream,
@@ -99,71 +103,80 @@ impl Transmitter {
         }))
     }
 
-    /// Sends a segment of one datagram to everybody joined now; to how many it
-    /// was handed.
+    /// Sends a single-datagram segment to all joined dishes and returns the number of copies.
     pub(crate) fn datagram(&self, topic: &str, payload: &[u8]) -> Result<usize> {
         check_topic(topic)?;
         let mut state = self.lock();
         let State { topics, dishes } = &mut *state;
-        let topic = topics.enter(topic)?;
-        let number = topic.succeed(self.owner);
+        let topic = topics.get_or_insert(topic)?;
+        let number = topic.next_segment(self.sender);
         let datagram = segment_datagram(number, payload).map_err(|_| Error::LimitExceeded(None))?;
-        let audience = self.path.audience(topic.name());
-        let wanted = |id: &ConnectionId| audience.iter().any(|to| to.connection.id() == *id);
-        topic.flows.retain(|id, _| wanted(id));
-        let mut handed = 0;
-        for to in &audience {
-            let tally = self.tally(dishes, to, topic.name());
-            let connection = &to.connection;
+        let recipients = self.path.segment_recipients(topic.name());
+        let is_joined = |id: &ConnectionId| {
+            recipients
+                .iter()
+                .any(|recipient| recipient.connection.id() == *id)
+        };
+        topic.flows.retain(|id, _| is_joined(id));
+        let mut copies = 0;
+        for recipient in &recipients {
+            let drops = self.drop_recorder(dishes, recipient, topic.name());
+            let connection = &recipient.connection;
             let sent = match connection.flows() {
                 None => Err(DropCause::NoDatagrams),
                 Some(_) => {
-                    let new = || Cast::new(self.path.name(), tally.clone());
-                    let cast = topic.flows.entry(connection.id()).or_insert_with(new);
-                    cast.send(connection, datagram.clone())
+                    let new = || DishFlow::new(self.path.name(), drops.clone());
+                    let flow = topic.flows.entry(connection.id()).or_insert_with(new);
+                    flow.send(connection, datagram.clone())
                 }
             };
             match sent {
-                Ok(()) => handed += 1,
-                Err(cause) => tally.count(cause),
+                Ok(()) => copies += 1,
+                Err(cause) => drops.count(cause),
             }
         }
         self.sweep(dishes);
-        Ok(handed)
+        Ok(copies)
     }
 
-    /// One record for each joined connection.
+    /// Returns the drop counters of each joined connection.
     pub(crate) fn dish_drops(&self) -> Vec<DishDrops> {
         let mut state = self.lock();
         let joined = self.path.connections();
         let dishes = &mut state.dishes;
         let counts = joined.iter().map(|connection| {
             let dish = dishes.entry(connection.id());
-            dish.or_insert_with(|| Dish::new(connection)).tally.counts()
+            dish.or_insert_with(|| DishEntry::new(connection))
+                .counters
+                .counts()
         });
         counts.collect()
     }
 
-    fn tally(
+    fn drop_recorder(
         &self,
-        dishes: &mut HashMap<ConnectionId, Dish>,
-        to: &Listening,
+        dishes: &mut HashMap<ConnectionId, DishEntry>,
+        recipient: &SegmentRecipient,
         topic: &Arc<str>,
-    ) -> Tally {
+    ) -> DropRecorder {
         let dish = dishes
-            .entry(to.connection.id())
-            .or_insert_with(|| Dish::new(&to.connection));
-        Tally {
+            .entry(recipient.connection.id())
+            .or_insert_with(|| DishEntry::new(&recipient.connection));
+        DropRecorder {
             topic: Arc::clone(topic),
             drops: Arc::clone(&self.drops),
-            dish: Some(Arc::clone(&dish.tally)),
+            dish: Some(Arc::clone(&dish.counters)),
         }
     }
 
-    /// Forgets dishes that are gone, once there may be some.
-    fn sweep(&self, dishes: &mut HashMap<ConnectionId, Dish>) {
+    /// Removes the entries of closed connections if there may be any.
+    fn sweep(&self, dishes: &mut HashMap<ConnectionId, DishEntry>) {
         if dishes.len() > self.path.subscriber_count() {
-            let live = |dish: &Dish| dish.connection.upgrade().is_some_and(|it| it.is_live());
+            let live = |dish: &DishEntry| {
+                dish.connection
+                    .upgrade()
+                    .is_some_and(|connection| connection.is_live())
+            };
             dishes.retain(|_, dish| live(dish));
         }
     }
@@ -173,11 +186,11 @@ impl Transmitter {
     }
 }
 
-impl Dish {
+impl DishEntry {
     fn new(connection: &Connection) -> Self {
         Self {
             connection: connection.downgrade(),
-            tally: Arc::new(DishTally::new(connection.peer())),
+            counters: Arc::new(DishCounters::new(connection.peer())),
         }
     }
 }

@@ -1,24 +1,20 @@
-//! Order and repeats per producer, on the connections that negotiated them.
+//! Per-producer ordering and deduplication, on connections that negotiated them.
 //!
-//! The producer is the peer of the connection; its numbers start at 0 and begin
-//! again with every connection, so nothing here outlives one. `[wire 13]`,
-//! `[weida S8-14, S8-15]`
+//! Messages are numbered per *scope*: a combination of producer, path and topic. Numbers start at 0
+//! on each connection, so no state outlives it. See `docs/wire-protocol.md#sequence-numbers`.
 //!
-//! - `numbers.rs` numbers what this side sends.
-//! - `start.rs` puts such a number on a transfer that starts.
-//! - `arrivals.rs` is what an arrival passes: `repeats.rs`, then the positions
-//!   of its scope, which are `scopes.rs` of the crate alone under detect, and `early.rs`
-//!   and `hold.rs` under reassemble; `outlet.rs` hands them over.
+//! - `counters.rs` allocates numbers for outgoing messages, and `start.rs` writes them.
+//! - `inbound.rs` processes incoming messages. It uses `dedup.rs` to discard duplicates,
+//!   `deferred.rs` and `reorder.rs` to restore the order, and `release.rs` to deliver.
 //!
-//! A connection without an ordering guarantee has none of it and neither reads
-//! nor writes a number. `[weida GS-7]`
+//! Without an ordering guarantee, none of this state is allocated.
 
-mod arrivals;
-mod early;
-mod hold;
-mod numbers;
-mod outlet;
-mod repeats;
+mod counters;
+mod dedup;
+mod deferred;
+mod inbound;
+mod release;
+mod reorder;
 mod start;
 
 use std::fmt;
@@ -27,57 +23,62 @@ use std::time::Duration;
 
 use weida_core::{Deduplication, GuaranteeSet, Limits, OrderingMode};
 
-use arrivals::Arrivals;
-pub(crate) use arrivals::SequenceScope;
-pub(crate) use early::LATEST;
-pub(crate) use numbers::Numbers;
-pub(crate) use start::{Unstarted, start};
+pub(crate) use counters::SequenceCounters;
+pub(crate) use deferred::LAST_POSITION;
+use inbound::InboundSequence;
+pub(crate) use inbound::SequenceScope;
+pub(crate) use start::{StartError, start};
 
-/// What one connection keeps about numbers, both ways.
-pub(crate) struct Sequence {
-    /// Of what this side sends, by path.
-    numbers: Mutex<Numbers>,
-    arrivals: Mutex<Arrivals>,
+/// Sequence number state of one connection, for both directions.
+pub(crate) struct Sequencer {
+    /// Counters for outgoing messages, by path.
+    counters: Mutex<SequenceCounters>,
+    inbound: Mutex<InboundSequence>,
 }
 
-impl Sequence {
-    /// The tables that `agreed` asks for, of a peer that may have `streams` open
-    /// toward this side; `None` when it asks for none.
+impl Sequencer {
+    /// Creates the state for the negotiated `guarantees`, or returns `None` if they do not need
+    /// sequence numbers. `streams` is the peer's stream limit.
     pub(crate) fn negotiated(
-        agreed: &GuaranteeSet,
+        guarantees: &GuaranteeSet,
         limits: &Limits,
         streams: usize,
     ) -> Option<Box<Self>> {
-        if !numbers_messages(agreed) {
+        if !uses_sequence_numbers(guarantees) {
             return None;
         }
-        let window = match (agreed.deduplication, agreed.dedup_window_ms) {
+        let window = match (guarantees.deduplication, guarantees.dedup_window_ms) {
             (Deduplication::Bounded, Some(window_ms)) => Some(Duration::from_millis(window_ms)),
             _ => None,
         };
         Some(Box::new(Self {
-            numbers: Mutex::new(Numbers::new(limits.max_sequence_scopes)),
-            arrivals: Mutex::new(Arrivals::new(agreed.ordering, window, limits, streams)),
+            counters: Mutex::new(SequenceCounters::new(limits.max_sequence_scopes)),
+            inbound: Mutex::new(InboundSequence::new(
+                guarantees.ordering,
+                window,
+                limits,
+                streams,
+            )),
         }))
     }
 
-    fn numbers(&self) -> MutexGuard<'_, Numbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn counters(&self) -> MutexGuard<'_, SequenceCounters> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn arrivals(&self) -> MutexGuard<'_, Arrivals> {
-        self.arrivals.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inbound(&self) -> MutexGuard<'_, InboundSequence> {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl fmt::Debug for Sequence {
+impl fmt::Debug for Sequencer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sequence").finish_non_exhaustive()
     }
 }
 
-/// Whether messages are numbered under `guarantees`.
-pub(crate) fn numbers_messages(guarantees: &GuaranteeSet) -> bool {
+/// Returns whether `guarantees` require sequence numbers.
+pub(crate) fn uses_sequence_numbers(guarantees: &GuaranteeSet) -> bool {
     matches!(
         guarantees.ordering,
         OrderingMode::PerProducerDetect | OrderingMode::PerProducerReassemble
@@ -90,13 +91,12 @@ mod tests {
 
     use super::*;
 
-    /// No ordering, no tables; whatever else was negotiated. With it, nothing
-    /// is allocated in them before the first number.
+    /// Even with ordering, the tables allocate nothing before the first message.
     #[test]
-    fn gs_7_pf_7_tables_exist_only_where_numbers_were_negotiated() {
+    fn state_exists_only_with_an_ordering_guarantee() {
         let core = GuaranteeSet::CORE;
         let limits = Limits::default();
-        let once = |set| GuaranteeSet {
+        let with_dedup = |set| GuaranteeSet {
             deduplication: Deduplication::Bounded,
             dedup_window_ms: Some(1000),
             ..set
@@ -105,19 +105,19 @@ mod tests {
             producer_naming: ProducerNaming::Stable,
             ..core
         };
-        for set in [core, once(core), stable] {
-            assert!(Sequence::negotiated(&set, &limits, 8).is_none(), "{set:?}");
+        for set in [core, with_dedup(core), stable] {
+            assert!(Sequencer::negotiated(&set, &limits, 8).is_none(), "{set:?}");
         }
         for ordering in [
             OrderingMode::PerProducerDetect,
             OrderingMode::PerProducerReassemble,
         ] {
             let set = GuaranteeSet { ordering, ..core };
-            for (set, repeats) in [(set, false), (once(set), true)] {
-                let sequence = Sequence::negotiated(&set, &limits, 8).unwrap();
-                assert_eq!(sequence.numbers().capacity(), 0);
-                assert_eq!(sequence.arrivals().capacity(), 0);
-                assert_eq!(sequence.arrivals().suppresses(), repeats);
+            for (set, deduplicates) in [(set, false), (with_dedup(set), true)] {
+                let sequence = Sequencer::negotiated(&set, &limits, 8).unwrap();
+                assert_eq!(sequence.counters().capacity(), 0);
+                assert_eq!(sequence.inbound().capacity(), 0);
+                assert_eq!(sequence.inbound().deduplicates(), deduplicates);
             }
         }
     }

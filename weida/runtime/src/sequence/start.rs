@@ -1,53 +1,52 @@
-//! Starting a one-way transfer, numbered where numbers were negotiated.
+//! Opens a one-way transfer and assigns its sequence number if ordering was negotiated.
 
 use std::task::Poll;
 
 use bytes::Bytes;
 use weida_core::Error;
 
-use super::Sequence;
-use crate::connection::head::Frame;
-use crate::connection::{Connection, SendFail, SendHalf, whole_transfer};
+use super::Sequencer;
+use crate::connection::head::EncodedHead;
+use crate::connection::{Connection, SendError, SendHalf, whole_transfer};
 use crate::exec::poll_once;
 
-/// Most bytes a number adds to a header: its key and a `u64`. `[weida S8-20]`
+/// Maximum number of bytes that a sequence number adds to a header.
 const MAX_NUMBER_BYTES: usize = 10;
 
-/// Why a transfer did not start.
+/// Error from starting a transfer.
 #[derive(Debug)]
-pub(crate) enum Unstarted {
-    /// The connection was gone before the first byte.
-    Lost,
-    Error(Error),
+pub(crate) enum StartError {
+    /// The connection was lost before anything was sent.
+    ConnectionLost,
+    Failed(Error),
 }
 
-/// Opens a one-way stream toward `path` and writes `head` to it; with `body`
-/// the whole transfer and the FIN, in as few writes as possible.
+/// Opens a one-way stream to `path` and writes `head`. If `body` is given, also writes it and the
+/// FIN, in as few writes as possible.
 ///
-/// Under an ordering guarantee the head gets the next number of the path. It is
-/// taken once the stream has credit, so that waiting for that takes none, and is
-/// given back if the head was not written whole. `[wire 13]`
+/// With an ordering guarantee, the head gets the path's next sequence number. The number is
+/// allocated after the stream is opened, and is returned if the head is not fully written.
 ///
 /// # Cancel safety
 ///
-/// While it waits for stream credit nothing is sent; from the first byte on,
-/// dropping the future resets the stream.
+/// If the future is dropped while waiting for stream credit, nothing is sent. After that, dropping
+/// it resets the stream.
 pub(crate) async fn start(
     connection: &Connection,
     path: &str,
-    head: Frame,
+    head: EncodedHead,
     body: Option<&[u8]>,
-) -> Result<SendHalf, Unstarted> {
+) -> Result<SendHalf, StartError> {
     let sequence = connection.sequence();
-    let room = sequence.map_or(0, |_| MAX_NUMBER_BYTES);
+    let number_bytes = sequence.map_or(0, |_| MAX_NUMBER_BYTES);
     connection
-        .check_header(head.header_bytes() + room)
-        .map_err(Unstarted::Error)?;
+        .check_header(head.header_bytes() + number_bytes)
+        .map_err(StartError::Failed)?;
     let mut stream = match connection.open_uni().await {
         Ok(stream) => stream,
-        // The connection lives; there is nothing of the peer's to write on.
-        Err(error @ Error::NoParkedConnection) => return Err(Unstarted::Error(error)),
-        Err(_) => return Err(Unstarted::Lost),
+        // The connection is still open; the peer just has no parked socket.
+        Err(error @ Error::NoParkedConnection) => return Err(StartError::Failed(error)),
+        Err(_) => return Err(StartError::ConnectionLost),
     };
     let written = match sequence {
         None => {
@@ -55,68 +54,67 @@ pub(crate) async fn start(
             write(&mut stream, &mut chunks, body.is_some()).await
         }
         Some(sequence) => {
-            let mut taken = Taken::none(sequence, path);
+            let mut guard = NumberGuard::new(sequence, path);
             let first = {
-                // The head is written before anybody gets the next number, or a
-                // thread that is put aside in between would hold up a receiver
-                // that waits for it.
-                let mut numbers = sequence.numbers();
-                taken.number = numbers.take(path);
-                let head = match taken.number {
-                    Some(number) => head.numbered(number).map_err(Unstarted::Error)?,
+                // Write the head before releasing the lock. Otherwise a preempted thread could make
+                // the receiver wait for this number.
+                let mut counters = sequence.counters();
+                guard.number = counters.allocate(path);
+                let head = match guard.number {
+                    Some(number) => head.with_sequence(number).map_err(StartError::Failed)?,
                     None => head,
                 };
-                taken.head_bytes = head.as_bytes().len();
-                taken.chunks = chunks(head, body);
-                taken.chunk_bytes = taken.left();
-                poll_once(write(&mut stream, &mut taken.chunks, body.is_some()))
+                guard.head_bytes = head.as_bytes().len();
+                guard.chunks = chunks(head, body);
+                guard.chunk_bytes = guard.remaining();
+                poll_once(write(&mut stream, &mut guard.chunks, body.is_some()))
             };
             match first {
                 Poll::Ready(written) => written,
-                // What is left stands in the chunks.
-                Poll::Pending => write(&mut stream, &mut taken.chunks, body.is_some()).await,
+                // The unwritten rest remains in the chunks.
+                Poll::Pending => write(&mut stream, &mut guard.chunks, body.is_some()).await,
             }
         }
     };
     match written {
         Ok(()) => Ok(stream),
-        Err(fail) => Err(Unstarted::Error(connection.send_error(fail))),
+        Err(error) => Err(StartError::Failed(connection.send_error(error))),
     }
 }
 
 async fn write(
     stream: &mut SendHalf,
     chunks: &mut [Bytes; 2],
-    whole: bool,
-) -> Result<(), SendFail> {
-    if whole {
+    is_complete: bool,
+) -> Result<(), SendError> {
+    if is_complete {
         stream.write_last(chunks).await
     } else {
         stream.write_chunks(chunks).await
     }
 }
 
-/// A head alone keeps its allocation.
-fn chunks(head: Frame, body: Option<&[u8]>) -> [Bytes; 2] {
+/// Builds the chunks to write. Without a body, the head is not copied.
+fn chunks(head: EncodedHead, body: Option<&[u8]>) -> [Bytes; 2] {
     match body {
         None | Some([]) => [head.into_bytes(), Bytes::new()],
         Some(body) => whole_transfer(head.as_bytes(), body),
     }
 }
 
-/// A number that goes back unless its head was written.
-struct Taken<'a> {
-    sequence: &'a Sequence,
+/// Returns a sequence number on drop unless its head was written.
+struct NumberGuard<'a> {
+    sequence: &'a Sequencer,
     path: &'a str,
     number: Option<u64>,
-    /// What is written, and what is left of it.
+    /// The data that remains to be written.
     chunks: [Bytes; 2],
     chunk_bytes: usize,
     head_bytes: usize,
 }
 
-impl<'a> Taken<'a> {
-    fn none(sequence: &'a Sequence, path: &'a str) -> Self {
+impl<'a> NumberGuard<'a> {
+    fn new(sequence: &'a Sequencer, path: &'a str) -> Self {
         Self {
             sequence,
             path,
@@ -127,18 +125,18 @@ impl<'a> Taken<'a> {
         }
     }
 
-    fn left(&self) -> usize {
+    fn remaining(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for NumberGuard<'_> {
     fn drop(&mut self) {
-        // A receiver that never has the whole head never sees the number.
-        if self.chunk_bytes - self.left() < self.head_bytes
+        // The receiver sees the number only if the head is complete.
+        if self.chunk_bytes - self.remaining() < self.head_bytes
             && let Some(number) = self.number
         {
-            self.sequence.numbers().give_back(self.path, number);
+            self.sequence.counters().release(self.path, number);
         }
     }
 }

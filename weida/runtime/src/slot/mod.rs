@@ -1,16 +1,16 @@
-//! Dialled addresses: each outlives its connection until it is forgotten.
+//! The addresses that an endpoint has dialed. Each has a *slot*, which outlives individual
+//! connections.
 //!
 //! ```text
-//!            connect ok                 lost, policy redials
-//! (no slot) ───────────▶ live ──────────────────────────────▶ down
-//!                          ▲            redial ok               │
-//!                          └────────────────────────────────────┤
-//!                                       gave up ◀───────────────┘
+//!            connect                 lost, reconnect allowed
+//! (no slot) ─────────▶ Live ──────────────────────────────▶ Reconnecting
+//!                        ▲            reconnected                │
+//!                        └───────────────────────────────────────┤
+//!                                     GaveUp ◀───────────────────┘
 //! ```
 //!
-//! A redial restores the transport and what this side owns, nothing else. The
-//! key the first connection proved is pinned for every later one.
-//! `[weida 6.2]`, `[wire 23]`
+//! A reconnect restores the transport and locally owned state such as filters. The key of the first
+//! connection is pinned for all later ones.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -24,100 +24,96 @@ use tokio_util::sync::CancellationToken;
 use weida_core::{Address, CloseReason, Error, Fingerprint, LossCause, PeerIdentity, Result};
 
 use crate::connection::Connection;
-use crate::connection::head::Frame;
-use crate::cursor::Ordered;
-use crate::dial::Target;
-use crate::pool::{Lease, Pool};
-use crate::reconnect::{EventHub, GiveUp, PeerEvent, PeerEvents};
-use crate::shared::Shared;
+use crate::connection::head::EncodedHead;
+use crate::cursor::RequestedReport;
+use crate::dial::DialTarget;
+use crate::pool::{ConnectionPool, Lease};
+use crate::reconnect::{GiveUp, PeerEvent, PeerEventSender, PeerEvents};
+use crate::shared::RuntimeShared;
 use crate::stats::ConnectionStats;
 use crate::tls::ClientTls;
 use crate::transfer::TransferMeta;
 
-mod chooser;
-mod dialling;
-mod follow;
-mod keep;
+mod methods;
+mod reconnect;
+mod selector;
+mod watcher;
 
-pub(crate) use chooser::Chooser;
-pub(crate) use dialling::dialling;
-pub(crate) use follow::Follow;
+pub(crate) use methods::dialing;
+pub(crate) use selector::PeerSelector;
+pub(crate) use watcher::SlotWatcher;
 
-/// A boxed future of a [`Registration`].
-pub(crate) type Installing<'a> = Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
+/// The future returned by [`ConnectionHook::install`].
+pub(crate) type InstallFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
 
-/// What a dialling endpoint puts on every connection of its slots: a
-/// subscriber's route and filters. `[weida RD-5, PS-5]`
-pub(crate) trait Registration: fmt::Debug + Send + Sync + 'static {
-    /// Called on the first connection and after every redial, before the slot
-    /// counts as live. `path` is the dialled path. An error ends the dial: it
-    /// is `connect`'s result, and on a redial the slot gives up.
-    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> Installing<'a>;
+/// Per-connection setup of a dialing endpoint, such as registering a subscriber's path and sending
+/// its filters.
+pub(crate) trait ConnectionHook: fmt::Debug + Send + Sync + 'static {
+    /// Sets up a new connection before its slot becomes live. `path` is the dialed path. An error
+    /// fails `connect`, or ends the reconnect attempts.
+    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> InstallFuture<'a>;
 
-    /// Called when the slot stops using `connection`: it was lost
-    /// (`live == false`), or the address was forgotten or the endpoint dropped
-    /// (`live == true`: what was installed must be withdrawn).
-    fn removed(&self, connection: &Connection, path: &str, live: bool);
+    /// Tears down a connection that the slot no longer uses. If `live` is true, the connection is
+    /// still open and the setup must be undone on it.
+    fn uninstall(&self, connection: &Connection, path: &str, live: bool);
 
-    /// Whether a close with LIMIT_EXCEEDED would be about what was installed.
-    /// `[weida RD-8]`
+    /// Returns whether the setup sends filters, which could be the cause of a LIMIT_EXCEEDED close.
     fn carries_filters(&self) -> bool;
 
-    /// Whether the peer is to open streams toward what was installed, for which
-    /// this side of a local socket parks connections.
+    /// Returns whether the peer opens streams to this endpoint, which requires parked connections
+    /// on Unix sockets.
     fn receives(&self) -> bool {
         true
     }
 }
 
-/// The addresses one endpoint dialled, and how it chooses among them. Dropping
-/// it forgets them all.
+/// The dialed addresses of one endpoint, with round-robin selection. Dropping it removes them all.
 #[derive(Debug)]
-pub(crate) struct Dialler(Arc<Set>);
+pub(crate) struct Dialer(Arc<SlotSet>);
 
-struct Set {
-    shared: Arc<Shared>,
+struct SlotSet {
+    shared: Arc<RuntimeShared>,
     tls: ClientTls,
-    slots: RwLock<Vec<Arc<Slot>>>,
+    slots: RwLock<Vec<Arc<AddressSlot>>>,
     /// Round-robin position.
-    turn: AtomicUsize,
-    /// Counts slot transitions, for whoever waits for one.
+    next_index: AtomicUsize,
+    /// Incremented on every slot state change.
     changes: watch::Sender<u64>,
-    events: EventHub,
-    registration: Option<Arc<dyn Registration>>,
-    /// Cancelled when the endpoint is dropped. The end of the runtime is not a
-    /// reason of its own: it closes the connections, and a slot follows those.
+    events: PeerEventSender,
+    hook: Option<Arc<dyn ConnectionHook>>,
+    /// Cancelled when the endpoint is dropped. A runtime shutdown ends the slots by closing their
+    /// connections instead.
     stop: CancellationToken,
 }
 
-/// One dialled address.
-pub(crate) struct Slot {
+/// One dialed address.
+pub(crate) struct AddressSlot {
     url: Arc<str>,
-    target: Target,
-    /// The head of a transfer that says nothing but the path.
-    plain: Frame,
-    state: Mutex<State>,
+    target: DialTarget,
+    /// Pre-encoded head for transfers without metadata.
+    plain_head: EncodedHead,
+    state: Mutex<SlotState>,
     redials: AtomicU64,
     stop: CancellationToken,
 }
 
 #[derive(Debug)]
-enum State {
+enum SlotState {
     Live(Lease),
-    /// Being redialled after this loss.
-    Down(LossCause),
-    GaveUp(End),
+    /// Reconnecting after a loss with this cause.
+    Reconnecting(LossCause),
+    GaveUp(SlotFailure),
 }
 
-/// How a slot ended, as the next operation reports it.
+/// The reason why a slot gave up, which later operations report.
 #[derive(Clone, Debug)]
-enum End {
+enum SlotFailure {
     Lost(LossCause),
     Limit(CloseReason),
     PeerChanged(Option<Fingerprint>),
 }
 
-impl End {
+impl SlotFailure {
     fn error(&self) -> Error {
         match self {
             Self::Lost(cause) => Error::ConnectionLost(cause.clone()),
@@ -128,117 +124,117 @@ impl End {
     }
 }
 
-/// What a round of choosing found.
-pub(crate) enum Pick {
-    /// A live connection and the slot it belongs to.
-    Live(Connection, Arc<Slot>),
-    /// Every slot is down and at least one is being redialled.
-    Down,
-    /// Every slot gave up.
-    Dead(Error),
-    /// Nothing was ever connected.
-    Never,
+/// Result of selecting a connection.
+pub(crate) enum Selection {
+    /// An open connection and its slot.
+    Live(Connection, Arc<AddressSlot>),
+    /// No slot is connected, but at least one is reconnecting.
+    Reconnecting,
+    /// All slots have given up.
+    GaveUp(Error),
+    /// There are no slots.
+    Empty,
 }
 
-impl Dialler {
+impl Dialer {
     pub(crate) fn new(
-        shared: &Arc<Shared>,
+        shared: &Arc<RuntimeShared>,
         tls: ClientTls,
-        registration: Option<Arc<dyn Registration>>,
+        hook: Option<Arc<dyn ConnectionHook>>,
     ) -> Self {
-        Self(Arc::new(Set {
+        Self(Arc::new(SlotSet {
             shared: Arc::clone(shared),
             tls,
             slots: RwLock::default(),
-            turn: AtomicUsize::new(0),
+            next_index: AtomicUsize::new(0),
             changes: watch::Sender::new(0),
-            events: EventHub::new(),
-            registration,
+            events: PeerEventSender::new(),
+            hook,
             stop: CancellationToken::new(),
         }))
     }
 
-    /// Dials `url` and keeps it as a slot.
+    /// Connects to `url` and adds a slot for it.
     ///
     /// # Errors
     ///
-    /// The first dial's failure is returned and leaves no slot.
+    /// Returns the dial error. No slot is added in that case.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future abandons the dial.
+    /// Dropping the future aborts the connection attempt.
     pub(crate) async fn connect(&self, url: &str) -> Result<()> {
         let set = &self.0;
         let addr = Address::parse(url)?;
         let parks = set.shared.config.limits.max_parked_reverse > 0;
-        let receives = set.registration.as_ref().is_some_and(|it| it.receives());
+        let receives = set.hook.as_ref().is_some_and(|hook| hook.receives());
         if receives && !parks && matches!(addr, Address::Unix(_)) {
-            // Nothing could ever come back there. [weida TR-6, S17-24]
+            // Without parked connections, the peer could never send to this endpoint.
             return Err(Error::Unsupported);
         }
-        let plain = TransferMeta::default().frame(addr.path(), &Ordered::Nothing)?;
-        let target = Target {
+        let plain_head = TransferMeta::default().frame(addr.path(), &RequestedReport::None)?;
+        let target = DialTarget {
             addr,
             tls: set.tls.clone(),
         };
-        let lease = Pool::lease(&set.shared, &target, None).await?;
+        let lease = ConnectionPool::lease(&set.shared, &target, None).await?;
         set.install(&lease).await?;
-        let pinned = proved(&lease);
-        let slot = Arc::new(Slot {
+        let pinned = peer_key(&lease);
+        let slot = Arc::new(AddressSlot {
             url: url.into(),
             target,
-            plain,
-            state: Mutex::new(State::Down(LossCause::LocallyClosed)),
+            plain_head,
+            state: Mutex::new(SlotState::Reconnecting(LossCause::LocallyClosed)),
             redials: AtomicU64::new(0),
             stop: set.stop.child_token(),
         });
-        // A second connect of one address replaces nothing: it is one more
-        // slot, with one more turn.
+        // Connecting to the same address again adds a second slot, which doubles its round-robin
+        // share.
         set.slots
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .push(Arc::clone(&slot));
-        if set.went_live(&slot, lease) {
-            let keep = keep::keep(Arc::clone(set), slot, pinned);
-            set.shared.tasks.spawn(keep);
+        if set.set_live(&slot, lease) {
+            let task = reconnect::run(Arc::clone(set), slot, pinned);
+            set.shared.tasks.spawn(task);
         }
         Ok(())
     }
 
-    /// Forgets `url`; whether it was known.
+    /// Removes all slots for `url` and returns whether there were any.
     pub(crate) fn disconnect(&self, url: &str) -> bool {
         let set = &self.0;
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         set.slots
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .retain(|slot| {
                 let keep = *slot.url != *url;
                 if !keep {
-                    gone.push(Arc::clone(slot));
+                    removed.push(Arc::clone(slot));
                 }
                 keep
             });
-        for slot in &gone {
+        for slot in &removed {
             set.retire(slot);
         }
-        set.changed();
-        !gone.is_empty()
+        set.notify_changed();
+        !removed.is_empty()
     }
 
-    /// Whether one of the addresses is a local socket.
-    pub(crate) fn dials_a_socket(&self) -> bool {
+    /// Returns whether any address is a Unix socket.
+    pub(crate) fn has_unix_address(&self) -> bool {
         let slots = self.0.slots.read().unwrap_or_else(PoisonError::into_inner);
         let mut addresses = slots.iter().map(|slot| &slot.target.addr);
         addresses.any(|addr| matches!(addr, Address::Unix(_)))
     }
 
-    /// Slots whose connection is open. `[weida RD-7]`
+    /// Returns the number of slots with an open connection.
     pub(crate) fn peer_count(&self) -> usize {
         self.live().len()
     }
 
-    /// Every live connection with its dialled path.
+    /// Returns all open connections with their dialed paths.
     pub(crate) fn live(&self) -> Vec<(Connection, Arc<str>)> {
         let slots = self.0.slots.read().unwrap_or_else(PoisonError::into_inner);
         slots
@@ -252,8 +248,7 @@ impl Dialler {
             .collect()
     }
 
-    /// Like [`Dialler::live`], each connection and path once, however many
-    /// addresses lead to it.
+    /// Like [`Dialer::live`], without duplicate pairs of connection and path.
     pub(crate) fn distinct(&self) -> Vec<(Connection, Arc<str>)> {
         let mut live = self.live();
         let mut known = HashSet::with_capacity(live.len());
@@ -283,47 +278,45 @@ impl Dialler {
         self.0.events.subscribe()
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<RuntimeShared> {
         &self.0.shared
     }
 
-    /// One round of choosing, without waiting.
-    pub(crate) fn pick(&self) -> Pick {
+    /// Selects the next connection without waiting.
+    pub(crate) fn pick(&self) -> Selection {
         self.0.pick()
     }
 
-    /// A wait for live peers; one per operation, so that its deadline covers
-    /// every wait of it.
-    pub(crate) fn chooser(&self) -> Chooser {
-        Chooser::new(Arc::clone(&self.0), self.0.shared.config.send_timeout)
+    /// Returns a selector for one operation. Its `send_timeout` covers all waits of that operation.
+    pub(crate) fn selector(&self) -> PeerSelector {
+        PeerSelector::new(Arc::clone(&self.0), self.0.shared.config.send_timeout)
     }
 
-    /// A wait without a deadline, for the outbox.
-    pub(crate) fn patient_chooser(&self) -> Chooser {
-        Chooser::new(Arc::clone(&self.0), None)
+    /// Returns a selector without a timeout.
+    pub(crate) fn selector_without_timeout(&self) -> PeerSelector {
+        PeerSelector::new(Arc::clone(&self.0), None)
     }
 
-    /// Follows `slot` beyond its connection.
-    pub(crate) fn follow(&self, slot: &Arc<Slot>) -> Follow {
-        Follow::new(&self.0, slot)
+    /// Returns a watcher for the future connections of `slot`.
+    pub(crate) fn watch(&self, slot: &Arc<AddressSlot>) -> SlotWatcher {
+        SlotWatcher::new(&self.0, slot)
     }
 
-    /// How the last slot ended, when there are slots and none is left to wait
-    /// for.
-    pub(crate) fn ended(&self) -> Option<Error> {
-        match self.0.census() {
-            Census::Dead(error) => Some(error),
-            Census::Some | Census::Never => None,
+    /// Returns the last slot's error if all slots have given up.
+    pub(crate) fn terminal_error(&self) -> Option<Error> {
+        match self.0.summary() {
+            SlotSummary::GaveUp(error) => Some(error),
+            SlotSummary::Active | SlotSummary::Empty => None,
         }
     }
 
-    /// Follows slot transitions.
+    /// Subscribes to slot state changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 }
 
-impl Drop for Dialler {
+impl Drop for Dialer {
     fn drop(&mut self) {
         self.0.stop.cancel();
         let slots =
@@ -331,101 +324,99 @@ impl Drop for Dialler {
         for slot in slots {
             self.0.retire(&slot);
         }
-        self.0.changed();
+        self.0.notify_changed();
     }
 }
 
-/// What the slots are, live ones aside.
-enum Census {
-    Some,
-    Dead(Error),
-    Never,
+/// Summary of the states of all slots.
+enum SlotSummary {
+    Active,
+    GaveUp(Error),
+    Empty,
 }
 
-// === impl Set ===
-
-impl Set {
-    fn pick(&self) -> Pick {
+impl SlotSet {
+    fn pick(&self) -> Selection {
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
         let count = slots.len();
         if count == 0 {
-            return Pick::Never;
+            return Selection::Empty;
         }
         let start = if count == 1 {
             0
         } else {
-            self.turn.fetch_add(1, Ordering::Relaxed)
+            self.next_index.fetch_add(1, Ordering::Relaxed)
         };
         for step in 0..count {
             let slot = &slots[start.wrapping_add(step) % count];
             if let Some(connection) = slot.live() {
-                return Pick::Live(connection, Arc::clone(slot));
+                return Selection::Live(connection, Arc::clone(slot));
             }
         }
         drop(slots);
-        match self.census() {
-            Census::Some => Pick::Down,
-            Census::Dead(error) => Pick::Dead(error),
-            Census::Never => Pick::Never,
+        match self.summary() {
+            SlotSummary::Active => Selection::Reconnecting,
+            SlotSummary::GaveUp(error) => Selection::GaveUp(error),
+            SlotSummary::Empty => Selection::Empty,
         }
     }
 
-    fn census(&self) -> Census {
+    fn summary(&self) -> SlotSummary {
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        let mut last = Census::Never;
+        let mut last = SlotSummary::Empty;
         for slot in slots.iter() {
             match &*slot.lock() {
-                State::Live(_) | State::Down(_) => return Census::Some,
-                State::GaveUp(end) => last = Census::Dead(end.error()),
+                SlotState::Live(_) | SlotState::Reconnecting(_) => return SlotSummary::Active,
+                SlotState::GaveUp(failure) => last = SlotSummary::GaveUp(failure.error()),
             }
         }
         last
     }
 
-    /// What a slot that is down was lost to.
-    fn loss(&self) -> LossCause {
+    /// Returns the loss cause of a slot that is reconnecting.
+    fn loss_cause(&self) -> LossCause {
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
         slots
             .iter()
             .find_map(|slot| match &*slot.lock() {
-                State::Down(cause) => Some(cause.clone()),
-                State::Live(_) | State::GaveUp(_) => None,
+                SlotState::Reconnecting(cause) => Some(cause.clone()),
+                SlotState::Live(_) | SlotState::GaveUp(_) => None,
             })
             .unwrap_or(LossCause::IdleTimeout)
     }
 
     async fn install(&self, lease: &Lease) -> Result<()> {
-        match &self.registration {
+        match &self.hook {
             None => Ok(()),
-            Some(registration) => {
+            Some(hook) => {
                 let path = lease.target().addr.path();
-                registration.install(lease.connection(), path).await
+                hook.install(lease.connection(), path).await
             }
         }
     }
 
-    fn removed(&self, connection: &Connection, path: &str, live: bool) {
-        if let Some(registration) = &self.registration {
-            registration.removed(connection, path, live);
+    fn uninstall(&self, connection: &Connection, path: &str, live: bool) {
+        if let Some(hook) = &self.hook {
+            hook.uninstall(connection, path, live);
         }
     }
 
-    /// Whether the slot is live now. One that was forgotten while it was dialled
-    /// stays so, and what was installed for it is withdrawn.
-    fn went_live(&self, slot: &Slot, lease: Lease) -> bool {
+    /// Marks `slot` as live. If it was removed during the dial, undoes the setup and returns
+    /// `false`.
+    fn set_live(&self, slot: &AddressSlot, lease: Lease) -> bool {
         let peer = lease.connection().peer();
         {
             let mut state = slot.lock();
-            // `retire` cancels first and looks at the state then, so that one of
-            // the two sees the other.
+            // `retire` cancels before it locks the state, so either it sees the lease or this sees
+            // the cancellation.
             if slot.stop.is_cancelled() {
                 drop(state);
-                self.removed(lease.connection(), slot.path(), true);
+                self.uninstall(lease.connection(), slot.path(), true);
                 return false;
             }
-            *state = State::Live(lease);
+            *state = SlotState::Live(lease);
         }
-        self.changed();
+        self.notify_changed();
         self.events.emit(PeerEvent::Connected {
             url: Arc::clone(&slot.url),
             peer,
@@ -433,48 +424,49 @@ impl Set {
         true
     }
 
-    fn gave_up(&self, slot: &Slot, end: End, why: GiveUp) {
-        *slot.lock() = State::GaveUp(end);
-        self.changed();
-        tracing::info!(url = %slot.url, reason = ?why, "stopped reconnecting");
+    fn give_up(&self, slot: &AddressSlot, failure: SlotFailure, reason: GiveUp) {
+        *slot.lock() = SlotState::GaveUp(failure);
+        self.notify_changed();
+        tracing::info!(url = %slot.url, reason = ?reason, "stopped reconnecting");
         self.events.emit(PeerEvent::GaveUp {
             url: Arc::clone(&slot.url),
-            why,
+            why: reason,
         });
     }
 
-    /// Ends a slot that was forgotten.
-    fn retire(&self, slot: &Slot) {
+    /// Stops a slot that was removed.
+    fn retire(&self, slot: &AddressSlot) {
         slot.stop.cancel();
-        let before = std::mem::replace(&mut *slot.lock(), State::Down(LossCause::LocallyClosed));
-        if let State::Live(lease) = before {
-            self.removed(lease.connection(), slot.path(), true);
+        let before = std::mem::replace(
+            &mut *slot.lock(),
+            SlotState::Reconnecting(LossCause::LocallyClosed),
+        );
+        if let SlotState::Live(lease) = before {
+            self.uninstall(lease.connection(), slot.path(), true);
         }
     }
 
-    fn changed(&self) {
+    fn notify_changed(&self) {
         self.changes
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 }
 
-impl fmt::Debug for Set {
+impl fmt::Debug for SlotSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Set").finish_non_exhaustive()
     }
 }
 
-// === impl Slot ===
-
-impl Slot {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl AddressSlot {
+    fn lock(&self) -> MutexGuard<'_, SlotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn live(&self) -> Option<Connection> {
         match &*self.lock() {
-            State::Live(lease) => Some(lease.connection().clone()),
-            State::Down(_) | State::GaveUp(_) => None,
+            SlotState::Live(lease) => Some(lease.connection().clone()),
+            SlotState::Reconnecting(_) | SlotState::GaveUp(_) => None,
         }
     }
 
@@ -482,17 +474,21 @@ impl Slot {
         self.target.addr.path()
     }
 
-    /// The frame head of a transfer toward this slot's path.
-    pub(crate) fn head(&self, meta: &TransferMeta, ordered: &Ordered) -> Result<Frame> {
+    /// Encodes the frame head for a transfer to this slot's path.
+    pub(crate) fn head(
+        &self,
+        meta: &TransferMeta,
+        report: &RequestedReport,
+    ) -> Result<EncodedHead> {
         if meta.is_plain() {
-            Ok(self.plain.clone())
+            Ok(self.plain_head.clone())
         } else {
-            meta.frame(self.path(), ordered)
+            meta.frame(self.path(), report)
         }
     }
 }
 
-fn proved(lease: &Lease) -> Option<Fingerprint> {
+fn peer_key(lease: &Lease) -> Option<Fingerprint> {
     lease
         .connection()
         .peer()

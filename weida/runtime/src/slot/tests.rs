@@ -1,24 +1,24 @@
-//! What a slot that is forgotten leaves behind.
+//! Tests for removing a slot.
 
 use super::*;
 use crate::{Runtime, RuntimeConfig, Trust};
 
-/// Counts what is put on connections and taken back.
+/// Counts the calls of a connection hook.
 #[derive(Debug, Default)]
-struct Counts {
+struct CountingHook {
     installed: AtomicUsize,
-    withdrawn: AtomicUsize,
+    uninstalled: AtomicUsize,
 }
 
-impl Registration for Counts {
-    fn install<'a>(&'a self, _: &'a Connection, _: &'a str) -> Installing<'a> {
+impl ConnectionHook for CountingHook {
+    fn install<'a>(&'a self, _: &'a Connection, _: &'a str) -> InstallFuture<'a> {
         self.installed.fetch_add(1, Ordering::Relaxed);
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn removed(&self, _: &Connection, _: &str, live: bool) {
+    fn uninstall(&self, _: &Connection, _: &str, live: bool) {
         assert!(live);
-        self.withdrawn.fetch_add(1, Ordering::Relaxed);
+        self.uninstalled.fetch_add(1, Ordering::Relaxed);
     }
 
     fn carries_filters(&self) -> bool {
@@ -26,28 +26,27 @@ impl Registration for Counts {
     }
 }
 
-/// `disconnect` comes when a redial is through and its slot not live yet.
+/// `disconnect` is called after the dial has succeeded but before the slot is live.
 #[tokio::test]
-async fn a_slot_that_is_forgotten_during_its_redial_stays_so() {
+async fn slot_removed_during_a_reconnect_stays_removed() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let _bus = listener.bind_inproc("a-forgotten-slot").unwrap();
-    let counts = Arc::new(Counts::default());
-    let registration = Arc::clone(&counts) as Arc<dyn Registration>;
-    let dialler = Dialler::new(
-        runtime.shared(),
-        Trust::by_address().into(),
-        Some(registration),
-    );
+    let counts = Arc::new(CountingHook::default());
+    let hook = Arc::clone(&counts) as Arc<dyn ConnectionHook>;
+    let dialer = Dialer::new(runtime.shared(), Trust::by_address().into(), Some(hook));
     let url = "weida+inproc://a-forgotten-slot/x";
-    dialler.connect(url).await.unwrap();
-    let set = &dialler.0;
+    dialer.connect(url).await.unwrap();
+    let set = &dialer.0;
     let slot = Arc::clone(&set.slots.read().unwrap()[0]);
-    let lease = Pool::lease(&set.shared, &slot.target, None).await.unwrap();
+    let lease = ConnectionPool::lease(&set.shared, &slot.target, None)
+        .await
+        .unwrap();
     set.install(&lease).await.unwrap();
-    assert!(dialler.disconnect(url));
-    assert!(!set.went_live(&slot, lease));
+    assert!(dialer.disconnect(url));
+    assert!(!set.set_live(&slot, lease));
     assert!(slot.live().is_none());
-    let counted = [&counts.installed, &counts.withdrawn].map(|it| it.load(Ordering::Relaxed));
+    let counted =
+        [&counts.installed, &counts.uninstalled].map(|count| count.load(Ordering::Relaxed));
     assert_eq!(counted, [2, 2]);
 }

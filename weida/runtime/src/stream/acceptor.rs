@@ -1,4 +1,4 @@
-//! The bound side: one path, and the queue of what arrives there.
+//! The server side of the raw stream layer.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,46 +6,50 @@ use std::sync::Arc;
 use weida_core::{Error, LossCause, Result};
 
 use super::Incoming;
-use crate::listener::table::{Registered, Served, Table};
-use crate::queue::Queue;
-use crate::shared::Life;
+use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::queue::EndpointQueue;
+use crate::shared::RuntimeGuard;
 
-/// The bound side of the stream core: one path, both stream kinds, one queue.
+/// Receives streams, flows and subscription events at one path, without imposing a pattern.
 pub struct Acceptor {
-    registered: Registered,
-    queue: Arc<Queue<Incoming>>,
-    life: Arc<Life>,
+    registration: PathRegistration,
+    queue: Arc<EndpointQueue<Incoming>>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl Acceptor {
-    pub(crate) fn register(life: Arc<Life>, table: &Arc<Table>, path: &str) -> Result<Self> {
-        let queue = Arc::new(Queue::new(life.shared.config.endpoint_queue));
-        let registered = table.register(path, Served::Raw(Arc::clone(&queue)))?;
+    pub(crate) fn register(
+        runtime: Arc<RuntimeGuard>,
+        table: &Arc<EndpointTable>,
+        path: &str,
+    ) -> Result<Self> {
+        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
+        let registration = table.register(path, EndpointHandler::Raw(Arc::clone(&queue)))?;
         Ok(Self {
-            registered,
+            registration,
             queue,
-            life,
+            runtime,
         })
     }
 
-    /// The path this acceptor serves.
+    /// Returns the path that this acceptor serves.
     pub fn path(&self) -> &str {
-        self.registered.path()
+        self.registration.path()
     }
 
-    /// Waits for the next arrival.
+    /// Receives the next stream, flow or subscription event.
     ///
     /// # Errors
     ///
-    /// [`Error::ConnectionLost`] once the runtime is closed.
+    /// Returns [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
+    /// This method is cancel safe.
     pub async fn accept(&self) -> Result<Incoming> {
-        let mut incoming = next(&self.queue, &self.life).await?;
+        let mut incoming = recv_from(&self.queue, &self.runtime).await?;
         if let Incoming::Flow(flow) = &mut incoming {
-            flow.leave_the_queue();
+            flow.release_permit();
         }
         Ok(incoming)
     }
@@ -61,21 +65,21 @@ impl fmt::Debug for Acceptor {
 
 impl Drop for Acceptor {
     fn drop(&mut self) {
-        for left in self.queue.close() {
-            left.refuse();
+        for incoming in self.queue.close() {
+            incoming.refuse();
         }
     }
 }
 
-/// The next item of an endpoint's queue, until the runtime closes.
-pub(crate) async fn next<T>(queue: &Queue<T>, life: &Life) -> Result<T> {
+/// Waits for the next item of an endpoint's queue. Fails when the runtime shuts down.
+pub(crate) async fn recv_from<T>(queue: &EndpointQueue<T>, runtime: &RuntimeGuard) -> Result<T> {
     if let Some(item) = queue.try_pop() {
         return Ok(item);
     }
     tokio::select! {
         biased;
         item = queue.pop() => item.ok_or(Error::NotConnected),
-        () = life.shared.stop.cancelled() => {
+        () = runtime.shared.stop.cancelled() => {
             Err(Error::ConnectionLost(LossCause::LocallyClosed))
         }
     }

@@ -1,15 +1,15 @@
-//! A connection that subscribed at a raw path, and what it takes.
+//! Subscriptions at a raw acceptor's path, for building message queues.
 
 use std::sync::Arc;
 
 use weida_core::Result;
 
 use crate::connection::{Connection, ConnectionId};
-use crate::cursor::Ordered;
-use crate::sequence::{self, Unstarted};
+use crate::cursor::RequestedReport;
+use crate::sequence::{self, StartError};
 use crate::transfer::{OutgoingTransfer, TransferMeta};
 
-/// Identifies one consuming connection; equal to its [`ConnectionId`].
+/// Identifies a consumer by its [`ConnectionId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(ConnectionId);
 
@@ -19,7 +19,7 @@ impl From<ConnectionId> for ConsumerId {
     }
 }
 
-/// One subscription of one consumer, and the way to deliver to it.
+/// One subscription at an acceptor's path, with a handle for delivering messages to it.
 #[derive(Clone, Debug)]
 pub struct Consumer {
     connection: Connection,
@@ -36,58 +36,57 @@ impl Consumer {
         }
     }
 
-    /// Which consuming connection this is.
+    /// Returns the ID of the subscribing connection.
     pub fn id(&self) -> ConsumerId {
         self.connection.id().into()
     }
 
-    /// The filter this subscription was made with.
+    /// Returns the subscription's filter.
     pub fn filter(&self) -> &str {
         &self.filter
     }
 
-    /// The path it subscribed on.
+    /// Returns the subscription's path.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// Opens one delivery, on the connection the subscription arrived on.
-    /// `[weida CN-6]`
+    /// Opens a one-way transfer to this consumer, on the connection that subscribed.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`](crate::Error::LimitExceeded) for metadata above
-    /// a cap; what the connection was lost to.
+    /// Returns [`Failed::LimitExceeded`](crate::Failed::LimitExceeded) if the metadata exceeds a
+    /// size limit, or the connection error.
     ///
     /// # Cancel safety
     ///
-    /// As [`Peer::open`](crate::Peer::open).
+    /// Same as [`Peer::open`](crate::Peer::open).
     pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        let ordered = Ordered::followed(&self.connection, &meta)?;
-        let head = meta.frame(&self.path, &ordered)?;
+        let report = RequestedReport::tracked(&self.connection, &meta)?;
+        let head = meta.frame(&self.path, &report)?;
         let started = sequence::start(&self.connection, &self.path, head, None).await;
-        let stream = started.map_err(|unstarted| match unstarted {
-            Unstarted::Lost => self.connection.loss_error(),
-            Unstarted::Error(error) => error,
+        let stream = started.map_err(|error| match error {
+            StartError::ConnectionLost => self.connection.loss_error(),
+            StartError::Failed(error) => error,
         })?;
         Ok(OutgoingTransfer::new(
             stream,
             self.connection.clone(),
             meta.trace,
-            ordered,
+            report,
         ))
     }
 
-    /// Delivers `body` as one whole transfer.
+    /// Sends `body` to this consumer as one transfer.
     ///
     /// # Errors
     ///
-    /// As [`Consumer::open`].
+    /// Same as [`Consumer::open`].
     ///
     /// # Cancel safety
     ///
-    /// While it waits to be opened nothing is sent; from then on, dropping the future
-    /// resets the delivery, of which the consumer may have read a part.
+    /// If the future is dropped before the stream is opened, nothing is sent. After that, dropping
+    /// it resets the transfer, which the consumer may have partly read.
     pub async fn deliver(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
         let mut transfer = self.open(meta).await?;
         transfer.write_all(body).await?;
@@ -95,20 +94,19 @@ impl Consumer {
         Ok(())
     }
 
-    /// Closes the connection this consumer subscribed on, with everything on
-    /// it. `code` is one of [`codes`](crate::codes).
+    /// Closes this consumer's entire connection. `code` should be one of [`codes`](crate::codes).
     pub fn close(&self, code: u64, reason: &str) {
         self.connection.close(code, reason);
     }
 }
 
-/// A consumer's absolute delivery limit for one subscription.
+/// Message credit that a consumer granted for one subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreditGrant {
-    /// Which consumer granted it.
+    /// The consumer that granted the credit.
     pub id: ConsumerId,
-    /// The filter it was granted for.
+    /// The filter to which the credit applies.
     pub filter: String,
-    /// Messages the subscription takes in total; the highest one holds.
+    /// The cumulative number of messages that the consumer accepts. The highest grant applies.
     pub limit: u64,
 }

@@ -1,4 +1,4 @@
-//! What arrives at a raw path.
+//! The events that a raw acceptor receives.
 
 use weida_core::codes;
 
@@ -6,35 +6,33 @@ use super::{Consumer, ConsumerId, CreditGrant};
 use crate::flow::IncomingFlow;
 use crate::transfer::{IncomingRequest, IncomingTransfer};
 
-/// One arrival at a raw acceptor's path.
+/// A stream, flow or subscription event received by an acceptor.
 ///
-/// Subscription events arrive in the order the peer caused them, as far as its
-/// streams have one.
+/// Subscription events arrive in the order in which their streams are received.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Incoming {
     /// A one-way stream.
     Stream(IncomingTransfer),
-    /// An exchange, which owes an answer.
+    /// A request that expects a reply.
     Exchange(IncomingRequest),
     /// A datagram flow.
     Flow(IncomingFlow),
-    /// A consumer subscribed to this path with one filter it did not hold.
+    /// A consumer subscribed with a new filter.
     Subscribed(Consumer),
-    /// A consumer stated its delivery limit for one subscription.
+    /// A consumer granted credit for a subscription.
     Credit(CreditGrant),
     /// A subscription ended.
     Unsubscribed {
-        /// Which consumer.
+        /// The consumer that unsubscribed.
         id: ConsumerId,
-        /// Which filter; `None` when its connection closed, which ends all.
+        /// The filter, or `None` if the connection closed and all its subscriptions ended.
         filter: Option<String>,
     },
 }
 
 impl Incoming {
-    /// Answers as a path that nothing serves; an exchange answers NO_REPLY by
-    /// itself.
+    /// Rejects streams and flows with UNKNOWN_ENDPOINT. Dropping an exchange sends NO_REPLY.
     pub(crate) fn refuse(self) {
         match self {
             Self::Stream(transfer) => transfer.refuse(codes::UNKNOWN_ENDPOINT),

@@ -1,4 +1,4 @@
-//! The raw stream core: below the patterns, exactly what QUIC guarantees.
+//! The raw stream layer on which the patterns are built. It adds no guarantees to QUIC's.
 
 mod acceptor;
 mod consumer;
@@ -7,8 +7,8 @@ mod open;
 mod peer;
 
 pub use acceptor::Acceptor;
-pub(crate) use acceptor::next;
+pub(crate) use acceptor::recv_from;
 pub use consumer::{Consumer, ConsumerId, CreditGrant};
 pub use incoming::Incoming;
-pub(crate) use open::{ask, open_bi, open_uni, request};
+pub(crate) use open::{open_bi, open_uni, request, send_request};
 pub use peer::Peer;

@@ -1,4 +1,4 @@
-//! Opening a stream to the next live peer, with its head written.
+//! Opens streams to the next connected peer and writes their frame heads.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,185 +8,183 @@ use std::task::Poll;
 use bytes::Bytes;
 use weida_core::{Error, Result, codes};
 
-use crate::connection::{Connection, InUse, SendFail, SendHalf, whole_transfer};
-use crate::cursor::Ordered;
+use crate::connection::{Connection, InUseGuard, SendError, SendHalf, whole_transfer};
+use crate::cursor::RequestedReport;
 use crate::exec::poll_once;
-use crate::sequence::{self, Unstarted};
-use crate::slot::Dialler;
+use crate::sequence::{self, StartError};
+use crate::slot::Dialer;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, ReplyStream, TransferMeta};
 
-/// Opens a one-way stream on the next live peer and writes its head.
-pub(crate) async fn open_uni(dialler: &Dialler, meta: &TransferMeta) -> Result<OutgoingTransfer> {
-    let mut chooser = dialler.chooser();
+/// Opens a one-way stream to the next connected peer and writes its head.
+pub(crate) async fn open_uni(dialer: &Dialer, meta: &TransferMeta) -> Result<OutgoingTransfer> {
+    let mut selector = dialer.selector();
     loop {
-        let (connection, slot) = chooser.next().await?;
+        let (connection, slot) = selector.next().await?;
         connection.check_capability(meta)?;
-        connection.make_way_for_reports(meta).await;
-        let ordered = Ordered::followed(&connection, meta)?;
-        let head = slot.head(meta, &ordered)?;
+        connection.enable_reports(meta).await;
+        let report = RequestedReport::tracked(&connection, meta)?;
+        let head = slot.head(meta, &report)?;
         match sequence::start(&connection, slot.path(), head, None).await {
             Ok(stream) => {
                 return Ok(OutgoingTransfer::new(
-                    stream, connection, meta.trace, ordered,
+                    stream, connection, meta.trace, report,
                 ));
             }
-            // Lost before anything was written: another peer, or the redial.
-            Err(Unstarted::Lost) => chooser.lost(&connection, &slot).await?,
-            Err(Unstarted::Error(error)) => return Err(error),
+            // Nothing was sent, so try another peer or wait for the reconnect.
+            Err(StartError::ConnectionLost) => selector.wait_for_loss(&connection, &slot).await?,
+            Err(StartError::Failed(error)) => return Err(error),
         }
     }
 }
 
-/// Opens an exchange on the next live peer and writes its head.
+/// Opens an exchange with the next connected peer and writes its head.
 pub(crate) async fn open_bi(
-    dialler: &Dialler,
+    dialer: &Dialer,
     meta: &TransferMeta,
 ) -> Result<(OutgoingTransfer, ReplyStream)> {
-    let mut chooser = dialler.chooser();
+    let mut selector = dialer.selector();
     loop {
-        let (connection, slot) = chooser.next().await?;
+        let (connection, slot) = selector.next().await?;
         connection.check_capability(meta)?;
-        connection.make_way_for_reports(meta).await;
-        let ordered = Ordered::followed(&connection, meta)?;
-        let head = slot.head(meta, &ordered)?;
+        connection.enable_reports(meta).await;
+        let report = RequestedReport::tracked(&connection, meta)?;
+        let head = slot.head(meta, &report)?;
         connection.check_header(head.header_bytes())?;
         let Ok((mut stream, recv)) = connection.open_bi().await else {
-            chooser.lost(&connection, &slot).await?;
+            selector.wait_for_loss(&connection, &slot).await?;
             continue;
         };
         let reply = ReplyStream::new(recv, connection.clone());
         let written = stream.write_chunks(&mut [head.into_bytes()]).await;
-        written.map_err(|fail| connection.send_error(fail))?;
-        let request = OutgoingTransfer::new(stream, connection, meta.trace, ordered);
+        written.map_err(|error| connection.send_error(error))?;
+        let request = OutgoingTransfer::new(stream, connection, meta.trace, report);
         return Ok((request, reply));
     }
 }
 
-/// Sends `body` as a whole request to the next live peer and waits for the reply.
+/// Sends `body` as a request to the next connected peer and waits for the reply.
 pub(crate) async fn request(
-    dialler: &Dialler,
+    dialer: &Dialer,
     meta: &TransferMeta,
     body: &[u8],
 ) -> Result<IncomingTransfer> {
-    let mut chooser = dialler.chooser();
+    let mut selector = dialer.selector();
     loop {
-        let (connection, slot) = chooser.next().await?;
+        let (connection, slot) = selector.next().await?;
         connection.check_capability(meta)?;
-        // Nobody is left who could read a report.
-        let head = slot.head(meta, &Ordered::unread(&connection, meta))?;
+        // The caller gets no handle with which to read a report.
+        let head = slot.head(meta, &RequestedReport::untracked(&connection, meta))?;
         connection.check_header(head.header_bytes())?;
-        match ask(&connection, whole_transfer(head.as_bytes(), body)).await {
-            Ok(asked) => return asked.reply().await,
-            Err(Unstarted::Lost) => chooser.lost(&connection, &slot).await?,
-            Err(Unstarted::Error(error)) => return Err(error),
+        match send_request(&connection, whole_transfer(head.as_bytes(), body)).await {
+            Ok(sent) => return sent.reply().await,
+            Err(StartError::ConnectionLost) => selector.wait_for_loss(&connection, &slot).await?,
+            Err(StartError::Failed(error)) => return Err(error),
         }
     }
 }
 
-/// A request that was sent, or answered before it was.
-pub(crate) enum Asked {
-    Sent(ReplyStream),
-    /// The reply was waited for already while the request was written.
-    Awaited(Pin<Box<dyn Future<Output = Result<IncomingTransfer>> + Send>>),
+/// A request that was fully written, or that was answered before then.
+pub(crate) enum SentRequest {
+    Written(ReplyStream),
+    /// The request was written, and reading the reply has already started.
+    Reading(Pin<Box<dyn Future<Output = Result<IncomingTransfer>> + Send>>),
     Answered(IncomingTransfer),
 }
 
-impl Asked {
+impl SentRequest {
     /// Waits for the reply.
     pub(crate) async fn reply(self) -> Result<IncomingTransfer> {
         match self {
-            Self::Sent(reply) => reply.recv().await,
-            Self::Awaited(reply) => reply.await,
+            Self::Written(reply) => reply.recv().await,
+            Self::Reading(reply) => reply.await,
             Self::Answered(reply) => Ok(reply),
         }
     }
 }
 
-/// Opens an exchange on `connection` and writes `chunks`, a whole request.
+/// Opens an exchange on `connection` and writes `chunks` as a complete request.
 ///
-/// A replier may answer before it has read everything. Whoever waits for the end
-/// of a request first reads no reply, and with both larger than the windows
-/// neither would ever end. So the reply is waited for at the same time, and what
-/// is left of the request is written by a task. `[weida LG-2, LG-3]`
+/// A replier may respond before it has read the whole request. If both exceed the flow-control
+/// windows, writing the request first would deadlock. This function therefore waits for the reply
+/// concurrently, and a task writes the rest of the request if the reply arrives first.
 ///
 /// # Cancel safety
 ///
-/// Dropping the future resets the request and gives the reply up.
-pub(crate) async fn ask(
+/// Dropping the future resets the request and cancels the reply.
+pub(crate) async fn send_request(
     connection: &Connection,
     mut chunks: [Bytes; 2],
-) -> Result<Asked, Unstarted> {
+) -> Result<SentRequest, StartError> {
     let Ok((mut stream, recv)) = connection.open_bi().await else {
-        return Err(Unstarted::Lost);
+        return Err(StartError::ConnectionLost);
     };
     let reply = ReplyStream::new(recv, connection.clone());
-    // There nearly always is room for all of it.
+    // The request almost always fits the flow-control window.
     if let Poll::Ready(written) = poll_once(stream.write_last(&mut chunks)) {
-        written_out(connection, stream, written)?;
-        return Ok(Asked::Sent(reply));
+        finish_request(connection, stream, written)?;
+        return Ok(SentRequest::Written(reply));
     }
     let mut reply: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(reply.recv());
-    let answer = tokio::select! {
+    let early_reply = tokio::select! {
         biased;
         written = stream.write_last(&mut chunks) => {
-            written_out(connection, stream, written)?;
-            return Ok(Asked::Awaited(reply));
+            finish_request(connection, stream, written)?;
+            return Ok(SentRequest::Reading(reply));
         }
-        answer = reply.as_mut() => answer,
+        early_reply = reply.as_mut() => early_reply,
     };
-    match answer {
-        Ok(answer) => {
-            let rest = Rest::on(connection);
+    match early_reply {
+        Ok(early_reply) => {
+            let guard = PendingWriteGuard::new(connection);
             let shared = Arc::clone(connection.shared());
             shared.tasks.spawn(async move {
-                // It ends at the latest when the replier wants no more of it.
+                // The write ends at the latest when the replier stops the stream.
                 if stream.write_last(&mut chunks).await.is_ok() {
-                    rest.0.park_receipt(stream);
+                    guard.0.track_receipt(stream);
                 }
-                // Behind the receipt, or a drain could find neither.
-                drop(rest);
+                // Drop this after tracking the receipt, so that a drain always sees one of the two.
+                drop(guard);
             });
-            Ok(Asked::Answered(answer))
+            Ok(SentRequest::Answered(early_reply))
         }
-        // Lost before the FIN, which decides it. [weida 7.2]
-        Err(Error::Indeterminate) if connection.link().is_gone() => {
-            Err(Unstarted::Error(connection.loss_error()))
+        // The connection was lost before the FIN, so the request was definitely incomplete.
+        Err(Error::Indeterminate) if connection.link().is_closed() => {
+            Err(StartError::Failed(connection.loss_error()))
         }
-        Err(error) => Err(Unstarted::Error(error)),
+        Err(error) => Err(StartError::Failed(error)),
     }
 }
 
-/// What is left to write of a request that was answered before. Whoever asked may
-/// end now: the connection is still in use, and a drain waits. `[weida DR-2, CN-5]`
-struct Rest(InUse);
+/// Guard for the unwritten rest of an answered request. It keeps the connection in use and makes a
+/// drain wait.
+struct PendingWriteGuard(InUseGuard);
 
-impl Rest {
-    fn on(connection: &Connection) -> Self {
-        connection.shared().copies.add();
-        Self(InUse::of(connection.clone()))
+impl PendingWriteGuard {
+    fn new(connection: &Connection) -> Self {
+        connection.shared().pending_writes.add();
+        Self(InUseGuard::new(connection.clone()))
     }
 }
 
-impl Drop for Rest {
+impl Drop for PendingWriteGuard {
     fn drop(&mut self) {
-        self.0.shared().copies.settle(1);
+        self.0.shared().pending_writes.complete(1);
     }
 }
 
-/// Keeps what is left of a request whose writing ended.
-fn written_out(
+/// Handles the result of writing a request and tracks its receipt.
+fn finish_request(
     connection: &Connection,
     mut stream: SendHalf,
-    written: Result<(), SendFail>,
-) -> Result<(), Unstarted> {
+    written: Result<(), SendError>,
+) -> Result<(), StartError> {
     match written {
         Ok(()) => {}
-        // The answer says why the request was stopped. [weida RR-4]
-        Err(SendFail::Stopped(_)) => stream.reset(codes::CANCELED),
-        Err(fail) => return Err(Unstarted::Error(connection.send_error(fail))),
+        // The reply half carries the reason for the stop.
+        Err(SendError::Stopped(_)) => stream.reset(codes::CANCELED),
+        Err(error) => return Err(StartError::Failed(connection.send_error(error))),
     }
-    // The reply is the stronger answer; a drain still waits for the request's
-    // receipt.
-    connection.park_receipt(stream);
+    // Track the receipt for a drain, even though the caller only waits for the reply.
+    connection.track_receipt(stream);
     Ok(())
 }

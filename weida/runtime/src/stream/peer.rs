@@ -1,4 +1,4 @@
-//! The dialling side: a set of addresses, and streams toward whoever answers there.
+//! The client side of the raw stream layer.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -9,185 +9,178 @@ use super::open;
 use crate::flow::{self, Flow, FlowMeta};
 use crate::outbox::Outbox;
 use crate::pubsub::TopicDrops;
-use crate::radio::{DialledSegments, Segment, SegmentTerms};
-use crate::shared::Life;
-use crate::slot::{Dialler, dialling};
+use crate::radio::{PeerSegments, Segment, SegmentTerms};
+use crate::shared::RuntimeGuard;
+use crate::slot::{Dialer, dialing};
 use crate::tls::ClientTls;
 use crate::transfer::{OutgoingTransfer, ReplyStream, TransferMeta};
 
-/// The dialling side of the stream core.
+/// A client that opens raw streams, without a messaging pattern.
 ///
-/// It owns a set of dialled addresses and opens streams on their connections,
-/// round-robin. An address, once dialled, is kept: a lost connection is redialled
-/// under [`RuntimeConfig::reconnect`](crate::RuntimeConfig::reconnect).
+/// It distributes streams round-robin among its dialed addresses. Lost connections are
+/// reestablished according to [`RuntimeConfig::reconnect`](crate::RuntimeConfig::reconnect).
 pub struct Peer {
     outbox: Outbox,
-    /// Set with the first segment.
-    segments: OnceLock<Box<DialledSegments>>,
-    life: Arc<Life>,
+    /// Allocated for the first segment.
+    segments: OnceLock<Box<PeerSegments>>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl Peer {
-    pub(crate) fn new(life: Arc<Life>, tls: ClientTls) -> Self {
-        let dialler = Dialler::new(&life.shared, tls, None);
+    pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
+        let dialer = Dialer::new(&runtime.shared, tls, None);
         Self {
-            outbox: Outbox::new(dialler),
+            outbox: Outbox::new(dialer),
             segments: OnceLock::new(),
-            life,
+            runtime,
         }
     }
 
-    fn dialler(&self) -> &Dialler {
-        self.outbox.dialler()
+    fn dialer(&self) -> &Dialer {
+        self.outbox.dialer()
     }
 
-    dialling! {
-        /// Dials `weida://[fingerprint@]host[:port]/path`,
-        /// `weida+unix://percent-encoded-socket/path` or `weida+inproc://bus/path`,
-        /// and keeps the address. The trust of this endpoint is about keys: a local
-        /// address has none.
+    dialing! {
+        /// Connects to `url` and reconnects if the connection is lost.
         ///
-        /// Returns once HELLO is negotiated, so the first stream cannot race it.
-        /// Endpoints with equal terms share the connection of an address.
+        /// `url` is `weida://[fingerprint@]host[:port]/path`,
+        /// `weida+unix://percent-encoded-socket/path` or `weida+inproc://bus/path`. The endpoint's
+        /// trust configuration does not apply to local addresses.
+        ///
+        /// Returns once HELLO is negotiated. Endpoints with the same address and TLS configuration
+        /// share a connection.
         ///
         /// # Errors
         ///
-        /// [`Error::InvalidAddress`](crate::Error::InvalidAddress);
-        /// [`Error::Untrusted`](crate::Error::Untrusted) with the key that answered;
-        /// [`Error::Tls`](crate::Error::Tls);
-        /// [`Error::Negotiation`](crate::Error::Negotiation);
-        /// [`Error::ConnectionLost`](crate::Error::ConnectionLost). A failed first
-        /// dial leaves nothing behind.
+        /// If this call fails, the address is not stored and no reconnect is attempted.
+        ///
+        /// - [`Error::InvalidAddress`](crate::Error::InvalidAddress) if `url` is invalid.
+        /// - [`Error::Untrusted`](crate::Error::Untrusted) if the server's key is not trusted.
+        /// - [`Error::Tls`](crate::Error::Tls) if the TLS handshake fails for another reason.
+        /// - [`Error::Negotiation`](crate::Error::Negotiation) if the peers are incompatible.
+        /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the connection fails or
+        ///   times out.
         connect;
-        /// Forgets `url`; whether it was known. The pooled connection closes once
-        /// nothing used it for [`Limits::idle_timeout`](crate::Limits::idle_timeout).
+        /// Removes `url` and returns whether it was known. Its pooled connection closes after being
+        /// unused for [`Limits::idle_timeout`](crate::Limits::idle_timeout).
         disconnect;
         peer_count;
     }
 
-    /// Bodies the outbox discarded.
+    /// Returns the number of messages that the outbox has discarded.
     pub fn dropped(&self) -> u64 {
         self.outbox.dropped()
     }
 
-    /// Opens a one-way stream to the next peer; its head is written before this
-    /// returns.
+    /// Opens a one-way transfer to the next peer and writes its frame head.
     ///
-    /// With every peer down it waits for the redial, at most
-    /// [`RuntimeConfig::send_timeout`](crate::RuntimeConfig::send_timeout); at
-    /// the peer's stream budget it waits for credit. `[weida RD-1, FC-2]`
+    /// If all peers are disconnected, waits up to
+    /// [`RuntimeConfig::send_timeout`](crate::RuntimeConfig::send_timeout) for a reconnect. At the
+    /// peer's stream limit, waits for stream credit.
     ///
     /// # Errors
     ///
-    /// [`Error::NotConnected`](crate::Error::NotConnected) when nothing was ever
-    /// dialled; [`Error::ConnectionLost`](crate::Error::ConnectionLost) when the
-    /// wait ran out or every address gave up;
-    /// [`Error::LimitExceeded`](crate::Error::LimitExceeded) for metadata above
-    /// a cap, before a stream is opened.
+    /// - [`Error::NotConnected`](crate::Error::NotConnected) if no address has been dialed.
+    /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the timeout expires or
+    ///   reconnection was abandoned for all addresses.
+    /// - [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the metadata exceeds a size
+    ///   limit.
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped wait opens nothing, and a stream whose head is not written
-    /// whole is reset.
+    /// This method is cancel safe. A stream with a partly written head is reset.
     pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        open::open_uni(self.dialler(), &meta).await
+        open::open_uni(self.dialer(), &meta).await
     }
 
-    /// Opens an exchange to the next peer; waits and fails as [`Peer::open`].
+    /// Opens an exchange with the next peer. Waits like [`Peer::open`].
     ///
     /// # Errors
     ///
-    /// As [`Peer::open`].
+    /// Same as [`Peer::open`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Peer::open`].
+    /// Same as [`Peer::open`].
     pub async fn open_bi(&self, meta: TransferMeta) -> Result<(OutgoingTransfer, ReplyStream)> {
-        open::open_bi(self.dialler(), &meta).await
+        open::open_bi(self.dialer(), &meta).await
     }
 
-    /// Registers a datagram flow to the next peer; waits for one as
-    /// [`Peer::open`] does, and for no answer: a refusal is what a later
-    /// [`Flow::send`] returns.
+    /// Opens a datagram flow to the next peer. Waits for a peer like [`Peer::open`], but not for
+    /// the peer to accept the flow; a later [`Flow::send`] reports a rejection.
     ///
-    /// Flows are off unless both sides set
+    /// Flows require both sides to set
     /// [`Limits::datagram_receive_bytes`](crate::Limits::datagram_receive_bytes).
     ///
     /// # Errors
     ///
-    /// [`Error::DatagramsUnavailable`](crate::Error::DatagramsUnavailable) where
-    /// the connection carries none: a stream, which would be late, never takes
-    /// their place. Otherwise as [`Peer::open`].
+    /// Returns [`Error::DatagramsUnavailable`](crate::Error::DatagramsUnavailable) if the
+    /// connection does not support datagrams; there is no fallback to streams. Otherwise the same
+    /// as [`Peer::open`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped wait registers nothing.
+    /// This method is cancel safe.
     pub async fn open_flow(&self, meta: FlowMeta) -> Result<Flow> {
-        flow::open(self.dialler(), meta).await
+        flow::open(self.dialer(), meta).await
     }
 
-    /// Opens the next segment of `topic` to the next peer, round-robin, and
-    /// supersedes this peer's segment before as
-    /// [`Radio::segment`](crate::Radio::segment) does. Waits for a peer as
-    /// [`Peer::open`] does.
+    /// Starts the next segment of `topic` to the next peer, and supersedes the previous one like
+    /// [`Radio::segment`](crate::Radio::segment). Waits for a peer like [`Peer::open`].
     ///
-    /// The bound side receives one stream for each layer, with
+    /// The server receives one stream per layer, with
     /// [`IncomingMeta::topic`](crate::IncomingMeta::topic),
     /// [`IncomingMeta::segment`](crate::IncomingMeta::segment) and
-    /// [`IncomingMeta::layer`](crate::IncomingMeta::layer). Numbers rise by path
-    /// and topic on a connection, whoever shares it, and start over with the
-    /// next one. What is queued over all segments of this peer is bounded by
-    /// [`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes);
-    /// what is cut is counted in [`Peer::segment_drops`]. `[wire 15.4]`
+    /// [`IncomingMeta::layer`](crate::IncomingMeta::layer) set. Segment numbers increase per
+    /// connection, path and topic, and restart on a new connection.
+    /// [`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes) limits the data
+    /// queued for all segments of this peer. [`Peer::segment_drops`] counts the drops.
     ///
     /// # Errors
     ///
-    /// As [`Peer::open`], and
-    /// [`Error::LimitExceeded`](crate::Error::LimitExceeded) for a topic above
-    /// 256 bytes, or when
-    /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics
-    /// have a copy on its way.
+    /// Returns [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the topic exceeds 256
+    /// bytes, or if [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics
+    /// already have a segment in flight. Otherwise the same as [`Peer::open`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: a dropped wait opens nothing.
+    /// This method is cancel safe.
     pub async fn segment(&self, topic: &str, terms: SegmentTerms) -> Result<Segment> {
-        let config = &self.life.shared.config;
+        let config = &self.runtime.shared.config;
         let segments = self
             .segments
-            .get_or_init(|| Box::new(DialledSegments::new(config)));
-        segments.segment(self.dialler(), topic, terms).await
+            .get_or_init(|| Box::new(PeerSegments::new(config)));
+        segments.segment(self.dialer(), topic, terms).await
     }
 
-    /// What [`Peer::segment`] lost on `topic`, by cause; `None` if nothing was.
+    /// Returns the drop counts of [`Peer::segment`] for `topic`, or `None` if there were no drops.
     pub fn segment_drops(&self, topic: &str) -> Option<TopicDrops> {
-        self.segments.get()?.drops().on(topic)
+        self.segments.get()?.drops().for_topic(topic)
     }
 
-    /// Sends `body` as one whole one-way transfer and owns it from here.
+    /// Sends `body` as one one-way transfer without waiting for its receipt.
     ///
-    /// With a live peer and an empty outbox the body is written directly, with
-    /// no copy of ours. Otherwise it is copied to the outbox and written in
-    /// order after the redial. At a bound of the outbox
-    /// [`RuntimeConfig::outbox_full`](crate::RuntimeConfig::outbox_full)
-    /// decides. A body written to a connection that then dies is gone. Once this
-    /// endpoint is dropped, or the runtime drains, what is left there is written
-    /// while a peer is live; the rest is given up and counted in
+    /// If a peer is connected and the outbox is empty, the message is written directly. Otherwise
+    /// it is copied to the outbox and written in order after a reconnect.
+    /// [`RuntimeConfig::outbox_full`](crate::RuntimeConfig::outbox_full) determines what happens if
+    /// the outbox is full. A message is never resent once it has been written to a connection.
+    ///
+    /// After this endpoint is dropped or the runtime starts draining, queued messages are still
+    /// written while a peer is connected. The rest are discarded and counted in
     /// [`Runtime::abandoned_bodies`](crate::Runtime::abandoned_bodies).
-    /// `[weida OB-1..6]`
     ///
     /// # Errors
     ///
-    /// [`Error::NotConnected`](crate::Error::NotConnected);
-    /// [`Error::LimitExceeded`](crate::Error::LimitExceeded) for a body above
-    /// `outbox_bytes` that must be queued, or at the bound under `Reject`;
-    /// [`Error::ConnectionLost`](crate::Error::ConnectionLost) once every
-    /// address gave up.
+    /// - [`Error::NotConnected`](crate::Error::NotConnected) if no address has been dialed.
+    /// - [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the message must be queued and
+    ///   exceeds `outbox_bytes`, or if the outbox is full and the policy is `Reject`.
+    /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if reconnection was abandoned for
+    ///   all addresses.
     ///
     /// # Cancel safety
     ///
-    /// While it waits nothing is sent and nothing is queued; once the first byte is
-    /// written, dropping the future resets the transfer, and the body is gone.
+    /// If the future is dropped while waiting, nothing is sent or queued. After the first byte is
+    /// written, dropping it resets the transfer.
     pub async fn send(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
         self.outbox.send(meta, body).await
     }
@@ -196,7 +189,7 @@ impl Peer {
 impl fmt::Debug for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Peer")
-            .field("life", &Arc::strong_count(&self.life))
+            .field("life", &Arc::strong_count(&self.runtime))
             .finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Who gets in and who is seen, over real handshakes on loopback.
+//! Tests for TLS authentication with real handshakes on loopback.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -9,15 +9,13 @@ use sha2::Digest;
 
 use super::*;
 
-// === a binding and a dial ===
-
 struct Server {
     endpoint: quinn::Endpoint,
     addr: SocketAddr,
 }
 
-/// What one side learned of the other.
-type Seen = (Option<Fingerprint>, Option<PeerChain>);
+/// The key and certificate chain that one side received.
+type PeerInfo = (Option<Fingerprint>, Option<PeerChain>);
 
 impl Server {
     fn bind(tls: &ServerTls) -> Result<Self> {
@@ -28,18 +26,24 @@ impl Server {
         Ok(Self { endpoint, addr })
     }
 
-    /// Dials this server and returns what both sides saw: an error where the
-    /// handshake failed for that side.
-    async fn meet(&self, terms: DialTerms<'_>, host: &str) -> (Result<Seen>, Result<Seen>) {
-        let live = self.connect(terms, host).await;
-        (live.client.map(|it| it.1), live.server.map(|it| it.1))
+    /// Connects to this server and returns the handshake result of the client and of the server.
+    async fn handshake(
+        &self,
+        params: DialTlsParams<'_>,
+        host: &str,
+    ) -> (Result<PeerInfo>, Result<PeerInfo>) {
+        let connected = self.connect(params, host).await;
+        (
+            connected.client.map(|result| result.1),
+            connected.server.map(|result| result.1),
+        )
     }
 
-    async fn connect(&self, terms: DialTerms<'_>, host: &str) -> Live {
-        let crypto = match client_crypto(terms) {
+    async fn connect(&self, params: DialTlsParams<'_>, host: &str) -> Connected {
+        let crypto = match client_crypto(params) {
             Ok(crypto) => crypto,
             Err(error) => {
-                return Live {
+                return Connected {
                     client: Err(error),
                     server: Err(Error::NotConnected),
                 };
@@ -57,10 +61,11 @@ impl Server {
             };
             let connecting = endpoint.connect_with(config, self.addr, name).unwrap();
             let connection = connecting.await.map_err(failed)?;
-            // A server that refuses us says so after our handshake looks done.
+            // A server rejects a client certificate only after the client's handshake has
+            // completed.
             let mut greeting = connection.accept_uni().await.map_err(failed)?;
             greeting.read_to_end(8).await.unwrap();
-            let seen = proved(&connection);
+            let seen = peer_info(&connection);
             Ok(((endpoint, connection), seen))
         };
         let server = async {
@@ -70,48 +75,46 @@ impl Server {
             let mut greeting = connection.open_uni().await.unwrap();
             greeting.write_all(b"hi").await.unwrap();
             greeting.finish().unwrap();
-            let seen = proved(&connection);
+            let seen = peer_info(&connection);
             Ok((connection, seen))
         };
         let within = Duration::from_secs(20);
         let (client, server) = tokio::time::timeout(within, async { tokio::join!(client, server) })
             .await
             .expect("a handshake ends");
-        Live { client, server }
+        Connected { client, server }
     }
 }
 
-/// Both ends of a live connection and what they saw.
-struct Live {
-    client: Result<((quinn::Endpoint, quinn::Connection), Seen)>,
-    server: Result<(quinn::Connection, Seen)>,
+/// Both ends of a connection and the peer that each authenticated.
+struct Connected {
+    client: Result<((quinn::Endpoint, quinn::Connection), PeerInfo)>,
+    server: Result<(quinn::Connection, PeerInfo)>,
 }
 
-/// What the connection proved, as the key inside.
-fn proved(connection: &quinn::Connection) -> Seen {
-    let (peer, chain) = proved_peer(connection);
+/// Returns the peer's key and chain.
+fn peer_info(connection: &quinn::Connection) -> PeerInfo {
+    let (peer, chain) = authenticated_peer(connection);
     (
         peer.map(|peer| peer.key().expect("a TLS peer has a key")),
         chain,
     )
 }
 
-fn by(tls: &ClientTls) -> DialTerms<'_> {
-    DialTerms {
+fn params_for(tls: &ClientTls) -> DialTlsParams<'_> {
+    DialTlsParams {
         tls,
-        named: None,
-        proved_before: None,
+        address_key: None,
+        previous_key: None,
     }
 }
 
-/// What `seen` must be for a peer that proved `fingerprint`.
+/// Returns the expected key of an authenticated peer.
 fn key(fingerprint: Fingerprint) -> Option<Fingerprint> {
     Some(fingerprint)
 }
 
-// === certificate authorities ===
-
-/// An authority that signs identities.
+/// A certificate authority for tests.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -129,7 +132,7 @@ impl Authority {
         }
     }
 
-    /// An identity for `key` that names `names`.
+    /// Issues an identity for `key` and `names`.
     fn sign(&self, key: &KeyPair, names: &[&str]) -> Identity {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let params = CertificateParams::new(names).unwrap();
@@ -138,33 +141,31 @@ impl Authority {
     }
 }
 
-// === rules ===
-
 #[tokio::test]
-async fn s8_1_id_10_each_side_sees_the_key_the_other_proved() {
+async fn each_side_sees_the_others_key() {
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let tls = ServerTls::new(alice.clone()).require_client(Trust::pin(bob.fingerprint().unwrap()));
     let server = Server::bind(&tls).unwrap();
     let dial = ClientTls::new(Trust::pin(alice.fingerprint().unwrap())).with_identity(bob.clone());
-    let (client, server) = server.meet(by(&dial), "localhost").await;
+    let (client, server) = server.handshake(params_for(&dial), "localhost").await;
     assert_eq!(client.unwrap().0, key(alice.fingerprint().unwrap()));
     assert_eq!(server.unwrap().0, key(bob.fingerprint().unwrap()));
 }
 
 #[tokio::test]
-async fn s8_3_a_client_that_proved_nothing_is_none() {
+async fn client_is_anonymous_if_no_certificate_is_requested() {
     let alice = Identity::generate().unwrap();
     let server = Server::bind(&alice.clone().into()).unwrap();
-    // Even with an identity at hand: it was not asked for.
+    // The client has an identity, but the server does not request it.
     let dial = ClientTls::new(Trust::pin(alice.fingerprint().unwrap()))
         .with_identity(Identity::generate().unwrap());
-    let (client, server) = server.meet(by(&dial), "localhost").await;
+    let (client, server) = server.handshake(params_for(&dial), "localhost").await;
     assert!(client.is_ok());
     assert_eq!(server.unwrap(), (None, None));
 }
 
 #[tokio::test]
-async fn s8_6_the_same_key_is_the_same_peer_and_two_keys_are_two() {
+async fn peer_identity_is_determined_by_the_key() {
     let alice = Identity::generate().unwrap();
     let server =
         Server::bind(&ServerTls::new(alice.clone()).require_client(ClientTrust::AnyKey)).unwrap();
@@ -173,15 +174,14 @@ async fn s8_6_the_same_key_is_the_same_peer_and_two_keys_are_two() {
     let eve = ClientTls::new(trust).with_identity(Identity::generate().unwrap());
     let mut seen = Vec::new();
     for dial in [&bob, &bob, &eve] {
-        let (_, server) = server.meet(by(dial), "localhost").await;
+        let (_, server) = server.handshake(params_for(dial), "localhost").await;
         seen.push(server.unwrap().0.unwrap());
     }
     assert_eq!(seen[0], seen[1]);
     assert_ne!(seen[0], seen[2]);
 }
 
-/// A signer of one key beside the certificate of another. rustls would not
-/// build this by itself, so the judges have to refuse it.
+/// Combines one identity's certificate with another's signing key, which the handshake must reject.
 fn stolen_certificate(victim: &Identity, thief: &Identity) -> Arc<CertifiedKey> {
     let victim = victim.load().unwrap().certified;
     let thief = thief.load().unwrap().certified;
@@ -189,7 +189,7 @@ fn stolen_certificate(victim: &Identity, thief: &Identity) -> Arc<CertifiedKey> 
 }
 
 #[tokio::test]
-async fn s8_4_a_certificate_without_its_key_is_refused_by_every_binding() {
+async fn server_rejects_a_certificate_without_its_private_key() {
     let ca = Authority::new();
     let victim = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let thief = Identity::generate().unwrap();
@@ -203,20 +203,20 @@ async fn s8_4_a_certificate_without_its_key_is_refused_by_every_binding() {
         let tls = ServerTls::new(alice.clone()).require_client(trust);
         let server = Server::bind(&tls).unwrap();
         let honest = ClientTls::new(pinned.clone()).with_identity(victim.clone());
-        let (_, met) = server.meet(by(&honest), "localhost").await;
-        assert_eq!(met.unwrap().0, key(victim.fingerprint().unwrap()));
+        let (_, accepted) = server.handshake(params_for(&honest), "localhost").await;
+        assert_eq!(accepted.unwrap().0, key(victim.fingerprint().unwrap()));
 
         let source = IdentitySource::external(victim.clone()).unwrap();
         source.present_for_test(stolen_certificate(&victim, &thief));
         let dial = ClientTls::new(pinned.clone()).with_identity(source);
-        let (client, met) = server.meet(by(&dial), "localhost").await;
-        assert!(matches!(met, Err(Error::Tls(_))), "{met:?}");
+        let (client, accepted) = server.handshake(params_for(&dial), "localhost").await;
+        assert!(matches!(accepted, Err(Error::Tls(_))), "{accepted:?}");
         assert!(matches!(client, Err(Error::Tls(_))), "{client:?}");
     }
 }
 
 #[tokio::test]
-async fn s8_4_a_certificate_without_its_key_is_refused_by_every_dial() {
+async fn client_rejects_a_certificate_without_its_private_key() {
     let ca = Authority::new();
     let victim = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let victim_key = victim.fingerprint().unwrap();
@@ -225,62 +225,61 @@ async fn s8_4_a_certificate_without_its_key_is_refused_by_every_dial() {
     let by_address = ClientTls::from(Trust::by_address());
     let by_pin = ClientTls::from(Trust::pin(victim_key));
     let by_anchor = ClientTls::from(Trust::anchor(ca.pem.clone()));
-    let named = DialTerms {
-        named: Some(victim_key),
-        ..by(&by_address)
+    let named = DialTlsParams {
+        address_key: Some(victim_key),
+        ..params_for(&by_address)
     };
-    for terms in [named, by(&by_pin), by(&by_anchor)] {
-        let (client, _) = server.meet(terms, "localhost").await;
+    for params in [named, params_for(&by_pin), params_for(&by_anchor)] {
+        let (client, _) = server.handshake(params, "localhost").await;
         assert_eq!(client.unwrap().0, key(victim_key));
     }
     source.present_for_test(stolen_certificate(&victim, &Identity::generate().unwrap()));
-    for terms in [named, by(&by_pin), by(&by_anchor)] {
-        let (client, server) = server.meet(terms, "localhost").await;
-        // Not `Untrusted`: the key was acceptable, the proof was not.
+    for params in [named, params_for(&by_pin), params_for(&by_anchor)] {
+        let (client, server) = server.handshake(params, "localhost").await;
+        // The error is not `Untrusted`: the key is trusted, but the signature is invalid.
         assert!(matches!(client, Err(Error::Tls(_))), "{client:?}");
         assert!(server.is_err());
     }
 }
 
 #[tokio::test]
-async fn s8_5_a_rotation_changes_the_next_connection_and_not_this_one() {
+async fn key_rotation_affects_only_new_connections() {
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let (alice_key, bob_key) = (alice.fingerprint().unwrap(), bob.fingerprint().unwrap());
     let source = IdentitySource::external(alice).unwrap();
     let server = Server::bind(&source.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice_key).and_pin(bob_key));
-    let live = server.connect(by(&dial), "localhost").await;
-    let ((_endpoint, connection), seen) = live.client.unwrap();
+    let connected = server.connect(params_for(&dial), "localhost").await;
+    let ((_endpoint, connection), seen) = connected.client.unwrap();
     assert_eq!(seen.0, key(alice_key));
 
     source.update(bob).unwrap();
-    assert_eq!(proved(&connection).0, key(alice_key));
-    // Served without a second bind. [weida 5.1]
-    let (client, _) = server.meet(by(&dial), "localhost").await;
+    assert_eq!(peer_info(&connection).0, key(alice_key));
+    // The new key is served without rebinding.
+    let (client, _) = server.handshake(params_for(&dial), "localhost").await;
     assert_eq!(client.unwrap().0, key(bob_key));
 }
 
 #[tokio::test]
-async fn s8_13_the_peer_is_what_was_proved_and_not_what_was_expected() {
+async fn ca_verified_peer_is_identified_by_its_own_key() {
     let ca = Authority::new();
     let alice = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let server = Server::bind(&alice.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::anchor(ca.pem));
-    let (client, _) = server.meet(by(&dial), "localhost").await;
+    let (client, _) = server.handshake(params_for(&dial), "localhost").await;
     assert_eq!(client.unwrap().0, key(alice.fingerprint().unwrap()));
 }
 
 #[tokio::test]
-async fn s8_25_no_ticket_is_issued_and_a_withdrawn_trust_refuses_the_next_handshake() {
+async fn revoked_client_cannot_resume_a_session() {
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let trust = TrustSource::external(Trust::pin(bob.fingerprint().unwrap()));
     let tls = ServerTls::new(alice.clone()).require_client(trust.clone());
     let server = Server::bind(&tls).unwrap();
     let dial = ClientTls::new(Trust::pin(alice.fingerprint().unwrap())).with_identity(bob);
 
-    // One client configuration for both handshakes, so that a ticket would be
-    // offered if there was one.
-    let crypto = client_crypto(by(&dial)).unwrap();
+    // Use one client configuration for both handshakes, so that any session ticket would be reused.
+    let crypto = client_crypto(params_for(&dial)).unwrap();
     let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let connecting = || {
         let config = quinn::ClientConfig::new(crypto.config.clone());
@@ -305,17 +304,17 @@ async fn s8_25_no_ticket_is_issued_and_a_withdrawn_trust_refuses_the_next_handsh
 }
 
 #[tokio::test]
-async fn s8_28_rd_2_another_key_is_refused_on_redial_even_if_trusted() {
+async fn reconnect_rejects_a_different_key_even_if_trusted() {
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let (alice_key, bob_key) = (alice.fingerprint().unwrap(), bob.fingerprint().unwrap());
     let source = IdentitySource::external(alice).unwrap();
     let server = Server::bind(&source.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice_key).and_pin(bob_key));
-    let redial = DialTerms {
-        proved_before: Some(alice_key),
-        ..by(&dial)
+    let redial = DialTlsParams {
+        previous_key: Some(alice_key),
+        ..params_for(&dial)
     };
-    assert!(server.meet(redial, "localhost").await.0.is_ok());
+    assert!(server.handshake(redial, "localhost").await.0.is_ok());
 
     let mut events = source.events();
     source.update(bob).unwrap();
@@ -324,7 +323,7 @@ async fn s8_28_rd_2_another_key_is_refused_on_redial_even_if_trusted() {
         events.recv().await,
         Some(crate::IdentityEvent::KeyChanged { from, to })
     );
-    let (client, _) = server.meet(redial, "localhost").await;
+    let (client, _) = server.handshake(redial, "localhost").await;
     assert!(
         matches!(client, Err(Error::Untrusted(fp)) if fp == bob_key),
         "{client:?}"
@@ -332,7 +331,7 @@ async fn s8_28_rd_2_another_key_is_refused_on_redial_even_if_trusted() {
 }
 
 #[tokio::test]
-async fn id_1_a_renewed_certificate_keeps_the_fingerprint() {
+async fn a_renewed_certificate_keeps_the_fingerprint() {
     let ca = Authority::new();
     let key_pair = KeyPair::generate().unwrap();
     let (old, new) = (
@@ -345,7 +344,7 @@ async fn id_1_a_renewed_certificate_keeps_the_fingerprint() {
     );
     let fingerprint = old.fingerprint().unwrap();
     assert_eq!(fingerprint, new.fingerprint().unwrap());
-    // The digest of the whole SubjectPublicKeyInfo, nothing else. [wire 3.1]
+    // The fingerprint is the digest of the complete SubjectPublicKeyInfo.
     let material = old.load().unwrap();
     let spki = material.certified.key.public_key().unwrap();
     assert_eq!(
@@ -367,15 +366,13 @@ async fn id_1_a_renewed_certificate_keeps_the_fingerprint() {
     );
 }
 
-/// Trust of the dial × what the server is: pinned, certified for the host,
-/// certified for another host, certified by nobody we know.
 #[tokio::test]
-async fn id_2_a_server_needs_a_pin_or_a_chain_that_names_the_host() {
+async fn server_must_be_pinned_or_certified_for_the_host() {
     let ca = Authority::new();
     let sign = |name| ca.sign(&KeyPair::generate().unwrap(), &[name]);
     let (right, wrong, ip) = (sign("localhost"), sign("elsewhere"), sign("127.0.0.1"));
-    let stranger = Identity::generate_for(["localhost"]).unwrap();
-    let itself = Trust::anchor(stranger.certificate_pem().unwrap());
+    let self_signed = Identity::generate_for(["localhost"]).unwrap();
+    let itself = Trust::anchor(self_signed.certificate_pem().unwrap());
     let pin = |identity: &Identity| Trust::pin(identity.fingerprint().unwrap());
     let anchor = || Trust::anchor(ca.pem.clone());
     for (server, host, trust, accepted) in [
@@ -383,7 +380,7 @@ async fn id_2_a_server_needs_a_pin_or_a_chain_that_names_the_host() {
         (&right, "127.0.0.1", anchor(), false),
         (&ip, "127.0.0.1", anchor(), true),
         (&wrong, "localhost", anchor(), false),
-        // A pin consults no name, and either one suffices.
+        // Pins ignore the name, and either a pin or an anchor suffices.
         (&wrong, "localhost", pin(&wrong), true),
         (
             &wrong,
@@ -398,13 +395,13 @@ async fn id_2_a_server_needs_a_pin_or_a_chain_that_names_the_host() {
             true,
         ),
         (&right, "localhost", pin(&wrong), false),
-        (&stranger, "localhost", anchor(), false),
+        (&self_signed, "localhost", anchor(), false),
         // A generated certificate can be its own anchor.
-        (&stranger, "localhost", itself, true),
+        (&self_signed, "localhost", itself, true),
     ] {
         let dial = ClientTls::from(trust);
         let bound = Server::bind(&server.clone().into()).unwrap();
-        let (client, _) = bound.meet(by(&dial), host).await;
+        let (client, _) = bound.handshake(params_for(&dial), host).await;
         let presented = server.fingerprint().unwrap();
         match client {
             Ok((peer, _)) => assert!(accepted && peer == key(presented), "{host} {dial:?}"),
@@ -415,20 +412,32 @@ async fn id_2_a_server_needs_a_pin_or_a_chain_that_names_the_host() {
 }
 
 #[tokio::test]
-async fn ad_5_a_fingerprint_in_the_address_overrides_pins_and_anchors() {
+async fn a_fingerprint_in_the_address_overrides_pins_and_anchors() {
     let ca = Authority::new();
     let alice = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let alice_key = alice.fingerprint().unwrap();
     let server = Server::bind(&alice.into()).unwrap();
     let dial = ClientTls::from(Trust::anchor(ca.pem).and_pin(alice_key));
-    assert!(server.meet(by(&dial), "localhost").await.0.is_ok());
-    let named = |fp| DialTerms {
-        named: Some(fp),
-        ..by(&dial)
+    assert!(
+        server
+            .handshake(params_for(&dial), "localhost")
+            .await
+            .0
+            .is_ok()
+    );
+    let named = |fp| DialTlsParams {
+        address_key: Some(fp),
+        ..params_for(&dial)
     };
-    assert!(server.meet(named(alice_key), "localhost").await.0.is_ok());
+    assert!(
+        server
+            .handshake(named(alice_key), "localhost")
+            .await
+            .0
+            .is_ok()
+    );
     let other = Fingerprint::from_bytes([1; 32]);
-    let (client, _) = server.meet(named(other), "localhost").await;
+    let (client, _) = server.handshake(named(other), "localhost").await;
     assert!(
         matches!(client, Err(Error::Untrusted(fp)) if fp == alice_key),
         "{client:?}"
@@ -436,25 +445,34 @@ async fn ad_5_a_fingerprint_in_the_address_overrides_pins_and_anchors() {
 }
 
 #[test]
-fn id_3_nothing_trusted_and_nothing_named_fails_before_any_packet() {
+fn empty_trust_without_an_address_key_fails_before_connecting() {
     let dial = ClientTls::from(Trust::by_address());
-    let named = DialTerms {
-        named: Some(Fingerprint::from_bytes([1; 32])),
-        ..by(&dial)
+    let named = DialTlsParams {
+        address_key: Some(Fingerprint::from_bytes([1; 32])),
+        ..params_for(&dial)
     };
     assert!(client_crypto(named).is_ok());
-    // No endpoint exists here, so no packet can.
-    assert!(matches!(client_crypto(by(&dial)), Err(Error::Tls(_))));
+    // No endpoint exists, so no packet can have been sent.
+    assert!(matches!(
+        client_crypto(params_for(&dial)),
+        Err(Error::Tls(_))
+    ));
 }
 
 #[tokio::test]
-async fn id_5_a_refused_key_is_reported_as_it_was_presented() {
+async fn untrusted_error_contains_the_presented_key() {
     let alice = Identity::generate().unwrap();
     let server = Server::bind(&alice.clone().into()).unwrap();
     let right = ClientTls::from(Trust::pin(alice.fingerprint().unwrap()));
-    assert!(server.meet(by(&right), "localhost").await.0.is_ok());
+    assert!(
+        server
+            .handshake(params_for(&right), "localhost")
+            .await
+            .0
+            .is_ok()
+    );
     let wrong = ClientTls::from(Trust::pin(Fingerprint::from_bytes([9; 32])));
-    let (client, _) = server.meet(by(&wrong), "localhost").await;
+    let (client, _) = server.handshake(params_for(&wrong), "localhost").await;
     let Err(Error::Untrusted(presented)) = client else {
         panic!("{client:?}")
     };
@@ -462,26 +480,26 @@ async fn id_5_a_refused_key_is_reported_as_it_was_presented() {
 }
 
 #[test]
-fn id_6_requiring_clients_under_an_empty_trust_is_refused_at_bind() {
+fn empty_client_trust_is_rejected_at_bind() {
     let alice = IdentitySource::ephemeral(Vec::<String>::new()).unwrap();
     let pinned = Trust::pin(alice.fingerprint().unwrap());
     assert!(server_crypto(&ServerTls::new(alice.clone()).require_client(pinned)).is_ok());
-    let nobody = ServerTls::new(alice).require_client(Trust::by_address());
-    assert!(matches!(server_crypto(&nobody), Err(Error::Tls(_))));
+    let empty = ServerTls::new(alice).require_client(Trust::by_address());
+    assert!(matches!(server_crypto(&empty), Err(Error::Tls(_))));
 }
 
 #[tokio::test]
-async fn id_7_any_key_lets_strangers_in_and_nobody_anonymous() {
+async fn any_key_accepts_unknown_keys_but_not_anonymous_clients() {
     let alice = Identity::generate().unwrap();
     let trust = Trust::pin(alice.fingerprint().unwrap());
     let server = Server::bind(&ServerTls::new(alice).require_client(ClientTrust::AnyKey)).unwrap();
     let bob = Identity::generate().unwrap();
     let known = ClientTls::new(trust.clone()).with_identity(bob.clone());
-    let (_, seen) = server.meet(by(&known), "localhost").await;
+    let (_, seen) = server.handshake(params_for(&known), "localhost").await;
     assert_eq!(seen.unwrap().0, key(bob.fingerprint().unwrap()));
 
     let anonymous = ClientTls::from(trust);
-    let (client, seen) = server.meet(by(&anonymous), "localhost").await;
+    let (client, seen) = server.handshake(params_for(&anonymous), "localhost").await;
     assert!(matches!(seen, Err(Error::Tls(_))), "{seen:?}");
     let Err(Error::Tls(text)) = client else {
         panic!("{client:?}")
@@ -489,23 +507,24 @@ async fn id_7_any_key_lets_strangers_in_and_nobody_anonymous() {
     assert!(text.contains("alert 116"), "{text}");
 }
 
-/// A binding that insists on no key still knows who has one.
 #[tokio::test]
-async fn s8_3_who_may_come_without_a_key_is_known_by_the_one_it_has() {
+async fn any_key_or_none_accepts_both_and_reports_the_key() {
     let alice = Identity::generate().unwrap();
     let trust = Trust::pin(alice.fingerprint().unwrap());
     let tls = ServerTls::new(alice).require_client(ClientTrust::AnyKeyOrNone);
     let server = Server::bind(&tls).unwrap();
     let bob = Identity::generate().unwrap();
     let known = ClientTls::new(trust.clone()).with_identity(bob.clone());
-    let (_, seen) = server.meet(by(&known), "localhost").await;
+    let (_, seen) = server.handshake(params_for(&known), "localhost").await;
     assert_eq!(seen.unwrap().0, key(bob.fingerprint().unwrap()));
-    let (client, seen) = server.meet(by(&ClientTls::from(trust)), "localhost").await;
+    let (client, seen) = server
+        .handshake(params_for(&ClientTls::from(trust)), "localhost")
+        .await;
     assert!(client.is_ok());
     assert_eq!(seen.unwrap().0, None);
 }
 
-/// A chain of `certs` certificates whose DER is about `bytes` long in total.
+/// Builds a chain of `certs` certificates with a total DER size of about `bytes`.
 fn chain_of(certs: usize, bytes: usize) -> Identity {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -525,7 +544,7 @@ fn chain_of(certs: usize, bytes: usize) -> Identity {
 }
 
 #[tokio::test]
-async fn id_7_id_9_a_chain_past_the_bound_fails_under_any_key_and_is_not_kept_elsewhere() {
+async fn oversized_chain_fails_with_any_key_and_is_omitted_with_a_pin() {
     let alice = Identity::generate().unwrap();
     let trust = Trust::pin(alice.fingerprint().unwrap());
     let any = ServerTls::new(alice.clone()).require_client(ClientTrust::AnyKey);
@@ -540,17 +559,17 @@ async fn id_7_id_9_a_chain_past_the_bound_fails_under_any_key_and_is_not_kept_el
         let bob = chain_of(certs, bytes);
         let bob_key = bob.fingerprint().unwrap();
         let dial = ClientTls::new(trust.clone()).with_identity(bob);
-        let (_, seen) = any.meet(by(&dial), "localhost").await;
+        let (_, seen) = any.handshake(params_for(&dial), "localhost").await;
         assert_eq!(seen.is_ok(), fits, "{certs} certificates, {bytes} bytes");
 
         let pinned = ServerTls::new(alice.clone()).require_client(Trust::pin(bob_key));
         let pinned = Server::bind(&pinned).unwrap();
-        let (_, seen) = pinned.meet(by(&dial), "localhost").await;
+        let (_, seen) = pinned.handshake(params_for(&dial), "localhost").await;
         let (peer, chain) = seen.unwrap();
         assert_eq!(peer, key(bob_key));
-        let kept = chain.map(|chain| chain.certs().len());
+        let retained = chain.map(|chain| chain.certs().len());
         assert_eq!(
-            kept,
+            retained,
             fits.then_some(certs),
             "{certs} certificates, {bytes} bytes"
         );
@@ -558,14 +577,14 @@ async fn id_7_id_9_a_chain_past_the_bound_fails_under_any_key_and_is_not_kept_el
 }
 
 #[tokio::test]
-async fn id_9_the_chain_arrives_leaf_first() {
+async fn the_chain_arrives_leaf_first() {
     let ca = Authority::new();
     let alice = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let chain = alice.certificate_pem().unwrap() + &ca.pem;
     let with_issuer = Identity::from_pem(chain, alice.to_pem().unwrap());
     let server = Server::bind(&with_issuer.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::anchor(ca.pem));
-    let (client, _) = server.meet(by(&dial), "localhost").await;
+    let (client, _) = server.handshake(params_for(&dial), "localhost").await;
     let chain = client.unwrap().1.unwrap();
     assert_eq!(chain.certs().len(), 2);
     let leaf = CertificateDer::from(chain.leaf().to_vec());
@@ -580,15 +599,15 @@ async fn id_9_the_chain_arrives_leaf_first() {
 async fn alpn_mismatch_fails_both_ways() {
     let alice = Identity::generate().unwrap();
     let trust = Trust::pin(alice.fingerprint().unwrap());
-    for (served, asked, works) in [
+    for (offered, requested, works) in [
         (Alpn::Weida, Alpn::Weida, true),
         (Alpn::Raft, Alpn::Raft, true),
         (Alpn::Weida, Alpn::Raft, false),
         (Alpn::Raft, Alpn::Weida, false),
     ] {
-        let server = Server::bind(&ServerTls::new(alice.clone()).with_alpn(served)).unwrap();
-        let dial = ClientTls::new(trust.clone()).with_alpn(asked);
-        let (client, _) = server.meet(by(&dial), "localhost").await;
+        let server = Server::bind(&ServerTls::new(alice.clone()).with_alpn(offered)).unwrap();
+        let dial = ClientTls::new(trust.clone()).with_alpn(requested);
+        let (client, _) = server.handshake(params_for(&dial), "localhost").await;
         match client {
             Ok(_) => assert!(works),
             Err(Error::Tls(text)) => assert!(!works && text.contains("alert 120"), "{text}"),
@@ -598,7 +617,7 @@ async fn alpn_mismatch_fails_both_ways() {
 }
 
 #[tokio::test]
-async fn wire_2_a_dns_name_is_sent_as_sni_and_an_ip_is_not() {
+async fn a_dns_name_is_sent_as_sni_and_an_ip_is_not() {
     let alice = Identity::generate().unwrap();
     let server = Server::bind(&alice.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice.fingerprint().unwrap()));
@@ -607,8 +626,8 @@ async fn wire_2_a_dns_name_is_sent_as_sni_and_an_ip_is_not() {
         ("127.0.0.1", None),
         ("[::1]", None),
     ] {
-        let live = server.connect(by(&dial), host).await;
-        let (accepted, _) = live.server.unwrap();
+        let connected = server.connect(params_for(&dial), host).await;
+        let (accepted, _) = connected.server.unwrap();
         let data = accepted.handshake_data().unwrap();
         let data = data
             .downcast::<quinn::crypto::rustls::HandshakeData>()
@@ -623,13 +642,25 @@ async fn wire_2_a_dns_name_is_sent_as_sni_and_an_ip_is_not() {
 }
 
 #[tokio::test]
-async fn a_broken_trust_refresh_lets_nobody_in() {
+async fn unloadable_trust_update_rejects_all_clients() {
     let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let trust = TrustSource::external(Trust::pin(bob.fingerprint().unwrap()));
     let tls = ServerTls::new(alice.clone()).require_client(trust.clone());
     let server = Server::bind(&tls).unwrap();
     let dial = ClientTls::new(Trust::pin(alice.fingerprint().unwrap())).with_identity(bob);
-    assert!(server.meet(by(&dial), "localhost").await.1.is_ok());
+    assert!(
+        server
+            .handshake(params_for(&dial), "localhost")
+            .await
+            .1
+            .is_ok()
+    );
     trust.update(trust.current().and_anchor("not PEM"));
-    assert!(server.meet(by(&dial), "localhost").await.1.is_err());
+    assert!(
+        server
+            .handshake(params_for(&dial), "localhost")
+            .await
+            .1
+            .is_err()
+    );
 }

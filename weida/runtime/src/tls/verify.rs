@@ -1,9 +1,7 @@
-//! The judges: who may be the server of a dial, who may be a client of a
-//! binding. `[wire 3.3]`
+//! Certificate verifiers for servers and clients.
 //!
-//! A judge decides about a certificate; that the peer *holds the key* is proved
-//! by the handshake signature, which both judges check in every mode.
-//! `[weida S8-4]`
+//! The verifiers decide whether a certificate is trusted. In every mode they also check the
+//! handshake signature, which proves that the peer holds the private key.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -20,53 +18,53 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use weida_core::{Error, Fingerprint, Result};
 
-use super::{DialTerms, chain_fits, provider};
+use super::{DialTlsParams, chain_fits, provider};
 use crate::identity::{Pem, leaf_fingerprint};
-use crate::trust::{ClientTrust, Snapshot, TrustSource};
+use crate::trust::{ClientTrust, TrustSnapshot, TrustSource};
 
-/// Judges the server of one dial.
-pub(super) struct JudgeServer {
-    named: Option<Fingerprint>,
-    proved_before: Option<Fingerprint>,
+/// Verifies the server certificate of one connection attempt.
+pub(super) struct ServerVerifier {
+    address_key: Option<Fingerprint>,
+    previous_key: Option<Fingerprint>,
     pins: Vec<Fingerprint>,
     anchors: Option<Arc<WebPkiServerVerifier>>,
-    refused: OnceLock<Fingerprint>,
+    rejected: OnceLock<Fingerprint>,
 }
 
-impl JudgeServer {
-    pub(super) fn new(dial: &DialTerms<'_>) -> Result<Self> {
-        let Snapshot { trust, .. } = dial.tls.trust.snapshot();
-        if dial.named.is_none() && trust.is_empty() {
+impl ServerVerifier {
+    pub(super) fn new(dial: &DialTlsParams<'_>) -> Result<Self> {
+        let TrustSnapshot { trust, .. } = dial.tls.trust.snapshot();
+        if dial.address_key.is_none() && trust.is_empty() {
             return Err(Error::Tls(
                 "no trusted key or CA is configured and the address has no fingerprint".into(),
             ));
         }
-        // A named key overrides the anchors, so they need not even load.
-        let anchors = if dial.named.is_some() || trust.anchors.is_empty() {
+        // A key in the address overrides the anchors, so they need not be loaded.
+        let anchors = if dial.address_key.is_some() || trust.anchors.is_empty() {
             None
         } else {
             let roots = load_anchors(&trust.anchors)?;
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider()))
                     .build()
-                    .map_err(super::unusable)?;
+                    .map_err(super::invalid_config)?;
             Some(verifier)
         };
         Ok(Self {
-            named: dial.named,
-            proved_before: dial.proved_before,
+            address_key: dial.address_key,
+            previous_key: dial.previous_key,
             pins: trust.pins.clone(),
             anchors,
-            refused: OnceLock::new(),
+            rejected: OnceLock::new(),
         })
     }
 
-    pub(super) fn refused_key(&self) -> Option<Fingerprint> {
-        self.refused.get().copied()
+    pub(super) fn rejected_key(&self) -> Option<Fingerprint> {
+        self.rejected.get().copied()
     }
 
-    /// Whether the certificate is one this dial accepts; `Err` says why not.
-    fn judge(
+    /// Checks whether the certificate is trusted.
+    fn check_trust(
         &self,
         presented: Fingerprint,
         end_entity: &CertificateDer<'_>,
@@ -74,21 +72,21 @@ impl JudgeServer {
         server_name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        if self.proved_before.is_some_and(|key| key != presented) {
-            return Err(refusal());
+        if self.previous_key.is_some_and(|key| key != presented) {
+            return Err(untrusted());
         }
-        if let Some(named) = self.named {
-            return if named == presented {
+        if let Some(address_key) = self.address_key {
+            return if address_key == presented {
                 Ok(())
             } else {
-                Err(refusal())
+                Err(untrusted())
             };
         }
         if self.pins.contains(&presented) {
             return Ok(());
         }
         match &self.anchors {
-            None => Err(refusal()),
+            None => Err(untrusted()),
             Some(anchors) => anchors
                 .verify_server_cert(end_entity, intermediates, server_name, &[], now)
                 .map(drop),
@@ -96,7 +94,7 @@ impl JudgeServer {
     }
 }
 
-impl ServerCertVerifier for JudgeServer {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -106,11 +104,12 @@ impl ServerCertVerifier for JudgeServer {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let presented = fingerprint_of(end_entity)?;
-        match self.judge(presented, end_entity, intermediates, server_name, now) {
+        match self.check_trust(presented, end_entity, intermediates, server_name, now) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
-            Err(why) => {
-                let _: Result<(), Fingerprint> = self.refused.set(presented); // one handshake per judge
-                Err(why)
+            Err(error) => {
+                // each verifier handles one handshake
+                let _: Result<(), Fingerprint> = self.rejected.set(presented);
+                Err(error)
             }
         }
     }
@@ -138,34 +137,34 @@ impl ServerCertVerifier for JudgeServer {
     }
 }
 
-impl fmt::Debug for JudgeServer {
+impl fmt::Debug for ServerVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JudgeServer")
-            .field("named", &self.named)
-            .field("proved_before", &self.proved_before)
+            .field("named", &self.address_key)
+            .field("proved_before", &self.previous_key)
             .field("pins", &self.pins.len())
             .field("anchors", &self.anchors.is_some())
             .finish_non_exhaustive()
     }
 }
 
-/// Judges the clients of a binding that requires them.
-pub(super) struct JudgeClients {
+/// Verifies the client certificates of a binding.
+pub(super) struct ClientVerifier {
     trust: ClientTrust,
-    /// The trust of the last handshake, made ready to use.
-    ready: Mutex<Option<Arc<ReadyTrust>>>,
+    /// The loaded form of the most recently used trust.
+    cached: Mutex<Option<Arc<LoadedTrust>>>,
 }
 
-/// A trust whose anchors are loaded.
-struct ReadyTrust {
+/// A trust with its anchors loaded.
+struct LoadedTrust {
     version: u64,
     pins: Vec<Fingerprint>,
     anchors: Option<Arc<dyn ClientCertVerifier>>,
 }
 
-impl JudgeClients {
+impl ClientVerifier {
     pub(super) fn new(trust: ClientTrust) -> Result<Self> {
-        let ready = match &trust {
+        let cached = match &trust {
             ClientTrust::AnyKey | ClientTrust::AnyKeyOrNone => None,
             ClientTrust::Trusted(source) => {
                 let snapshot = source.snapshot();
@@ -175,33 +174,33 @@ impl JudgeClients {
                             .into(),
                     ));
                 }
-                Some(Arc::new(ReadyTrust::load(&snapshot)?))
+                Some(Arc::new(LoadedTrust::load(&snapshot)?))
             }
         };
         Ok(Self {
             trust,
-            ready: Mutex::new(ready),
+            cached: Mutex::new(cached),
         })
     }
 
-    /// The source's trust of the moment. Anchors that do not load let nobody
-    /// in: a broken refresh must not revive what it replaced.
-    fn ready(&self, source: &TrustSource) -> Result<Arc<ReadyTrust>> {
+    /// Returns the source's current trust. If it fails to load, all clients are rejected; falling
+    /// back to the previous trust could readmit a revoked key.
+    fn current_trust(&self, source: &TrustSource) -> Result<Arc<LoadedTrust>> {
         let snapshot = source.snapshot();
-        let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*ready {
-            Some(ready) if ready.version == snapshot.version => Ok(Arc::clone(ready)),
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*cached {
+            Some(loaded) if loaded.version == snapshot.version => Ok(Arc::clone(loaded)),
             _ => {
-                let loaded = Arc::new(ReadyTrust::load(&snapshot)?);
-                *ready = Some(Arc::clone(&loaded));
+                let loaded = Arc::new(LoadedTrust::load(&snapshot)?);
+                *cached = Some(Arc::clone(&loaded));
                 Ok(loaded)
             }
         }
     }
 }
 
-impl ReadyTrust {
-    fn load(snapshot: &Snapshot) -> Result<Self> {
+impl LoadedTrust {
+    fn load(snapshot: &TrustSnapshot) -> Result<Self> {
         let anchors = if snapshot.trust.anchors.is_empty() {
             None
         } else {
@@ -209,7 +208,7 @@ impl ReadyTrust {
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider()))
                     .build()
-                    .map_err(super::unusable)?;
+                    .map_err(super::invalid_config)?;
             Some(verifier)
         };
         Ok(Self {
@@ -220,8 +219,8 @@ impl ReadyTrust {
     }
 }
 
-impl ClientCertVerifier for JudgeClients {
-    /// Empty, so that a client always offers what it has. `[wire 2]`
+impl ClientCertVerifier for ClientVerifier {
+    /// Returns no hints, so that clients always send their certificate.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -242,21 +241,21 @@ impl ClientCertVerifier for JudgeClients {
                 return if chain_fits(end_entity, intermediates) {
                     Ok(ClientCertVerified::assertion())
                 } else {
-                    Err(refusal())
+                    Err(untrusted())
                 };
             }
             ClientTrust::Trusted(source) => source,
         };
-        let trust = self.ready(source).map_err(|error| {
+        let trust = self.current_trust(source).map_err(|error| {
             tracing::warn!(%error, "failed to load trusted client keys and CAs; refusing clients");
-            // No verdict on this one: it may come again.
+            // Use a generic alert, so that the client retries.
             rustls::Error::General("failed to load trusted client keys and CAs".into())
         })?;
         if trust.pins.contains(&presented) {
             return Ok(ClientCertVerified::assertion());
         }
         match &trust.anchors {
-            None => Err(refusal()),
+            None => Err(untrusted()),
             Some(anchors) => anchors.verify_client_cert(end_entity, intermediates, now),
         }
     }
@@ -284,7 +283,7 @@ impl ClientCertVerifier for JudgeClients {
     }
 }
 
-impl fmt::Debug for JudgeClients {
+impl fmt::Debug for ClientVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JudgeClients")
             .field("trust", &self.trust)
@@ -297,7 +296,7 @@ fn fingerprint_of(end_entity: &CertificateDer<'_>) -> Result<Fingerprint, rustls
         .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))
 }
 
-fn refusal() -> rustls::Error {
+fn untrusted() -> rustls::Error {
     rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 

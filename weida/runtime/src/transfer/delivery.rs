@@ -5,28 +5,26 @@ use std::fmt;
 use tokio::time::Instant;
 use weida_core::{Error, Result};
 
-use super::failure::{TransferFailure, stop_of};
-use crate::connection::{Connection, InUse, SendFail, SendHalf, closing};
-use crate::shared::Shared;
+use super::failure::{TransferFailure, stop_reason_of};
+use crate::connection::{Connection, InUseGuard, SendError, SendHalf, closing};
+use crate::shared::RuntimeShared;
 
 /// The transport receipt of a finished transfer.
 ///
-/// [`Delivery::delivered`] resolving with `Ok` means that the peer's
-/// *transport* holds every byte and the FIN. It does not mean that anybody read
-/// them: the application may still refuse or drop the transfer, and nobody is
-/// told afterwards. Whoever needs an answer asks with a request.
-/// `[weida TX-3, TX-6]`
+/// If [`Delivery::delivered`] returns `Ok`, the peer's *transport* has received all data and the
+/// FIN. The application may still reject or drop the transfer without the sender being notified.
+/// Use a request if you need confirmation from the application.
 ///
-/// Dropping it waits for nothing. The receipt is then kept for
-/// [`Runtime::drain`](crate::Runtime::drain) to count.
+/// Dropping the receipt does not block or cancel the transfer.
+/// [`Runtime::drain`](crate::Runtime::drain) still waits for it.
 pub struct Delivery {
     stream: Option<SendHalf>,
-    connection: InUse,
+    connection: InUseGuard,
     deadline: Option<Instant>,
 }
 
 impl Delivery {
-    pub(super) fn new(stream: SendHalf, connection: InUse, deadline: Option<Instant>) -> Self {
+    pub(super) fn new(stream: SendHalf, connection: InUseGuard, deadline: Option<Instant>) -> Self {
         Self {
             stream: Some(stream),
             connection,
@@ -34,58 +32,57 @@ impl Delivery {
         }
     }
 
-    /// Waits until the peer's transport holds the whole payload.
+    /// Waits until the peer's transport has acknowledged the whole payload.
     ///
     /// # Errors
     ///
-    /// What the peer stopped the stream with; [`Error::Indeterminate`] when the
-    /// connection was lost first; [`Error::Expired`] when the transfer's
-    /// deadline passed first.
+    /// - The error for the peer's stop code, if it stopped the stream.
+    /// - [`Error::Indeterminate`] if the connection was lost first.
+    /// - [`Error::Expired`] if the transfer's deadline passed first.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future observes nothing and changes nothing: the payload is
-    /// on its way.
+    /// Dropping the future does not affect the transfer.
     pub async fn delivered(self) -> Result<()> {
         self.settled().await.map_err(Error::from)
     }
 
-    /// [`Delivery::delivered`], with the reason the peer gave on the stream.
+    /// Like [`Delivery::delivered`], but the error includes the peer's stop reason.
     ///
     /// # Errors
     ///
-    /// The same outcomes; [`TransferFailure::is_shutdown`] tells a peer that
-    /// drains from one that declines, which both are [`Error::Rejected`].
+    /// Same as [`Delivery::delivered`]. Use [`TransferFailure::is_shutdown`] to distinguish a
+    /// draining peer from one that rejected the transfer; both yield [`Error::Rejected`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Delivery::delivered`].
+    /// Same as [`Delivery::delivered`].
     pub async fn settled(mut self) -> Result<(), TransferFailure> {
-        // It stays here meanwhile, so that a wait that is given up is parked like one that never began.
+        // Keep the stream in `self`, so that `Drop` tracks it if this future is cancelled.
         let stream = self.stream.as_mut().expect("taken only here and on drop");
         let shared = self.connection.shared();
-        let settled = match self.deadline {
-            None => Some(stream.settled().await),
-            // Boxed: most transfers have no deadline, and many wait at once.
-            Some(deadline) => Box::pin(settled_by(shared, stream, deadline)).await,
+        let receipt = match self.deadline {
+            None => Some(stream.acknowledged().await),
+            // Boxed to keep this future small, because most transfers have no deadline.
+            Some(deadline) => Box::pin(receipt_before(shared, stream, deadline)).await,
         };
         self.stream = None;
-        settled.ok_or(Error::Expired)?.map_err(|fail| {
-            let stop = stop_of(&fail);
-            TransferFailure::new(closing::receipt_error(fail), stop)
+        receipt.ok_or(Error::Expired)?.map_err(|error| {
+            let stop = stop_reason_of(&error);
+            TransferFailure::new(closing::receipt_error(error), stop)
         })
     }
 }
 
-/// The receipt; `None` when the deadline came first, and the stream is reset.
-async fn settled_by(
-    shared: &Shared,
+/// Waits for the receipt. At the deadline, resets the stream and returns `None`.
+async fn receipt_before(
+    shared: &RuntimeShared,
     stream: &mut SendHalf,
     deadline: Instant,
-) -> Option<Result<(), SendFail>> {
+) -> Option<Result<(), SendError>> {
     tokio::select! {
         biased;
-        settled = stream.settled() => Some(settled),
+        receipt = stream.acknowledged() => Some(receipt),
         () = shared.exec.sleep_until(deadline) => {
             stream.reset(weida_core::codes::CANCELED);
             shared.count_expired();
@@ -97,21 +94,20 @@ async fn settled_by(
 impl Drop for Delivery {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
-            park(&self.connection, stream, self.deadline);
+            detach(&self.connection, stream, self.deadline);
         }
     }
 }
 
-/// Leaves a finished stream to the drain; one with a deadline is watched until
-/// then, because the deadline holds after the FIN too. `[weida TX-8]`
-fn park(connection: &Connection, mut stream: SendHalf, deadline: Option<Instant>) {
+/// Tracks a finished stream for a drain. If it has a deadline, a task enforces that instead.
+fn detach(connection: &Connection, mut stream: SendHalf, deadline: Option<Instant>) {
     let Some(deadline) = deadline else {
-        return connection.park_receipt(stream);
+        return connection.track_receipt(stream);
     };
-    let connection = InUse::of(connection.clone());
+    let connection = InUseGuard::new(connection.clone());
     let shared = connection.shared().clone();
     shared.tasks.spawn(async move {
-        drop(settled_by(connection.shared(), &mut stream, deadline).await);
+        drop(receipt_before(connection.shared(), &mut stream, deadline).await);
     });
 }
 

@@ -1,4 +1,4 @@
-//! The two ends of an exchange: one bidirectional stream, no correlation id.
+//! The two ends of an exchange: a request and its reply on one bidirectional stream.
 
 use std::fmt;
 use std::future::Future;
@@ -7,188 +7,179 @@ use weida_core::{Error, ErrorCode, Result, StopReason, codes};
 use weida_protocol::DataHeader;
 
 use super::{IncomingMeta, IncomingTransfer, OutgoingTransfer, TransferFailure, TransferMeta};
-use crate::connection::head::{Frame, ReplyHead, read_reply};
+use crate::connection::head::{EncodedHead, ReplyHead, read_reply};
 use crate::connection::{
-    ArrivalFailure, Connection, ConnectionId, InUse, RecvFail, RecvHalf, SendHalf,
+    ArrivalFailure, Connection, ConnectionId, InUseGuard, RecvError, RecvHalf, SendHalf,
 };
-use crate::cursor::Ordered;
+use crate::cursor::RequestedReport;
 use crate::exec::poll_once;
 
-/// A request that owes an answer.
+/// A request that expects a reply.
 ///
-/// It is one bidirectional stream: the request arrives on one half, the reply
-/// leaves on the other, and the stream is the correlation. Dropping it
-/// unanswered tells the requester NO_REPLY, so nobody is left waiting.
-/// `[weida RR-1, RR-2]`
+/// The request and its reply share one bidirectional stream, so no correlation ID is needed.
+/// Dropping the request without replying sends NO_REPLY to the requester.
 pub struct IncomingRequest {
-    body: Body,
+    body: RequestBody,
     connection: Connection,
-    /// `None` once answered.
+    /// `None` after a reply or an error has been sent.
     reply: Option<SendHalf>,
 }
 
-/// The payload, or what is left to know of it once it was taken. A request that
-/// is answered in one go, which is nearly every one, copies no metadata.
-enum Body {
+/// The request payload, or a copy of its metadata after the payload was detached.
+enum RequestBody {
     Attached(IncomingTransfer),
-    Taken(Box<IncomingMeta>),
+    Detached(Box<IncomingMeta>),
 }
 
 impl IncomingRequest {
     pub(crate) fn new(body: IncomingTransfer, reply: SendHalf) -> Self {
         Self {
-            connection: body.link().clone(),
-            body: Body::Attached(body),
+            connection: body.connection_handle().clone(),
+            body: RequestBody::Attached(body),
             reply: Some(reply),
         }
     }
 
-    /// What the request's frame head said, and whom the handshake proved.
+    /// Returns the request's metadata and the authenticated peer.
     pub fn meta(&self) -> &IncomingMeta {
         match &self.body {
-            Body::Attached(body) => body.meta(),
-            Body::Taken(meta) => meta,
+            RequestBody::Attached(body) => body.meta(),
+            RequestBody::Detached(meta) => meta,
         }
     }
 
-    /// The connection this request arrived on.
+    /// Returns the ID of the connection on which the request arrived.
     pub fn connection(&self) -> ConnectionId {
         self.connection.id()
     }
 
-    /// The request's payload, borrowed.
+    /// Returns the request's payload.
     ///
     /// # Panics
     ///
-    /// After [`IncomingRequest::take_body`] detached it.
+    /// Panics if [`IncomingRequest::take_body`] was called.
     pub fn body(&mut self) -> &mut IncomingTransfer {
         match &mut self.body {
-            Body::Attached(body) => body,
-            Body::Taken(_) => panic!("the request body was already taken"),
+            RequestBody::Attached(body) => body,
+            RequestBody::Detached(_) => panic!("the request body was already taken"),
         }
     }
 
-    /// Detaches the payload, so that it outlives the request: needed exactly
-    /// when a handler reads while it replies, because a body left inside is
-    /// refused by [`IncomingRequest::reply`]. `[weida RR-3, LG-2]`
+    /// Detaches the payload from the request. Use this to keep reading while replying, because
+    /// [`IncomingRequest::reply`] stops an attached payload.
     ///
     /// # Panics
     ///
-    /// When called twice.
+    /// Panics if called twice.
     pub fn take_body(&mut self) -> IncomingTransfer {
         let meta = Box::new(self.meta().clone());
-        match std::mem::replace(&mut self.body, Body::Taken(meta)) {
-            Body::Attached(body) => body,
-            Body::Taken(_) => panic!("the request body was already taken"),
+        match std::mem::replace(&mut self.body, RequestBody::Detached(meta)) {
+            RequestBody::Attached(body) => body,
+            RequestBody::Detached(_) => panic!("the request body was already taken"),
         }
     }
 
-    /// See [`IncomingTransfer::leave_the_packet`].
-    pub(crate) fn leave_the_packet(&mut self) {
-        if let Body::Attached(body) = &mut self.body {
-            body.leave_the_packet();
+    /// See [`IncomingTransfer::detach_from_packet`].
+    pub(crate) fn detach_from_packet(&mut self) {
+        if let RequestBody::Attached(body) = &mut self.body {
+            body.detach_from_packet();
         }
     }
 
-    /// Resolves when the requester no longer wants a reply, or was answered or
-    /// lost. Independent of this handle, so take it before replying.
-    /// `[weida RR-5]`
+    /// Returns a future that completes when the requester cancels the request, the reply has been
+    /// acknowledged, or the connection is lost. The future can outlive this request.
     ///
     /// # Cancel safety
     ///
-    /// Safe: dropping the future changes nothing, and another may be asked for.
+    /// The future is cancel safe.
     pub fn canceled(&self) -> impl Future<Output = ()> + Send + use<> {
-        let settled = self.reply.as_ref().map(SendHalf::settled);
+        let receipt = self.reply.as_ref().map(SendHalf::acknowledged);
         async move {
-            if let Some(settled) = settled {
-                // A stop, the end and a loss all mean that a reply is moot.
-                drop(settled.await);
+            if let Some(receipt) = receipt {
+                // The outcome does not matter.
+                drop(receipt.await);
             }
         }
     }
 
-    /// Opens the reply; its head is written before this returns.
+    /// Starts the reply and writes its frame head.
     ///
-    /// Consumes the request: an exchange has exactly one reply. A body still
-    /// attached and not read to its end is refused with REJECTED. The reply
-    /// carries the request's trace context unless `meta` has one.
+    /// An attached payload that was not fully read is stopped with REJECTED. The reply inherits the
+    /// request's trace context unless `meta` has one.
     ///
     /// # Errors
     ///
-    /// [`Error::Canceled`] when the requester gave up; [`Error::LimitExceeded`]
-    /// for metadata above its caps; what the connection was lost to.
+    /// - [`Error::Canceled`] if the requester cancelled the request.
+    /// - [`Error::LimitExceeded`] if the metadata exceeds a size limit.
+    /// - The connection error if the connection was lost.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future resets the reply half.
+    /// Dropping the future resets the reply stream.
     pub async fn reply(mut self, meta: TransferMeta) -> Result<OutgoingTransfer> {
-        // The two halves of a context stay together: the caller's, or else the request's.
+        // Take `traceparent` and `tracestate` from the same source.
         let (trace, state) = match meta.trace {
             Some(trace) => (Some(trace), meta.tracestate()),
             None => (self.meta().trace, self.meta().tracestate.as_deref()),
         };
         self.connection.check_capability(&meta)?;
-        let ordered = Ordered::followed(&self.connection, &meta)?;
-        let frame = meta.reply_frame(trace, state, &ordered)?;
+        let report = RequestedReport::tracked(&self.connection, &meta)?;
+        let frame = meta.reply_frame(trace, state, &report)?;
         self.connection.check_header(frame.header_bytes())?;
         let mut stream = self.reply.take().ok_or(Error::Canceled)?;
-        // Refuses what is left of an unread body; one read to its end is done.
-        if let Body::Attached(body) = &mut self.body {
+        // This has no effect if the body was fully read.
+        if let RequestBody::Attached(body) = &mut self.body {
             body.stop(codes::REJECTED);
         }
         let written = stream.write_chunks(&mut [frame.into_bytes()]).await;
         let connection = self.connection.clone();
-        let reply = OutgoingTransfer::new(stream, connection, trace, ordered);
-        written.map_err(|fail| self.connection.send_error(fail))?;
+        let reply = OutgoingTransfer::new(stream, connection, trace, report);
+        written.map_err(|error| self.connection.send_error(error))?;
         Ok(reply)
     }
 
-    /// Refuses the exchange with a typed error instead of a reply, and stops
-    /// the request's payload.
+    /// Rejects the request with an error code and stops its payload.
     ///
-    /// [`ErrorCode::Rejected`] where this side declined,
-    /// [`ErrorCode::UnknownEndpoint`] to hide that the path exists,
-    /// [`ErrorCode::NoReply`] where the request was taken and no answer will
-    /// come.
+    /// Use [`ErrorCode::Rejected`] to decline the request, [`ErrorCode::UnknownEndpoint`] to hide
+    /// that the path exists, or [`ErrorCode::NoReply`] if the request was accepted but will get no
+    /// reply.
     ///
     /// # Cancel safety
     ///
-    /// Safe: it does not wait. Dropped before it was polled, the request is dropped
-    /// unanswered, which says NO_REPLY.
+    /// This method never waits. If the future is dropped without being polled, NO_REPLY is sent.
     #[expect(
         clippy::unused_async,
         reason = "the published API declares this method async"
     )]
     pub async fn refuse(mut self, code: ErrorCode) {
-        self.answer(codes::REJECTED, code);
+        self.reject(codes::REJECTED, code);
     }
 
-    /// Refuses with the codes of the dispatch table.
+    /// Rejects the request with a stop code and an error code.
     pub(crate) fn refuse_now(mut self, stop: u64, code: ErrorCode) {
-        self.answer(stop, code);
+        self.reject(stop, code);
     }
 
-    /// Writes ERROR and FIN, then stops the request half: the typed answer is
-    /// on its way before the stop is. `[weida RR-4]`
-    fn answer(&mut self, stop: u64, code: ErrorCode) {
+    /// Writes ERROR and FIN before stopping the request half, so that the typed error is sent
+    /// first.
+    fn reject(&mut self, stop: u64, code: ErrorCode) {
         if let Some(stream) = self.reply.take() {
             send_error(&self.connection, stream, code);
         }
-        if let Body::Attached(body) = &mut self.body {
+        if let RequestBody::Attached(body) = &mut self.body {
             body.stop(stop);
         }
     }
 }
 
-/// Writes ERROR and FIN at once if there is room, which there nearly always is;
-/// otherwise a task of the runtime waits for it.
+/// Writes ERROR and FIN, in a background task if flow control blocks the write.
 fn send_error(connection: &Connection, mut stream: SendHalf, code: ErrorCode) {
-    let frame = Frame::error(code).into_bytes();
+    let frame = EncodedHead::error(code).into_bytes();
     let mut chunks = [frame];
     if poll_once(stream.write_chunks(&mut chunks)).is_ready() {
-        // A peer that stopped the reply half wants no answer.
+        // This fails only if the peer stopped the reply half.
         drop(stream.finish());
-        return connection.park_receipt(stream);
+        return connection.track_receipt(stream);
     }
     connection.shared().tasks.spawn(async move {
         if stream.write_chunks(&mut chunks).await.is_ok() {
@@ -199,7 +190,7 @@ fn send_error(connection: &Connection, mut stream: SendHalf, code: ErrorCode) {
 
 impl Drop for IncomingRequest {
     fn drop(&mut self) {
-        self.answer(codes::REJECTED, ErrorCode::NoReply);
+        self.reject(codes::REJECTED, ErrorCode::NoReply);
     }
 }
 
@@ -212,90 +203,88 @@ impl fmt::Debug for IncomingRequest {
     }
 }
 
-/// The reply half a requester waits on.
+/// The receiving half of an exchange, on which a requester waits for the reply.
 ///
-/// Dropping it before the reply came stops the half with CANCELED: that stop is
-/// the whole cancellation.
+/// Dropping it before the reply arrives cancels the request by stopping the stream with CANCELED.
 pub struct ReplyStream {
     stream: Option<RecvHalf>,
-    connection: InUse,
+    connection: InUseGuard,
 }
 
 impl ReplyStream {
     pub(crate) fn new(stream: RecvHalf, connection: Connection) -> Self {
         Self {
             stream: Some(stream),
-            connection: InUse::of(connection),
+            connection: InUseGuard::new(connection),
         }
     }
 
-    /// Waits for the reply; its payload then streams.
-    ///
-    /// There is no timeout of its own: it ends with the answer, with the
-    /// connection, or with the caller.
+    /// Waits for the start of the reply. There is no timeout.
     ///
     /// # Errors
     ///
-    /// The typed refusal, if there was one; [`Error::Indeterminate`] when the
-    /// connection was lost while waiting, never `ConnectionLost`, because the
-    /// replier may have acted; [`Error::Protocol`] for an answer that cannot be
-    /// read, which fails this exchange only.
+    /// - The replier's error if it rejected the request.
+    /// - [`Error::Indeterminate`] if the connection was lost, because the replier may have
+    ///   processed the request.
+    /// - [`Error::Protocol`] if the reply is malformed. The connection stays open.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future gives the reply up.
+    /// Dropping the future cancels the reply.
     pub async fn recv(self) -> Result<IncomingTransfer> {
-        self.answer().await.map_err(Error::from)
+        self.recv_detailed().await.map_err(Error::from)
     }
 
-    /// [`ReplyStream::recv`], with the reason the peer gave on the stream.
+    /// Like [`ReplyStream::recv`], but the error includes the peer's stop reason.
     ///
     /// # Errors
     ///
-    /// The same outcomes; [`TransferFailure::is_shutdown`] tells a peer that
-    /// drains from one that declines, which both are [`Error::Rejected`].
+    /// Same as [`ReplyStream::recv`]. Use [`TransferFailure::is_shutdown`] to distinguish a
+    /// draining peer from one that rejected the request; both yield [`Error::Rejected`].
     ///
     /// # Cancel safety
     ///
-    /// As [`ReplyStream::recv`].
-    pub async fn answer(mut self) -> Result<IncomingTransfer, TransferFailure> {
+    /// Same as [`ReplyStream::recv`].
+    pub async fn recv_detailed(mut self) -> Result<IncomingTransfer, TransferFailure> {
         let max = self.connection.shared().config.limits.max_header_bytes;
         let stream = self.stream.as_mut().expect("taken only below and on drop");
         let head = match read_reply(stream, max).await {
             Ok(head) => head,
-            Err(failure) => return Err(self.failed(failure)),
+            Err(failure) => return Err(self.to_failure(failure)),
         };
         match head {
             ReplyHead::Data(header, rest) => {
-                // Until it is a reply, the half is given up with this handle.
+                // Decode before taking the stream, so that `Drop` stops it on an error.
                 let mut header = match DataHeader::decode(&header) {
                     Ok(header) => header,
                     Err(error) => return Err(Error::Protocol(error.to_string()).into()),
                 };
                 let stream = self.stream.take().expect("the stream was read above");
-                // Ignored on a reply half. [wire 8.2]
+                // A path in a reply header is ignored.
                 header.endpoint = None;
-                let meta = IncomingMeta::of(&header, &self.connection);
+                let meta = IncomingMeta::from_header(&header, &self.connection);
                 let connection = Connection::clone(&self.connection);
                 let reply = IncomingTransfer::new(connection, stream, rest, meta);
-                Ok(reply.holding(self.connection.clone()))
+                Ok(reply.with_in_use(self.connection.clone()))
             }
             ReplyHead::Error(error) => Err(error.into()),
         }
     }
 
-    fn failed(&mut self, failure: ArrivalFailure) -> TransferFailure {
+    fn to_failure(&mut self, failure: ArrivalFailure) -> TransferFailure {
         let stop = match &failure {
-            ArrivalFailure::Gone(RecvFail::Reset(code)) => Some(codes::stop_reason(*code)),
+            ArrivalFailure::Recv(RecvError::Reset(code)) => Some(codes::stop_reason(*code)),
             _ => None,
         };
         let error = match failure {
-            ArrivalFailure::Violation(what) => Error::Protocol(what),
-            ArrivalFailure::Cut => Error::Protocol("the reply ended inside its header".into()),
-            ArrivalFailure::Gone(fail) => {
+            ArrivalFailure::Violation(reason) => Error::Protocol(reason),
+            ArrivalFailure::Truncated => {
+                Error::Protocol("the reply ended inside its header".into())
+            }
+            ArrivalFailure::Recv(error) => {
                 self.stream = None;
-                match (self.connection.recv_error(fail), stop) {
-                    // Refused before anything was read. [weida DR-4]
+                match (self.connection.recv_error(error), stop) {
+                    // A draining peer rejects the stream without reading it.
                     (Error::Canceled, Some(StopReason::ShuttingDown)) => Error::Rejected,
                     (Error::Canceled, _) => Error::Canceled,
                     _ => Error::Indeterminate,

@@ -1,17 +1,15 @@
-//! Why a transfer failed, with what the error alone does not say.
+//! A transfer error together with the peer's stop reason.
 
 use std::fmt;
 
 use weida_core::{Error, StopReason, codes};
 
-use crate::connection::SendFail;
+use crate::connection::SendError;
 
-/// A failed transfer: its outcome, and the reason the peer gave on the stream.
+/// The error of a failed transfer and the peer's stop reason, if any.
 ///
-/// [`Error`] sorts by what the sender may conclude, so a peer that declines and
-/// a peer that is shutting down are both [`Error::Rejected`]. Whoever wants to
-/// send again needs to tell them apart: a refusal holds, a drain ends.
-/// [`TransferFailure::is_shutdown`] does. `[weida DR-4]`, `[wire 16.2]`
+/// [`Error::Rejected`] covers both a peer that declines a transfer and one that is shutting down.
+/// Only the latter is worth retrying; use [`TransferFailure::is_shutdown`] to tell them apart.
 #[derive(Debug)]
 pub struct TransferFailure {
     error: Error,
@@ -23,27 +21,27 @@ impl TransferFailure {
         Self { error, stop }
     }
 
-    /// The outcome, as the shorter methods return it.
+    /// Returns the error.
     #[must_use]
     pub const fn error(&self) -> &Error {
         &self.error
     }
 
-    /// Gives the outcome back.
+    /// Converts this failure into its error.
     #[must_use]
     pub fn into_error(self) -> Error {
         self.error
     }
 
-    /// What the peer stopped or reset the stream with; `None` when something
-    /// else ended it, for instance a typed answer or a lost connection.
+    /// Returns the reason with which the peer stopped or reset the stream. Returns `None` for other
+    /// failures, such as an error reply or a lost connection.
     #[must_use]
     pub const fn stop_reason(&self) -> Option<StopReason> {
         self.stop
     }
 
-    /// Whether the peer refused because it is closing or draining: certainly
-    /// not taken, and worth another try at its successor.
+    /// Returns whether the peer rejected the transfer because it is shutting down. The transfer was
+    /// not processed and can be retried.
     #[must_use]
     pub const fn is_shutdown(&self) -> bool {
         matches!(self.stop, Some(StopReason::ShuttingDown))
@@ -78,10 +76,10 @@ impl std::error::Error for TransferFailure {
     }
 }
 
-/// The reason in a failed write or receipt, if the peer gave one.
-pub(super) fn stop_of(fail: &SendFail) -> Option<StopReason> {
-    match fail {
-        SendFail::Stopped(code) => Some(codes::stop_reason(*code)),
-        SendFail::Lost(_) | SendFail::Closed => None,
+/// Returns the peer's stop reason from a failed write or receipt.
+pub(super) fn stop_reason_of(error: &SendError) -> Option<StopReason> {
+    match error {
+        SendError::Stopped(code) => Some(codes::stop_reason(*code)),
+        SendError::Lost(_) | SendError::Closed => None,
     }
 }

@@ -13,30 +13,28 @@ use tokio::io::ReadBuf;
 use weida_core::{Error, Result, codes};
 
 use super::{Gap, IncomingMeta};
-use crate::connection::halves::RecvFail;
-use crate::connection::{Connection, ConnectionId, InUse, RecvHalf};
+use crate::connection::halves::RecvError;
+use crate::connection::{Connection, ConnectionId, InUseGuard, RecvHalf};
 use crate::cursor::{REFUSED_LEVEL, Reporter};
 
-/// An inbound transfer: one receive stream and what its head said.
+/// An incoming message: its metadata and the stream with its payload.
 ///
-/// It is an `AsyncRead` of both `tokio` and `futures`. Reaching the end is just
-/// the end; nothing is sent for it. Dropping it before that refuses the rest
-/// with REJECTED. A read that fails means that the payload is not whole and
-/// must be discarded. `[weida TX-10, TX-12]`
+/// It implements the `AsyncRead` traits of both `tokio` and `futures`. Reading to the end sends no
+/// acknowledgement. Dropping it earlier stops the stream with REJECTED. If a read fails, the
+/// payload is incomplete and must be discarded.
 pub struct IncomingTransfer {
-    /// Boxed, because a transfer changes hands several times before anybody
-    /// reads it, and this is most of its size.
+    /// Boxed to make moving the transfer cheap.
     meta: Box<IncomingMeta>,
     connection: Connection,
-    /// Payload that was read with the head; counted by the connection.
+    /// Payload bytes read together with the head. They count against the read-ahead limit.
     first: Bytes,
-    /// `None` once the end or a failure was seen, or the rest was refused.
+    /// `None` after the end of the stream, a failure or a stop.
     stream: Option<RecvHalf>,
-    /// How reading failed: said again by every later read, because a transport
-    /// may report a reset once and an end ever after.
-    failed: Option<Box<RecvFail>>,
-    /// Of a reply, which may outlive the endpoint that asked.
-    in_use: Option<InUse>,
+    /// The read error, which every later read repeats. A transport may report a reset only once and
+    /// then appear to have ended.
+    failed: Option<Box<RecvError>>,
+    /// Set for a reply, which may outlive the requester.
+    in_use: Option<InUseGuard>,
 }
 
 impl IncomingTransfer {
@@ -58,98 +56,92 @@ impl IncomingTransfer {
     }
 
     /// Keeps the connection in use until this is dropped.
-    pub(super) fn holding(mut self, in_use: InUse) -> Self {
+    pub(super) fn with_in_use(mut self, in_use: InUseGuard) -> Self {
         self.in_use = Some(in_use);
         self
     }
 
-    /// Copies what was read with the head. It is a slice of everything that the
-    /// socket handed over at once, up to 64 KiB, which it would keep as long as
-    /// it waits.
-    pub(crate) fn leave_the_packet(&mut self) {
+    /// Copies the bytes that were read with the head. They are a slice of a receive buffer of up to
+    /// 64 KiB, which they would otherwise keep alive.
+    pub(crate) fn detach_from_packet(&mut self) {
         if !self.first.is_empty() {
             self.first = Bytes::copy_from_slice(&self.first);
         }
     }
 
-    /// What the frame head said, and whom the handshake proved.
+    /// Returns the transfer's metadata and the authenticated peer.
     pub fn meta(&self) -> &IncomingMeta {
         &self.meta
     }
 
-    /// The connection this transfer arrived on; for accounting, not for
-    /// identity.
+    /// Returns the ID of the connection on which the transfer arrived. It is not a peer identity.
     pub fn connection(&self) -> ConnectionId {
         self.connection.id()
     }
 
-    /// Returns whether the connection has ended. The payload may still be readable, but no report
-    /// reaches the sender.
+    /// Returns whether the connection is closed. The payload may still be readable, but reports
+    /// cannot reach the sender.
     pub fn is_connection_lost(&self) -> bool {
-        self.connection.link().is_gone()
+        self.connection.link().is_closed()
     }
 
-    /// Where the sender's packets come from now; `None` on a local transport.
-    /// For a log line: an address proves nothing and may change at any time.
+    /// Returns the sender's current address, or `None` on a local transport. Use it only for
+    /// logging: it is not authenticated and may change.
     pub fn remote_address(&self) -> Option<SocketAddr> {
         self.connection.link().remote_address()
     }
 
-    /// A reporter for the levels the sender ordered, if it ordered any.
+    /// Returns a reporter if the sender requested a report.
     ///
-    /// The report has a stream of its own: this transfer neither waits for it
-    /// nor fails with it. On an exchange the request's reporter is that of
-    /// [`IncomingRequest::body`](crate::IncomingRequest::body), the reply's
-    /// that of the reply.
+    /// The report uses a separate stream and does not affect this transfer. In an exchange, the
+    /// request ([`IncomingRequest::body`](crate::IncomingRequest::body)) and the reply each have
+    /// their own reporter.
     pub fn reporter(&self) -> Option<Reporter> {
         Reporter::for_transfer(&self.connection, &self.meta)
     }
 
-    /// Sets this transfer's place in its sender's sequence.
-    pub(crate) fn set_place(&mut self, number: u64, gap: Option<Gap>) {
+    /// Sets the sequence number and the gap before it.
+    pub(crate) fn set_sequence(&mut self, number: u64, gap: Option<Gap>) {
         self.meta.sequence = Some(number);
         self.meta.gap = gap;
     }
 
-    pub(crate) fn link(&self) -> &Connection {
+    pub(crate) fn connection_handle(&self) -> &Connection {
         &self.connection
     }
 
-    /// The next bytes of the payload without copying them; `None` is the end.
+    /// Reads the next chunk of at most `max_bytes` without copying. Returns `None` at the end.
     ///
     /// # Errors
     ///
-    /// [`Error::Canceled`] when the sender abandoned the payload; otherwise what
-    /// the connection was lost to.
+    /// Returns [`Error::Canceled`] if the sender reset the stream, or the connection error.
     ///
     /// # Cancel safety
     ///
-    /// Safe: bytes are taken only as the future completes.
+    /// This method is cancel safe.
     pub async fn read_chunk(&mut self, max_bytes: usize) -> Result<Option<Bytes>> {
         poll_fn(|cx| self.poll_chunk(cx, max_bytes)).await
     }
 
-    /// Reads the whole remaining payload into memory, at most `max_bytes`.
+    /// Reads the remaining payload into memory, up to `max_bytes`.
     ///
-    /// The buffer grows with the bytes that arrive, never with a length the
-    /// sender claims, and holds at most one byte past the cap. `[weida TX-11]`
+    /// The buffer grows as data arrives, regardless of the length that the sender announced.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] over the cap, and the rest is refused with
-    /// REJECTED; otherwise as [`IncomingTransfer::read_chunk`].
+    /// Returns [`Error::LimitExceeded`] and stops the stream with REJECTED if the payload exceeds
+    /// `max_bytes`. Otherwise the same as [`IncomingTransfer::read_chunk`].
     ///
     /// # Cancel safety
     ///
-    /// Not safe: what the dropped future had read is lost.
+    /// This method is not cancel safe. Data that was already read is lost.
     pub async fn read_capped(&mut self, max_bytes: usize) -> Result<Vec<u8>> {
         let mut payload = Vec::new();
         poll_fn(|cx| self.poll_capped(cx, &mut payload, max_bytes)).await?;
         Ok(payload)
     }
 
-    /// Reads on into `payload`, which holds what earlier calls read, until it is
-    /// whole.
+    /// Appends to `payload` until the end of the stream or `max_bytes` is exceeded.
     pub(crate) fn poll_capped(
         &mut self,
         cx: &mut Context<'_>,
@@ -157,7 +149,7 @@ impl IncomingTransfer {
         max_bytes: usize,
     ) -> Poll<Result<()>> {
         if payload.is_empty() {
-            // The common case is one chunk, which becomes the buffer.
+            // The payload is usually a single chunk, which can become the buffer.
             match ready!(self.poll_chunk(cx, max_bytes.saturating_add(1)))? {
                 Some(first) => *payload = Vec::from(first),
                 None => return Poll::Ready(Ok(())),
@@ -168,25 +160,25 @@ impl IncomingTransfer {
                 self.stop(codes::REJECTED);
                 return Poll::Ready(Err(Error::LimitExceeded(None)));
             }
-            let held = payload.len();
-            if held <= CHUNKED_BYTES {
-                // Most likely there is nothing more: no room is made for it.
-                let room = (max_bytes - held).saturating_add(1);
-                match ready!(self.poll_chunk(cx, room))? {
+            let len = payload.len();
+            if len <= CHUNKED_BYTES {
+                // The payload is probably complete, so do not grow the buffer in advance.
+                let allowed = (max_bytes - len).saturating_add(1);
+                match ready!(self.poll_chunk(cx, allowed))? {
                     Some(chunk) => payload.extend_from_slice(&chunk),
                     None => return Poll::Ready(Ok(())),
                 }
                 continue;
             }
-            // One byte of room past the cap tells "full" from "too long"; room
-            // beyond what arrived doubles, up to a step.
-            let room = (max_bytes - held).saturating_add(1);
-            let step = held.clamp(MIN_STEP_BYTES, MAX_STEP_BYTES).min(room);
-            payload.resize(held + step, 0);
-            let mut buf = ReadBuf::new(&mut payload[held..]);
+            // Allow one extra byte to detect an oversized payload. Grow by doubling, up to a
+            // maximum step.
+            let allowed = (max_bytes - len).saturating_add(1);
+            let step = len.clamp(MIN_STEP_BYTES, MAX_STEP_BYTES).min(allowed);
+            payload.resize(len + step, 0);
+            let mut buf = ReadBuf::new(&mut payload[len..]);
             let filled = self.poll_fill(cx, &mut buf);
             let read = buf.filled().len();
-            payload.truncate(held + read);
+            payload.truncate(len + read);
             ready!(filled)?;
             if read == 0 {
                 return Poll::Ready(Ok(()));
@@ -194,20 +186,20 @@ impl IncomingTransfer {
         }
     }
 
-    /// [`IncomingTransfer::read_capped`], by value.
+    /// Like [`IncomingTransfer::read_capped`], but consumes the transfer.
     ///
     /// # Errors
     ///
-    /// As [`IncomingTransfer::read_capped`].
+    /// Same as [`IncomingTransfer::read_capped`].
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future refuses what is left, and what it had read is lost.
+    /// Dropping the future stops the stream and discards the data read so far.
     pub async fn collect(mut self, max_bytes: usize) -> Result<Vec<u8>> {
         self.read_capped(max_bytes).await
     }
 
-    /// Stops the stream with a code of the dispatch table.
+    /// Stops the stream with `code`, first reporting it if the sender requested `REFUSED_LEVEL`.
     pub(crate) fn refuse(mut self, code: u64) {
         let reporter = self.meta.report.contains(&REFUSED_LEVEL);
         let Some(mut reporter) = reporter.then(|| self.reporter()).flatten() else {
@@ -227,7 +219,7 @@ impl IncomingTransfer {
         self.first = Bytes::new();
         if let Some(mut stream) = self.stream.take() {
             stream.stop(code);
-            self.failed = Some(Box::new(RecvFail::Closed));
+            self.failed = Some(Box::new(RecvError::Closed));
         }
     }
 
@@ -239,7 +231,7 @@ impl IncomingTransfer {
         }
         let Some(stream) = &mut self.stream else {
             return Poll::Ready(match self.failed.clone() {
-                Some(fail) => Err(self.connection.recv_error(*fail)),
+                Some(error) => Err(self.connection.recv_error(*error)),
                 None => Ok(None),
             });
         };
@@ -248,13 +240,13 @@ impl IncomingTransfer {
             self.stream = None;
             self.in_use = None;
         }
-        Poll::Ready(read.map_err(|fail| {
-            self.failed = Some(Box::new(fail.clone()));
-            self.connection.recv_error(fail)
+        Poll::Ready(read.map_err(|error| {
+            self.failed = Some(Box::new(error.clone()));
+            self.connection.recv_error(error)
         }))
     }
 
-    /// Fills `buf`; nothing added is the end.
+    /// Fills `buf` with available data. Adds nothing at the end of the stream.
     fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         if buf.remaining() == 0 {
             return Poll::Ready(Ok(()));
@@ -268,9 +260,9 @@ impl IncomingTransfer {
                 self.stream = None;
                 self.in_use = None;
             }
-            return Poll::Ready(read.map_err(|fail| {
-                self.failed = Some(Box::new(fail.clone()));
-                self.connection.recv_error(fail)
+            return Poll::Ready(read.map_err(|error| {
+                self.failed = Some(Box::new(error.clone()));
+                self.connection.recv_error(error)
             }));
         }
         let chunk = ready!(self.poll_chunk(cx, buf.remaining()))?;
@@ -279,9 +271,9 @@ impl IncomingTransfer {
     }
 }
 
-/// A payload up to this size is read chunk by chunk: about a packet.
+/// Payloads up to this size, about one packet, are read chunk by chunk.
 const CHUNKED_BYTES: usize = 8 << 10;
-/// Least and most a payload buffer grows ahead of what arrived.
+/// Minimum and maximum growth step of a payload buffer.
 const MIN_STEP_BYTES: usize = 1 << 10;
 const MAX_STEP_BYTES: usize = 256 << 10;
 
@@ -309,8 +301,7 @@ impl futures_io::AsyncRead for IncomingTransfer {
 
 impl Drop for IncomingTransfer {
     fn drop(&mut self) {
-        // A payload read to its end has no stream left; anything else is
-        // refused. After an error the stop has nothing to reach.
+        // This has no effect if the payload was fully read or has failed.
         self.stop(codes::REJECTED);
     }
 }

@@ -1,4 +1,4 @@
-//! What a transfer says about itself, outgoing and incoming.
+//! Metadata of outgoing and incoming transfers.
 
 use rand::Rng as _;
 use weida_core::{
@@ -7,35 +7,31 @@ use weida_core::{
 use weida_protocol::{DataHeader, ExtensionValue, ExtensionsBuf};
 
 use crate::connection::Connection;
-use crate::connection::head::Frame;
-use crate::cursor::Ordered;
+use crate::connection::head::EncodedHead;
+use crate::cursor::RequestedReport;
 use crate::tls::PeerChain;
 
-/// What the application says about a transfer it sends.
+/// Metadata for an outgoing transfer.
 #[derive(Clone, Debug, Default)]
 pub struct TransferMeta {
     /// Opaque content type, at most 256 bytes.
     pub content_type: Option<String>,
-    /// Advisory payload length; nothing enforces it.
+    /// Advisory payload length. It is not enforced.
     pub content_len: Option<u64>,
-    /// Trace context to propagate; the runtime never makes one up.
+    /// Trace context to propagate. The runtime never creates one implicitly.
     pub trace: Option<TraceContext>,
-    /// Opaque `tracestate` beside `trace`, at most 512 bytes; without a trace it
-    /// means nothing and is not sent.
+    /// Opaque W3C `tracestate`, at most 512 bytes. It is sent only together with `trace`.
     pub tracestate: Option<String>,
-    /// Topic this transfer is labelled with, at most 256 bytes. Always literal
-    /// text: `*` in it is an ordinary byte.
+    /// Topic of the transfer, at most 256 bytes. Wildcard characters have no special meaning.
     pub topic: Option<String>,
-    /// Completion level this side reached for the message it answers; only on
-    /// a reply.
+    /// In a reply: the acknowledgement level reached for the request.
     pub achieved: Option<Acknowledgement>,
-    /// Levels the receiver is asked to report; see [`Cursors`](crate::Cursors).
-    /// A request, not a guarantee: one it cannot or will not report stays
-    /// unreported, and nothing fails for it.
+    /// Levels that the receiver should report; see [`Cursors`](crate::Cursors). The receiver may
+    /// ignore the request without causing an error.
     pub report: Vec<CursorLevel>,
     /// How often the receiver should report.
     pub report_mode: ReportMode,
-    /// Header keys from 64, which no version of the protocol defines.
+    /// Private header fields, with keys of 64 and above.
     pub extensions: ExtensionsBuf,
     /// Sends the transfer only to a peer that shares this runtime's
     /// [`private_capability`](crate::RuntimeConfig::private_capability). For any other peer, a
@@ -59,40 +55,38 @@ impl TransferMeta {
         self
     }
 
-    /// Propagates a trace context.
+    /// Sets the trace context.
     #[must_use]
     pub fn with_trace(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
         self
     }
 
-    /// Carries the vendors' part of a trace context, unread, beside
-    /// [`TransferMeta::with_trace`]. `[wire 8]`
+    /// Sets the `tracestate`, which is sent only together with [`TransferMeta::with_trace`].
     #[must_use]
     pub fn with_tracestate(mut self, tracestate: impl Into<String>) -> Self {
         self.tracestate = Some(tracestate.into());
         self
     }
 
-    /// Labels the transfer with a topic.
+    /// Sets the topic.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
         self
     }
 
-    /// States the completion level this side reached. A claim the peer acts on:
-    /// the runtime never sets it.
+    /// Sets the acknowledgement level reached for the request. The runtime never sets it
+    /// implicitly.
     #[must_use]
     pub fn with_achieved(mut self, level: Acknowledgement) -> Self {
         self.achieved = Some(level);
         self
     }
 
-    /// Asks the receiver to report `levels`, in any order, at most 16; more
-    /// fail the send with [`Error::LimitExceeded`] before anything is sent.
-    /// [`OutgoingTransfer::cursors`](crate::OutgoingTransfer::cursors) hands
-    /// out where the reports arrive.
+    /// Requests reports for `levels`, given in any order. Read them with
+    /// [`OutgoingTransfer::cursors`](crate::OutgoingTransfer::cursors). With more than 16 levels,
+    /// sending fails with [`Error::LimitExceeded`].
     #[must_use]
     pub fn with_report(mut self, levels: impl IntoIterator<Item = CursorLevel>) -> Self {
         self.report = levels.into_iter().collect();
@@ -101,20 +95,19 @@ impl TransferMeta {
         self
     }
 
-    /// Asks for progress, or for one record per level at the end.
+    /// Sets whether to report progress or only the final offsets.
     #[must_use]
     pub fn with_report_mode(mut self, mode: ReportMode) -> Self {
         self.report_mode = mode;
         self
     }
 
-    /// Adds a header key of a private extension, 64 or above; a receiver that
-    /// does not know it skips it.
+    /// Adds a private header field with a key of 64 or above. Receivers ignore unknown keys.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a key below 64 or a value no receiver would
-    /// accept.
+    /// Returns [`Error::LimitExceeded`] if the key is below 64 or the value exceeds the protocol's
+    /// limits.
     pub fn with_extension(mut self, key: u64, value: &ExtensionValue<'_>) -> Result<Self> {
         self.extensions
             .insert(key, value)
@@ -122,7 +115,7 @@ impl TransferMeta {
         Ok(self)
     }
 
-    /// Whether nothing is said, so that a head prepared for the path serves.
+    /// Returns whether no header field is set, so that a pre-encoded head can be used.
     pub(crate) fn is_plain(&self) -> bool {
         self.content_type.is_none()
             && self.content_len.is_none()
@@ -133,29 +126,28 @@ impl TransferMeta {
             && self.extensions.as_extensions().is_empty()
     }
 
-    /// What goes beside the trace of this transfer, if it has one.
+    /// Returns the `tracestate` if there is a trace context.
     pub(crate) fn tracestate(&self) -> Option<&str> {
         self.tracestate.as_deref().filter(|_| self.trace.is_some())
     }
 
-    /// The frame head of an initiating stream toward `path`.
+    /// Encodes the frame head for a transfer or request to `path`.
     ///
     /// # Errors
     ///
-    /// [`Error::LimitExceeded`] for a field above its cap. Nothing is sent then.
-    pub(crate) fn frame(&self, path: &str, ordered: &Ordered) -> Result<Frame> {
-        self.encode(Some(path), self.trace, self.tracestate(), ordered)
+    /// Returns [`Error::LimitExceeded`] if a field exceeds its size limit.
+    pub(crate) fn frame(&self, path: &str, report: &RequestedReport) -> Result<EncodedHead> {
+        self.encode(Some(path), self.trace, self.tracestate(), report)
     }
 
-    /// The frame head of a reply; it carries the request's trace unless this
-    /// has its own.
+    /// Encodes the frame head for a reply with the given trace context.
     pub(crate) fn reply_frame(
         &self,
         trace: Option<TraceContext>,
         tracestate: Option<&str>,
-        ordered: &Ordered,
-    ) -> Result<Frame> {
-        self.encode(None, trace, tracestate, ordered)
+        report: &RequestedReport,
+    ) -> Result<EncodedHead> {
+        self.encode(None, trace, tracestate, report)
     }
 
     fn encode(
@@ -163,10 +155,10 @@ impl TransferMeta {
         path: Option<&str>,
         trace: Option<TraceContext>,
         tracestate: Option<&str>,
-        ordered: &Ordered,
-    ) -> Result<Frame> {
+        report: &RequestedReport,
+    ) -> Result<EncodedHead> {
         let traceparent = trace.map(|trace| trace.to_traceparent());
-        Frame::data(&DataHeader {
+        EncodedHead::data(&DataHeader {
             endpoint: path,
             content_len: self.content_len,
             content_type: self.content_type.as_deref(),
@@ -174,7 +166,7 @@ impl TransferMeta {
             tracestate,
             topic: self.topic.as_deref(),
             achieved: self.achieved,
-            report_id: ordered.id(),
+            report_id: report.id(),
             report: self.report.clone(),
             report_mode: self.report_mode,
             extensions: self.extensions.as_extensions(),
@@ -183,40 +175,39 @@ impl TransferMeta {
     }
 }
 
-/// What is known about an inbound transfer.
+/// Metadata of an incoming transfer.
 ///
-/// `peer` and `peer_chain` are proved by the handshake. Everything else is what
-/// the sender wrote and may be any lie: authorize on `peer` and on the path the
-/// transfer was dispatched to, never on a field. `[weida AZ-1, S8-2]`
+/// `peer` and `peer_chain` are authenticated by the handshake. All other fields are set by the
+/// sender and are not verified. Base authorization only on `peer` and the endpoint's path.
 #[derive(Clone, Debug)]
 pub struct IncomingMeta {
-    /// Endpoint path; absent on a reply.
+    /// The endpoint path, or `None` in a reply.
     pub endpoint: Option<String>,
     /// Advisory payload length.
     pub content_len: Option<u64>,
     /// Opaque content type.
     pub content_type: Option<String>,
-    /// Trace context; a malformed one is absent.
+    /// The trace context, or `None` if it is missing or malformed.
     pub trace: Option<TraceContext>,
     /// Opaque `tracestate`.
     pub tracestate: Option<String>,
     /// Topic.
     pub topic: Option<String>,
-    /// Whom the handshake proved; `None` for an anonymous peer.
+    /// The authenticated peer, or `None` if it is anonymous.
     pub peer: Option<PeerIdentity>,
-    /// The certificate chain behind `peer`, when it fits the bound.
+    /// The peer's certificate chain, unless it exceeds the size limit.
     pub peer_chain: Option<PeerChain>,
-    /// The sender's sequence number, under negotiated ordering.
+    /// The sequence number, if ordering was negotiated.
     pub sequence: Option<u64>,
-    /// What went missing before this transfer, under negotiated ordering.
+    /// The sequence numbers missing before this transfer, if ordering was negotiated.
     pub gap: Option<Gap>,
-    /// Completion level the sender reached, on a reply.
+    /// In a reply: the acknowledgement level that the sender reached.
     pub achieved: Option<Acknowledgement>,
-    /// Levels the sender ordered a report for.
+    /// Levels for which the sender requested a report.
     pub report: Vec<CursorLevel>,
-    /// How often it asked to be told.
+    /// The report mode that the sender requested.
     pub report_mode: ReportMode,
-    /// The sender's number for the report.
+    /// The ID of the requested report.
     pub report_id: Option<u64>,
     /// Segment number.
     pub segment: Option<u64>,
@@ -226,7 +217,7 @@ pub struct IncomingMeta {
 }
 
 impl IncomingMeta {
-    pub(crate) fn of(header: &DataHeader<'_>, connection: &Connection) -> Self {
+    pub(crate) fn from_header(header: &DataHeader<'_>, connection: &Connection) -> Self {
         let owned = |text: Option<&str>| text.map(str::to_owned);
         Self {
             endpoint: owned(header.endpoint),
@@ -239,8 +230,7 @@ impl IncomingMeta {
             topic: owned(header.topic),
             peer: connection.peer(),
             peer_chain: connection.chain(),
-            // Set where ordering is negotiated; otherwise the key is ignored.
-            // [wire 13]
+            // Set later, and only if ordering was negotiated.
             sequence: None,
             gap: None,
             achieved: header.achieved,
@@ -249,38 +239,38 @@ impl IncomingMeta {
             report_id: header.report_id,
             segment: header.segment,
             layer: header.segment.map(|_| header.layer),
-            // A value of a kind we do not hand up is skipped as any unknown key is.
+            // Values of unsupported types are skipped like unknown keys.
             extensions: header.extensions.into(),
         }
     }
 
-    /// The value of a header key of a private extension (64 and above).
+    /// Returns the value of a private header field (key 64 or above).
     pub fn extension(&self, key: u64) -> Option<ExtensionValue<'_>> {
         self.extensions.as_extensions().get(key)
     }
 }
 
-/// What a receiver observed about a transfer's place in its sender's sequence.
+/// A gap in a sender's sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The number expected next.
+    /// The number that was expected.
     pub expected: u64,
     /// The number that arrived.
     pub seen: u64,
 }
 
 impl Gap {
-    /// How many transfers are missing; at least one.
+    /// Returns the number of missing transfers, which is at least one.
     pub fn missed(&self) -> u64 {
         self.seen.saturating_sub(self.expected)
     }
 }
 
-/// A fresh root trace context, sampled.
+/// Creates a new sampled root trace context.
 pub fn new_trace() -> TraceContext {
     loop {
         let (trace_id, span_id) = rand::rng().random::<([u8; 16], [u8; 8])>();
-        // All-zero ids are invalid, and possible.
+        // Retry in the unlikely case that an ID is all zeros, which is invalid.
         if let Some(trace) = TraceContext::new(trace_id, span_id, weida_core::trace::FLAG_SAMPLED) {
             return trace;
         }

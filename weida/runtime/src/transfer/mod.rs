@@ -1,9 +1,8 @@
-//! Transfers: one stream each, owned outright by whoever holds the handle.
+//! Handles for sending and receiving messages, each on its own stream.
 //!
-//! A handle is the stream: dropping an unfinished [`OutgoingTransfer`] resets
-//! it, dropping an unread [`IncomingTransfer`] refuses it, and no other part of
-//! the runtime keeps a reference. What a receipt says is that the peer's
-//! *transport* holds every byte, never that anybody read them. `[weida 7]`
+//! A handle is the sole owner of its stream. Dropping an unfinished [`OutgoingTransfer`] resets the
+//! stream, and dropping an unread [`IncomingTransfer`] stops it. A receipt means that the peer's
+//! transport received all data, not that the application read it.
 
 mod delivery;
 mod exchange;

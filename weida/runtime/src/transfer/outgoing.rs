@@ -11,28 +11,27 @@ use tokio::time::{Instant, Sleep};
 use weida_core::{Error, Result, StopReason, TraceContext, codes};
 
 use super::Delivery;
-use super::failure::stop_of;
-use crate::connection::{Connection, InUse, SendFail, SendHalf};
-use crate::cursor::{Cursors, Ordered};
+use super::failure::stop_reason_of;
+use crate::connection::{Connection, InUseGuard, SendError, SendHalf};
+use crate::cursor::{Cursors, RequestedReport};
 
-/// An outgoing transfer: one send stream, owned outright.
+/// An outgoing message, which owns its send stream.
 ///
-/// Bytes go from [`OutgoingTransfer::write_all`] to the transport with no task
-/// and no lock of this library between. It is also an `AsyncWrite` of both
-/// `tokio` and `futures`; their `shutdown`/`close` finishes the stream like
-/// [`OutgoingTransfer::finish`], without a receipt.
+/// Writes go directly to the transport. The type also implements the `AsyncWrite` traits of `tokio`
+/// and `futures`; their `shutdown` and `close` act like [`OutgoingTransfer::finish`] and discard
+/// the receipt.
 ///
-/// Dropping it unfinished resets the stream: the reader gets an error, never a
-/// short payload. `[weida TX-4]`
+/// Dropping an unfinished transfer resets the stream, so the receiver gets an error instead of a
+/// truncated payload.
 pub struct OutgoingTransfer {
     /// `None` once finished or reset.
     stream: Option<SendHalf>,
-    connection: InUse,
+    connection: InUseGuard,
     trace: Option<TraceContext>,
     deadline: Option<Deadline>,
-    /// What the peer stopped it with, once a write failed for that.
+    /// The peer's stop reason, set when a write fails.
     stop: Option<StopReason>,
-    /// Where the ordered report arrives, until it is taken.
+    /// The handle for the requested report, until it is taken.
     cursors: Option<Cursors>,
 }
 
@@ -42,77 +41,77 @@ struct Deadline {
 }
 
 impl OutgoingTransfer {
-    /// A stream whose frame head is written.
+    /// Wraps a stream whose frame head has been written.
     pub(crate) fn new(
         stream: SendHalf,
         connection: Connection,
         trace: Option<TraceContext>,
-        ordered: Ordered,
+        report: RequestedReport,
     ) -> Self {
         Self {
             stream: Some(stream),
-            connection: InUse::of(connection),
+            connection: InUseGuard::new(connection),
             trace,
             deadline: None,
             stop: None,
-            cursors: ordered.into_cursors(),
+            cursors: report.into_cursors(),
         }
     }
 
-    /// The trace context propagated with this transfer; the runtime never makes
-    /// one up.
+    /// Returns the trace context sent with this transfer, if any.
     pub fn trace(&self) -> Option<TraceContext> {
         self.trace
     }
 
-    /// What the peer stopped this transfer with, once a write failed for that.
+    /// Returns the reason with which the peer stopped this transfer, after a write has failed.
     ///
-    /// [`Error::Rejected`] is both a peer that declines and one that drains;
-    /// [`StopReason::ShuttingDown`] here means the latter. `[weida DR-4]`
+    /// Use this to distinguish a draining peer ([`StopReason::ShuttingDown`]) from one that
+    /// rejected the transfer; both yield [`Error::Rejected`].
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.stop
     }
 
-    /// The cursors this transfer ordered, once: `None` when nothing was ordered,
-    /// and on every call after the first.
+    /// Takes the handle for the requested report. Returns `None` if no report was requested or the
+    /// handle was already taken.
     ///
-    /// Take them before [`OutgoingTransfer::finish`]: what nobody took is
-    /// released there. The handle outlives the transfer, because a verdict such
-    /// as "accepted" arrives after the FIN.
+    /// Call this before [`OutgoingTransfer::finish`], which releases a handle that was not taken.
+    /// The handle remains usable after the transfer ends.
     pub fn cursors(&mut self) -> Option<Cursors> {
         self.cursors.take()
     }
 
-    /// Orders this transfer against the others of its connection: higher goes
-    /// first, 0 is the default. A connection is one dialled path, so this never
-    /// orders across paths. `[weida TX-7]`
+    /// Sets this transfer's priority within its connection. Higher values are sent first, and the
+    /// default is 0. Each dialed path has its own connection, so priorities do not apply across
+    /// paths.
     pub fn set_priority(&mut self, priority: i32) {
         if let Some(stream) = &mut self.stream {
             stream.set_priority(priority);
         }
     }
 
-    /// Resets this transfer if its bytes are not all acknowledged by `deadline`.
+    /// Resets this transfer unless all its data is acknowledged by `deadline`.
     ///
-    /// It holds after [`OutgoingTransfer::finish`] too. The reader sees
-    /// [`Error::Canceled`], never an end of payload. `[weida TX-8]`
+    /// The deadline also applies after [`OutgoingTransfer::finish`]. The receiver gets
+    /// [`Error::Canceled`].
     pub fn expire_at(&mut self, deadline: std::time::Instant) {
         let at = Instant::from_std(deadline);
         let timer = Box::pin(self.connection.shared().exec.sleep_until(at));
         self.deadline = Some(Deadline { at, timer });
     }
 
-    /// Writes the whole buffer; the transport copies it once.
+    /// Writes all of `buf`, copying it once.
     ///
     /// # Errors
     ///
-    /// What the peer stopped the stream with; [`Error::Expired`] past the
-    /// deadline; what the connection was lost to. All but `Expired` mean that
-    /// this transfer was not delivered.
+    /// - The error for the peer's stop code, if it stopped the stream.
+    /// - [`Error::Expired`] if the deadline has passed.
+    /// - The connection error if the connection was lost.
+    ///
+    /// All errors except `Expired` mean that the transfer was not delivered.
     ///
     /// # Cancel safety
     ///
-    /// Not safe: a dropped future may have written a part of the buffer.
+    /// This method is not cancel safe. Part of the buffer may have been written.
     pub async fn write_all(&mut self, mut buf: &[u8]) -> Result<()> {
         while !buf.is_empty() {
             let written = std::future::poll_fn(|cx| self.poll_write_some(cx, buf)).await?;
@@ -121,15 +120,15 @@ impl OutgoingTransfer {
         Ok(())
     }
 
-    /// Writes a chunk the caller already owns, without copying it.
+    /// Writes all of `chunk` without copying it.
     ///
     /// # Errors
     ///
-    /// As [`OutgoingTransfer::write_all`].
+    /// Same as [`OutgoingTransfer::write_all`].
     ///
     /// # Cancel safety
     ///
-    /// Not safe: a dropped future may have written a part of the chunk.
+    /// This method is not cancel safe. Part of the chunk may have been written.
     pub async fn write_chunk(&mut self, chunk: impl Into<Bytes> + Send) -> Result<()> {
         let mut chunks = [chunk.into()];
         let Some(stream) = &mut self.stream else {
@@ -148,35 +147,33 @@ impl OutgoingTransfer {
         };
         match written {
             None => Err(self.expire()),
-            Some(written) => written.map_err(|fail| self.fail(fail)),
+            Some(written) => written.map_err(|error| self.on_write_error(error)),
         }
     }
 
-    /// Ends the payload and hands back the receipt. The FIN is queued: from here
-    /// on no handle is needed for the payload to arrive, only the connection.
-    /// `[weida TX-1]`
+    /// Finishes the payload and returns its receipt. The data is sent as long as the connection
+    /// stays open, even if the receipt is dropped.
     ///
     /// # Errors
     ///
-    /// When the stream is closed already, so that no FIN was sent;
-    /// [`Error::Expired`] past the deadline.
+    /// Fails if the stream or connection is already closed, or with [`Error::Expired`] if the
+    /// deadline has passed.
     pub fn finish(mut self) -> Result<Delivery> {
         let at = self.deadline.as_ref().map(|deadline| deadline.at);
         if at.is_some_and(|at| at <= self.connection.shared().exec.now()) {
             return Err(self.expire());
         }
         let mut stream = self.stream.take().ok_or(Error::Canceled)?;
-        if self.connection.link().is_gone() {
+        if self.connection.link().is_closed() {
             return Err(self.connection.loss_error());
         }
         match stream.finish() {
             Ok(()) => Ok(Delivery::new(stream, self.connection.clone(), at)),
-            Err(fail) => Err(self.connection.send_error(fail)),
+            Err(error) => Err(self.connection.send_error(error)),
         }
     }
 
-    /// Abandons the payload. Not a retraction: bytes already buffered at the
-    /// peer may still be read. `[weida TX-5]`
+    /// Resets the stream. The peer may still read data that it has already received.
     pub fn cancel(self) {
         drop(self);
     }
@@ -191,16 +188,16 @@ impl OutgoingTransfer {
             return Poll::Ready(Err(Error::Canceled));
         };
         let written = ready!(stream.poll_write(cx, buf));
-        Poll::Ready(written.map_err(|fail| self.fail(fail)))
+        Poll::Ready(written.map_err(|error| self.on_write_error(error)))
     }
 
-    /// A failed write ends the transfer.
-    fn fail(&mut self, fail: SendFail) -> Error {
-        if !matches!(fail, SendFail::Closed) {
+    /// Ends the transfer after a failed write and returns the error.
+    fn on_write_error(&mut self, error: SendError) -> Error {
+        if !matches!(error, SendError::Closed) {
             self.stream = None;
-            self.stop = stop_of(&fail);
+            self.stop = stop_reason_of(&error);
         }
-        self.connection.send_error(fail)
+        self.connection.send_error(error)
     }
 
     fn expire(&mut self) -> Error {
@@ -211,8 +208,8 @@ impl OutgoingTransfer {
         Error::Expired
     }
 
-    /// Finishes without a receipt for the I/O traits.
-    fn finish_quietly(&mut self) -> io::Result<()> {
+    /// Finishes the stream and discards the receipt, for the `AsyncWrite` traits.
+    fn finish_without_receipt(&mut self) -> io::Result<()> {
         if self.stream.is_none() {
             return Ok(());
         }
@@ -220,7 +217,7 @@ impl OutgoingTransfer {
         if at.is_some_and(|at| at <= self.connection.shared().exec.now()) {
             return Err(self.expire().into());
         }
-        if self.connection.link().is_gone() {
+        if self.connection.link().is_closed() {
             self.stream = None;
             return Err(self.connection.loss_error().into());
         }
@@ -232,7 +229,7 @@ impl OutgoingTransfer {
                 drop(Delivery::new(stream, self.connection.clone(), at));
                 Ok(())
             }
-            Err(fail) => Err(self.connection.send_error(fail).into()),
+            Err(error) => Err(self.connection.send_error(error).into()),
         }
     }
 }
@@ -253,7 +250,7 @@ impl tokio::io::AsyncWrite for OutgoingTransfer {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.get_mut().finish_quietly())
+        Poll::Ready(self.get_mut().finish_without_receipt())
     }
 }
 
@@ -273,7 +270,7 @@ impl futures_io::AsyncWrite for OutgoingTransfer {
     }
 
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.get_mut().finish_quietly())
+        Poll::Ready(self.get_mut().finish_without_receipt())
     }
 }
 

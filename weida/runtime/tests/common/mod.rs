@@ -1,4 +1,4 @@
-//! Two runtimes on loopback, and patience with a deadline.
+//! Shared test fixtures: a loopback server, a client runtime and timeout helpers.
 #![expect(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub(crate) mod raw;
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use weida::{Binding, Fingerprint, Identity, Listener, Runtime, RuntimeConfig};
 
-/// Anything that takes longer than this is a failure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for operations that are expected to succeed.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One serving runtime: a listener bound on loopback.
+/// A runtime with a QUIC listener on loopback.
 pub(crate) struct Server {
     pub(crate) runtime: Runtime,
     pub(crate) listener: Listener,
@@ -24,15 +24,15 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start() -> Self {
-        Self::with(RuntimeConfig::default()).await
+        Self::with_config(RuntimeConfig::default()).await
     }
 
-    pub(crate) async fn with(config: RuntimeConfig) -> Self {
+    pub(crate) async fn with_config(config: RuntimeConfig) -> Self {
         let identity = Identity::generate().unwrap();
-        Self::bound(config, identity, loopback()).await
+        Self::bind(config, identity, loopback()).await
     }
 
-    pub(crate) async fn bound(config: RuntimeConfig, identity: Identity, addr: SocketAddr) -> Self {
+    pub(crate) async fn bind(config: RuntimeConfig, identity: Identity, addr: SocketAddr) -> Self {
         let runtime = Runtime::new(config).unwrap();
         let listener = runtime.listener();
         let binding = listener.bind_quic(addr, identity.clone()).await.unwrap();
@@ -45,7 +45,7 @@ impl Server {
         }
     }
 
-    /// The dialable address of `path`, pinning this server's key.
+    /// Returns the address of `path`, with this server's key pinned.
     pub(crate) fn url(&self, path: &str) -> String {
         format!(
             "weida://{}@{}{path}",
@@ -54,7 +54,7 @@ impl Server {
         )
     }
 
-    /// The same address reached at `via`, for a relay in between.
+    /// Like [`Self::url`], but routed through the relay at `via`.
     pub(crate) fn url_via(&self, via: SocketAddr, path: &str) -> String {
         format!("weida://{}@{via}{path}", self.fingerprint)
     }
@@ -68,16 +68,16 @@ pub(crate) fn client() -> Runtime {
     Runtime::new(RuntimeConfig::default()).unwrap()
 }
 
-/// Fails the test instead of hanging it.
-pub(crate) async fn soon<F: Future>(what: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, what)
+/// Awaits `what`, and panics if it exceeds the test timeout.
+pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
+    tokio::time::timeout(TEST_TIMEOUT, future)
         .await
         .expect("took too long")
 }
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     while !condition() {
         assert!(
             tokio::time::Instant::now() < deadline,
@@ -87,7 +87,7 @@ pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Whether `future` is still waiting after a moment in which it could have run.
+/// Returns `true` if `future` is still pending after 200 ms.
 pub(crate) async fn stays_pending<F: Future>(future: F) -> bool {
     tokio::time::timeout(Duration::from_millis(200), future)
         .await

@@ -1,4 +1,4 @@
-//! A raw QUIC peer that writes whatever bytes a test wants, in both roles.
+//! A raw QUIC client and server that send arbitrary bytes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 use weida::Identity;
 
-/// HELLO exactly as the published release sends it (wire G2).
+/// The HELLO frame of the published release (test vector G2).
 pub(crate) const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,
@@ -22,16 +22,16 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// An application code as quinn takes it.
+/// Converts an application error code to quinn's type.
 pub(crate) fn code(code: u64) -> quinn::VarInt {
     quinn::VarInt::from_u64(code).unwrap()
 }
 
-/// Accepts any server: a raw test client has no trust to test.
+/// A certificate verifier that accepts any server.
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AcceptAnyCert(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -68,7 +68,7 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// A raw client connection, without HELLO sent yet.
+/// A raw client connection.
 pub(crate) struct RawClient {
     pub(crate) connection: Connection,
     _endpoint: Endpoint,
@@ -76,22 +76,25 @@ pub(crate) struct RawClient {
 
 impl RawClient {
     pub(crate) async fn dial(addr: SocketAddr) -> Result<Self, ConnectionError> {
-        Self::dial_with(addr, b"weida/0").await
+        Self::dial_with_alpn(addr, b"weida/0").await
     }
 
-    pub(crate) async fn dial_with(addr: SocketAddr, alpn: &[u8]) -> Result<Self, ConnectionError> {
-        Self::dial_as(addr, alpn, quinn::TransportConfig::default()).await
+    pub(crate) async fn dial_with_alpn(
+        addr: SocketAddr,
+        alpn: &[u8],
+    ) -> Result<Self, ConnectionError> {
+        Self::dial_with_config(addr, alpn, quinn::TransportConfig::default()).await
     }
 
-    /// Dialled, granting the server only `streams` one-way streams at a time.
-    pub(crate) async fn dial_granting(addr: SocketAddr, streams: u32) -> Self {
+    /// Connects, allowing the server at most `streams` concurrent unidirectional streams.
+    pub(crate) async fn dial_with_stream_limit(addr: SocketAddr, streams: u32) -> Self {
         let mut transport = quinn::TransportConfig::default();
         transport.max_concurrent_uni_streams(streams.into());
-        let dialled = Self::dial_as(addr, b"weida/0", transport);
-        super::soon(dialled).await.unwrap()
+        let dialed = Self::dial_with_config(addr, b"weida/0", transport);
+        super::with_timeout(dialed).await.unwrap()
     }
 
-    async fn dial_as(
+    async fn dial_with_config(
         addr: SocketAddr,
         alpn: &[u8],
         transport: quinn::TransportConfig,
@@ -100,7 +103,7 @@ impl RawClient {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServer(provider())))
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(provider())))
             .with_no_client_auth();
         tls.alpn_protocols = vec![alpn.to_vec()];
         let config = QuicClientConfig::try_from(tls).unwrap();
@@ -115,69 +118,69 @@ impl RawClient {
         })
     }
 
-    /// Dialled, with HELLO sent and the server's HELLO read.
-    pub(crate) async fn greeted(addr: SocketAddr) -> Self {
-        let raw = super::soon(Self::dial(addr)).await.unwrap();
-        greet(&raw.connection).await;
+    /// Connects and exchanges HELLOs.
+    pub(crate) async fn handshake(addr: SocketAddr) -> Self {
+        let raw = super::with_timeout(Self::dial(addr)).await.unwrap();
+        exchange_hello(&raw.connection).await;
         raw
     }
 }
 
-/// Sends HELLO and reads the other side's.
-pub(crate) async fn greet(connection: &Connection) {
+/// Sends a HELLO and reads the peer's.
+pub(crate) async fn exchange_hello(connection: &Connection) {
     send_uni(connection, HELLO).await;
-    let mut theirs = super::soon(connection.accept_uni()).await.unwrap();
-    let hello = super::soon(theirs.read_to_end(1024)).await.unwrap();
+    let mut theirs = super::with_timeout(connection.accept_uni()).await.unwrap();
+    let hello = super::with_timeout(theirs.read_to_end(1024)).await.unwrap();
     assert_eq!(&hello[..2], &[0x57, 0x00]);
 }
 
-/// One one-way stream with exactly these bytes and FIN.
+/// Sends `bytes` and a FIN on a new unidirectional stream.
 pub(crate) async fn send_uni(connection: &Connection, bytes: &[u8]) -> SendStream {
     let mut stream = open_uni(connection, bytes).await;
-    // The peer may have stopped it already, which some tests want.
+    // Some tests expect the peer to have stopped the stream already.
     drop(stream.finish());
     stream
 }
 
-/// One one-way stream with these bytes, held open.
+/// Sends `bytes` on a new unidirectional stream and leaves it open.
 pub(crate) async fn open_uni(connection: &Connection, bytes: &[u8]) -> SendStream {
-    let mut stream = super::soon(connection.open_uni()).await.unwrap();
+    let mut stream = super::with_timeout(connection.open_uni()).await.unwrap();
     drop(stream.write_all(bytes).await);
     stream
 }
 
-/// One exchange whose request half has exactly these bytes and FIN.
+/// Sends `bytes` and a FIN on a new bidirectional stream.
 pub(crate) async fn send_bi(connection: &Connection, bytes: &[u8]) -> (SendStream, RecvStream) {
-    let (mut send, recv) = super::soon(connection.open_bi()).await.unwrap();
+    let (mut send, recv) = super::with_timeout(connection.open_bi()).await.unwrap();
     drop(send.write_all(bytes).await);
     drop(send.finish());
     (send, recv)
 }
 
-/// The application code the connection is closed with.
+/// Waits for the connection to close and returns the application error code.
 pub(crate) async fn close_code(connection: &Connection) -> u64 {
-    match super::soon(connection.closed()).await {
+    match super::with_timeout(connection.closed()).await {
         ConnectionError::ApplicationClosed(close) => close.error_code.into_inner(),
         other => panic!("not an application close: {other}"),
     }
 }
 
-/// The code a send stream is stopped with; `None` when it was received whole.
+/// Returns the STOP_SENDING code, or `None` if the stream was received completely.
 pub(crate) async fn stop_code(stream: &SendStream) -> Option<u64> {
-    super::soon(stream.stopped())
+    super::with_timeout(stream.stopped())
         .await
         .unwrap()
         .map(quinn::VarInt::into_inner)
 }
 
-/// Whether a request round trip still works: the connection lives.
-pub(crate) async fn alive(connection: &Connection, echo_path: &str) -> bool {
+/// Returns `true` if a request to `echo_path` still succeeds.
+pub(crate) async fn is_alive(connection: &Connection, echo_path: &str) -> bool {
     let mut request = vec![0x57, 1, 3 + echo_path.len() as u8, 0xA1, 0x00];
     request.push(0x60 | echo_path.len() as u8);
     request.extend_from_slice(echo_path.as_bytes());
     request.extend_from_slice(b"ping");
     let (_send, mut recv) = send_bi(connection, &request).await;
-    super::soon(recv.read_to_end(1024)).await.is_ok()
+    super::with_timeout(recv.read_to_end(1024)).await.is_ok()
 }
 
 /// A raw server endpoint with a fresh identity.
@@ -218,22 +221,24 @@ impl RawServer {
         }
     }
 
-    /// The same address reached at `via`, for a relay in between.
+    /// Returns the server's address, routed through the relay at `via`.
     pub(crate) fn url_via(&self, via: SocketAddr) -> String {
-        let here = self.endpoint.local_addr().unwrap().to_string();
-        self.url.replace(&here, &via.to_string())
+        let local = self.endpoint.local_addr().unwrap().to_string();
+        self.url.replace(&local, &via.to_string())
     }
 
-    /// The next connection, HELLO not exchanged.
+    /// Accepts a connection without exchanging HELLOs.
     pub(crate) async fn accept(&self) -> Connection {
-        let incoming = super::soon(self.endpoint.accept()).await.unwrap();
-        super::soon(incoming.accept().unwrap()).await.unwrap()
+        let incoming = super::with_timeout(self.endpoint.accept()).await.unwrap();
+        super::with_timeout(incoming.accept().unwrap())
+            .await
+            .unwrap()
     }
 
-    /// The next connection, HELLO exchanged.
-    pub(crate) async fn greeted(&self) -> Connection {
+    /// Accepts a connection and exchanges HELLOs.
+    pub(crate) async fn accept_with_hello(&self) -> Connection {
         let connection = self.accept().await;
-        greet(&connection).await;
+        exchange_hello(&connection).await;
         connection
     }
 }

@@ -1,4 +1,4 @@
-//! A UDP relay for one client that can be cut.
+//! A UDP relay for one client that can simulate a network partition.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 
 pub(crate) struct Relay {
     addr: SocketAddr,
-    up: Arc<AtomicBool>,
-    down: Arc<AtomicBool>,
-    _pump: JoinSet<()>,
+    to_server: Arc<AtomicBool>,
+    to_client: Arc<AtomicBool>,
+    _task: JoinSet<()>,
 }
 
 impl Relay {
@@ -20,28 +20,28 @@ impl Relay {
         let back = UdpSocket::bind(super::loopback()).await.unwrap();
         back.connect(server).await.unwrap();
         let addr = front.local_addr().unwrap();
-        let (up, down) = (
+        let (to_server, to_client) = (
             Arc::new(AtomicBool::new(true)),
             Arc::new(AtomicBool::new(true)),
         );
-        let mut pump = JoinSet::new();
-        let open = (Arc::clone(&up), Arc::clone(&down));
-        pump.spawn(async move {
+        let mut task = JoinSet::new();
+        let forwarding = (Arc::clone(&to_server), Arc::clone(&to_client));
+        task.spawn(async move {
             let mut client = None;
-            let (mut a, mut b) = (vec![0; 65_536], vec![0; 65_536]);
+            let (mut client_buf, mut server_buf) = (vec![0; 65_536], vec![0; 65_536]);
             loop {
                 tokio::select! {
-                    got = front.recv_from(&mut a) => {
-                        let Ok((len, from)) = got else { continue };
+                    result = front.recv_from(&mut client_buf) => {
+                        let Ok((len, from)) = result else { continue };
                         client = Some(from);
-                        if open.0.load(Ordering::SeqCst) {
-                            let _: std::io::Result<usize> = back.send(&a[..len]).await;
+                        if forwarding.0.load(Ordering::SeqCst) {
+                            let _: std::io::Result<usize> = back.send(&client_buf[..len]).await;
                         }
                     }
-                    got = back.recv(&mut b) => {
-                        let (Ok(len), Some(to)) = (got, client) else { continue };
-                        if open.1.load(Ordering::SeqCst) {
-                            let _: std::io::Result<usize> = front.send_to(&b[..len], to).await;
+                    result = back.recv(&mut server_buf) => {
+                        let (Ok(len), Some(to)) = (result, client) else { continue };
+                        if forwarding.1.load(Ordering::SeqCst) {
+                            let _: std::io::Result<usize> = front.send_to(&server_buf[..len], to).await;
                         }
                     }
                 }
@@ -49,9 +49,9 @@ impl Relay {
         });
         Self {
             addr,
-            up,
-            down,
-            _pump: pump,
+            to_server,
+            to_client,
+            _task: task,
         }
     }
 
@@ -59,19 +59,19 @@ impl Relay {
         self.addr
     }
 
-    /// Drops everything in both directions.
-    pub(crate) fn cut(&self) {
-        self.up.store(false, Ordering::SeqCst);
-        self.down.store(false, Ordering::SeqCst);
+    /// Drops all packets in both directions.
+    pub(crate) fn partition(&self) {
+        self.to_server.store(false, Ordering::SeqCst);
+        self.to_client.store(false, Ordering::SeqCst);
     }
 
-    /// Drops what the server sends.
-    pub(crate) fn cut_down(&self) {
-        self.down.store(false, Ordering::SeqCst);
+    /// Drops all packets from the server.
+    pub(crate) fn drop_server_packets(&self) {
+        self.to_client.store(false, Ordering::SeqCst);
     }
 
     pub(crate) fn heal(&self) {
-        self.up.store(true, Ordering::SeqCst);
-        self.down.store(true, Ordering::SeqCst);
+        self.to_server.store(true, Ordering::SeqCst);
+        self.to_client.store(true, Ordering::SeqCst);
     }
 }

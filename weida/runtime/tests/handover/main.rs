@@ -1,4 +1,4 @@
-//! A bound socket changes hands and no client is refused. `[weida DR-10]`
+//! Tests of handing a bound socket over to a successor without rejecting clients.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]

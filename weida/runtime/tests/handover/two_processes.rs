@@ -1,4 +1,4 @@
-//! Predecessor and successor are two processes: the descriptor is inherited.
+//! Handover between two processes, with the socket inherited as a file descriptor.
 
 use std::io::Write as _;
 use std::net::UdpSocket;
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use weida::{Identity, LossCause, Runtime, RuntimeConfig, Trust};
 
-use super::one_process::{answer, ask, told};
-use crate::common::{PATIENCE, Server, client, soon};
+use super::one_process::{next_reconnect, reply_once, request_once};
+use crate::common::{Server, TEST_TIMEOUT, client, with_timeout};
 
-/// Names the folder with the successor's identity and the held packets.
-const FOLDER: &str = "WEIDA_TEST_SUCCESSOR";
-const NAME: &str = "two_processes::successor_process_takes_over";
+/// Environment variable with the directory that holds the successor's identity and handover state.
+const SUCCESSOR_DIR_ENV: &str = "WEIDA_TEST_SUCCESSOR";
+const TEST_NAME: &str = "two_processes::successor_process_takes_over";
 
-/// Ends the successor with the test.
+/// Kills the successor process on drop.
 struct Successor(Child);
 
 impl Drop for Successor {
@@ -26,9 +26,9 @@ impl Drop for Successor {
 }
 
 #[tokio::test]
-async fn dr_10_a_successor_process_takes_over() {
-    if let Some(folder) = std::env::var_os(FOLDER) {
-        succeed(folder.as_ref()).await;
+async fn successor_process_takes_over() {
+    if let Some(dir) = std::env::var_os(SUCCESSOR_DIR_ENV) {
+        run_successor(dir.as_ref()).await;
         return;
     }
     let server = Server::start().await;
@@ -38,23 +38,23 @@ async fn dr_10_a_successor_process_takes_over() {
     let mut clients = Vec::new();
     for runtime in &runtimes {
         let requester = runtime.requester(Trust::by_address());
-        soon(requester.connect(&url)).await.unwrap();
-        let (body, ()) = tokio::join!(ask(&requester), answer(&old, b"old"));
+        with_timeout(requester.connect(&url)).await.unwrap();
+        let (body, ()) = tokio::join!(request_once(&requester), reply_once(&old, b"old"));
         assert_eq!(body, b"old");
         clients.push((requester.events(), requester));
     }
-    let handoff = soon(server.binding.hand_over()).await;
+    let handoff = with_timeout(server.binding.hand_over()).await;
     assert_eq!(handoff.held(), clients.len());
-    let (socket, held) = handoff.into_parts();
-    // Only the owner can read or write it, as the channel must be.
-    let folder = tempfile::tempdir().unwrap();
+    let (socket, state) = handoff.into_parts();
+    // The handover state is secret; the temporary directory is private to this user.
+    let dir = tempfile::tempdir().unwrap();
     let pem = server.identity.to_pem().unwrap();
-    std::fs::write(folder.path().join("identity.pem"), pem).unwrap();
-    let mut file = std::fs::File::create(folder.path().join("held")).unwrap();
-    file.write_all(&held).unwrap();
+    std::fs::write(dir.path().join("identity.pem"), pem).unwrap();
+    let mut file = std::fs::File::create(dir.path().join("held")).unwrap();
+    file.write_all(&state).unwrap();
     let successor = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", NAME, "--nocapture"])
-        .env(FOLDER, folder.path())
+        .args(["--exact", TEST_NAME, "--nocapture"])
+        .env(SUCCESSOR_DIR_ENV, dir.path())
         .stdin(OwnedFd::from(socket))
         .stdout(Stdio::null())
         .stderr(Stdio::inherit())
@@ -62,29 +62,29 @@ async fn dr_10_a_successor_process_takes_over() {
     let _successor = Successor(successor.unwrap());
 
     for (events, requester) in &mut clients {
-        let (cause, delay) = told(events).await;
+        let (cause, delay) = next_reconnect(events).await;
         assert_eq!((cause, delay), (LossCause::PeerRestarting, Duration::ZERO));
-        assert_eq!(ask(requester).await, b"successor");
+        assert_eq!(request_once(requester).await, b"successor");
         assert_eq!(requester.connection_stats()[0].redials, 1);
     }
 }
 
-/// The successor: it inherits the socket as its standard input.
-async fn succeed(folder: &std::path::Path) {
+/// Runs the successor, which inherits the socket as its stdin.
+async fn run_successor(dir: &std::path::Path) {
     let socket = std::io::stdin().as_fd().try_clone_to_owned().unwrap();
-    let identity = Identity::from_pem_file(folder.join("identity.pem"));
+    let identity = Identity::from_pem_file(dir.join("identity.pem"));
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let binding = listener.bind_quic_socket(UdpSocket::from(socket), identity);
     let binding = binding.await.unwrap();
     let replier = listener.replier("/x").unwrap();
-    let held = std::fs::read(folder.join("held")).unwrap();
-    assert_eq!(binding.take_over(&held).await.unwrap(), 3);
+    let state = std::fs::read(dir.join("held")).unwrap();
+    assert_eq!(binding.take_over(&state).await.unwrap(), 3);
     let serve = async {
         loop {
-            answer(&replier, b"successor").await;
+            reply_once(&replier, b"successor").await;
         }
     };
-    // Until it is killed; never for ever.
-    let _: Result<(), _> = tokio::time::timeout(PATIENCE, serve).await;
+    // Serve until killed, with a timeout as a safeguard.
+    let _: Result<(), _> = tokio::time::timeout(TEST_TIMEOUT, serve).await;
 }

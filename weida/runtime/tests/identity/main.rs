@@ -1,15 +1,13 @@
-//! Who a peer is, seen from an application. `[weida 5, 20]`
-//!
-//! The judging of certificates is tested beside `src/tls.rs`; here is what
-//! reaches the fields an application decides on.
+//! Tests of peer identity as seen by an application. Certificate verification is tested in
+//! `src/tls.rs`.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-mod arrivals;
-mod joins;
+mod incoming;
+mod radio;
 #[path = "../pubsub/raw.rs"]
 #[expect(dead_code, reason = "shared with the pubsub tests")]
 mod raw;
-mod terms;
+mod tls_config;
 #[path = "../pubsub/world.rs"]
 #[expect(dead_code, reason = "shared with the pubsub tests")]
 mod world;

@@ -1,17 +1,19 @@
-//! Detect: everything is delivered as it comes, and says what is missing.
+//! Tests of `PerProducerDetect`: messages are delivered in arrival order, and gaps are reported.
 
 use weida::{GuaranteeSet, TransferMeta, Trust};
 use weida_protocol::{DataHeader, FrameKind};
 
-use crate::common::{Server, soon, stays_pending};
-use crate::world::{DETECT, Pulling, config, frame, limited, message, whole};
+use crate::common::{Server, stays_pending, with_timeout};
+use crate::fixture::{
+    DETECT, PullFixture, config, config_with_limits, frame, message, without_gaps,
+};
 
-/// The first number sets the position; one above it reports the hole and moves
-/// on; a lower or repeated one moves nothing.
+/// The first number sets the position. A later number reports any gap and advances it; an earlier
+/// or repeated one does not.
 #[tokio::test]
-async fn gs_5_a_hole_is_reported_by_the_arrival_behind_it() {
-    let pulling = Pulling::start(config(DETECT)).await;
-    pulling.send(None, &[3, 5, 4, 5, 6, 10]).await;
+async fn gap_is_reported_on_the_next_message() {
+    let fixture = PullFixture::start(config(DETECT)).await;
+    fixture.send(None, &[3, 5, 4, 5, 6, 10]).await;
     let expected = [
         (3, None),
         (5, Some((4, 5))),
@@ -20,51 +22,55 @@ async fn gs_5_a_hole_is_reported_by_the_arrival_behind_it() {
         (6, None),
         (10, Some((7, 10))),
     ];
-    assert_eq!(pulling.take(6).await, expected);
-    pulling.send(None, &[12]).await;
-    let transfer = soon(pulling.puller.recv()).await.unwrap();
+    assert_eq!(fixture.take(6).await, expected);
+    fixture.send(None, &[12]).await;
+    let transfer = with_timeout(fixture.puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().gap.unwrap().missed(), 1);
 }
 
-/// A scope is a path and a topic, or a path alone; each has its position.
+/// A scope is a path plus an optional topic.
 #[tokio::test]
-async fn s8_14_every_topic_has_its_own_position() {
-    let pulling = Pulling::start(config(DETECT)).await;
-    pulling.send(None, &[0, 1]).await;
-    pulling.send(Some("t"), &[5, 6]).await;
-    pulling.send(Some(""), &[9]).await;
-    pulling.send(None, &[2]).await;
-    pulling.send(Some("t"), &[8]).await;
-    let mut expected = whole([0, 1, 5, 6, 9, 2]);
+async fn each_topic_is_tracked_separately() {
+    let fixture = PullFixture::start(config(DETECT)).await;
+    fixture.send(None, &[0, 1]).await;
+    fixture.send(Some("t"), &[5, 6]).await;
+    fixture.send(Some(""), &[9]).await;
+    fixture.send(None, &[2]).await;
+    fixture.send(Some("t"), &[8]).await;
+    let mut expected = without_gaps([0, 1, 5, 6, 9, 2]);
     expected.push((8, Some((7, 8))));
-    assert_eq!(pulling.take(7).await, expected);
+    assert_eq!(fixture.take(7).await, expected);
 }
 
-/// The documented pitfall: a pusher numbers its path, a receiver counts topics.
+/// A documented limitation: a pusher numbers per path, but the receiver tracks each topic.
 #[tokio::test]
 async fn topics_on_numbered_pushes_look_like_gaps() {
-    let server = Server::with(config(DETECT)).await;
+    let server = Server::with_config(config(DETECT)).await;
     let puller = server.listener.puller("/in").unwrap();
     let runtime = weida::Runtime::new(config(DETECT)).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&server.url("/in"))).await.unwrap();
-    let mut seen = Vec::new();
+    with_timeout(pusher.connect(&server.url("/in")))
+        .await
+        .unwrap();
+    let mut received = Vec::new();
     for topic in ["a", "b", "a"] {
         let meta = TransferMeta::default().with_topic(topic);
-        soon(pusher.send_with(meta, b"x")).await.unwrap();
-        let transfer = soon(puller.recv()).await.unwrap();
-        seen.push((transfer.meta().sequence, transfer.meta().gap.is_some()));
+        with_timeout(pusher.send_with(meta, b"x")).await.unwrap();
+        let transfer = with_timeout(puller.recv()).await.unwrap();
+        received.push((transfer.meta().sequence, transfer.meta().gap.is_some()));
     }
-    assert_eq!(seen, [(Some(0), false), (Some(1), false), (Some(2), true)]);
+    assert_eq!(
+        received,
+        [(Some(0), false), (Some(1), false), (Some(2), true)]
+    );
 }
 
-/// Another producer named by a relay has numbers of its own; the name of the
-/// peer itself is the peer. It never becomes the identity.
+/// A message with a producer ID is tracked separately. The ID does not become the peer identity.
 #[tokio::test]
-async fn s8_17_another_producer_is_another_scope() {
-    let pulling = Pulling::start(config(DETECT)).await;
-    pulling.send(None, &[0]).await;
-    let named = |number, producer| {
+async fn each_producer_id_is_tracked_separately() {
+    let fixture = PullFixture::start(config(DETECT)).await;
+    fixture.send(None, &[0]).await;
+    let with_producer = |number, producer| {
         let header = DataHeader {
             sequence: Some(number),
             producer: Some([producer; 32]),
@@ -73,107 +79,104 @@ async fn s8_17_another_producer_is_another_scope() {
         frame(FrameKind::Data, &header)
     };
     for (number, producer) in [(40, 1), (50, 2), (41, 1), (52, 2)] {
-        pulling.write(&named(number, producer)).await;
+        fixture.write(&with_producer(number, producer)).await;
     }
-    pulling.send(None, &[1]).await;
-    let mut seen = Vec::new();
+    fixture.send(None, &[1]).await;
+    let mut received = Vec::new();
     for _ in 0..6 {
-        let transfer = soon(pulling.puller.recv()).await.unwrap();
+        let transfer = with_timeout(fixture.puller.recv()).await.unwrap();
         assert_eq!(transfer.meta().peer, None);
-        seen.push((transfer.meta().sequence, transfer.meta().gap.is_some()));
+        received.push((transfer.meta().sequence, transfer.meta().gap.is_some()));
     }
     let expected = [0, 40, 50, 41, 52, 1].map(|number| (Some(number), number == 52));
-    assert_eq!(seen, expected);
+    assert_eq!(received, expected);
 }
 
-/// Unnumbered messages pass beside the numbers.
 #[tokio::test]
-async fn an_unnumbered_message_has_no_place() {
-    let pulling = Pulling::start(config(DETECT)).await;
-    pulling.send(None, &[0]).await;
-    pulling.write(&message("/in", None, None)).await;
-    pulling.send(None, &[1]).await;
-    assert_eq!(pulling.take(1).await, whole([0]));
-    assert_eq!(pulling.next().await, ("-".into(), None, None));
-    assert_eq!(pulling.take(1).await, whole([1]));
+async fn unnumbered_messages_bypass_ordering() {
+    let fixture = PullFixture::start(config(DETECT)).await;
+    fixture.send(None, &[0]).await;
+    fixture.write(&message("/in", None, None)).await;
+    fixture.send(None, &[1]).await;
+    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.next().await, ("-".into(), None, None));
+    assert_eq!(fixture.take(1).await, without_gaps([1]));
 }
 
-/// A peer that names a thousand scopes fills the table and pushes its own out.
 #[tokio::test]
-async fn inv_6_a_flood_of_scopes_costs_the_oldest_its_position() {
-    let few = limited(DETECT, |limits| limits.max_sequence_scopes = 4);
-    let pulling = Pulling::start(few).await;
-    pulling.send(Some("kept"), &[0]).await;
-    pulling.send(Some("lost"), &[0]).await;
-    assert_eq!(pulling.take(2).await, whole([0, 0]));
+async fn full_scope_table_evicts_the_least_recently_used() {
+    let small_table = config_with_limits(DETECT, |limits| limits.max_sequence_scopes = 4);
+    let fixture = PullFixture::start(small_table).await;
+    fixture.send(Some("kept"), &[0]).await;
+    fixture.send(Some("lost"), &[0]).await;
+    assert_eq!(fixture.take(2).await, without_gaps([0, 0]));
     for n in 0..200 {
-        pulling.send(Some(&format!("flood.{n}")), &[7]).await;
-        pulling.send(Some("kept"), &[n + 1]).await;
-        assert_eq!(pulling.take(2).await, whole([7, n + 1]));
+        fixture.send(Some(&format!("flood.{n}")), &[7]).await;
+        fixture.send(Some("kept"), &[n + 1]).await;
+        assert_eq!(fixture.take(2).await, without_gaps([7, n + 1]));
     }
-    pulling.send(Some("kept"), &[300]).await;
-    pulling.send(Some("lost"), &[300]).await;
+    fixture.send(Some("kept"), &[300]).await;
+    fixture.send(Some("lost"), &[300]).await;
     let expected = [(300, Some((201, 300))), (300, None)];
-    assert_eq!(pulling.take(2).await, expected);
+    assert_eq!(fixture.take(2).await, expected);
 }
 
-/// Numbers for a path that serves nothing open no scope.
 #[tokio::test]
-async fn inv_6_numbers_for_unknown_paths_take_no_place() {
-    let few = limited(DETECT, |limits| limits.max_sequence_scopes = 1);
-    let pulling = Pulling::start(few).await;
-    pulling.send(None, &[0]).await;
+async fn unknown_paths_create_no_scopes() {
+    let small_table = config_with_limits(DETECT, |limits| limits.max_sequence_scopes = 1);
+    let fixture = PullFixture::start(small_table).await;
+    fixture.send(None, &[0]).await;
     for n in 0..50 {
-        let stream = pulling.write(&message(&format!("/no/{n}"), None, 3)).await;
+        let stream = fixture.write(&message(&format!("/no/{n}"), None, 3)).await;
         drop(stream);
     }
-    pulling.send(None, &[2]).await;
-    assert_eq!(pulling.take(2).await, [(0, None), (2, Some((1, 2)))]);
+    fixture.send(None, &[2]).await;
+    assert_eq!(fixture.take(2).await, [(0, None), (2, Some((1, 2)))]);
 }
 
-/// A receiver that negotiated no ordering ignores the key.
 #[tokio::test]
-async fn gs_7_under_core_a_number_is_ignored() {
-    let pulling = Pulling::start(config(GuaranteeSet::CORE)).await;
+async fn sequence_number_is_ignored_without_ordering() {
+    let fixture = PullFixture::start(config(GuaranteeSet::CORE)).await;
     for number in [0, 3, 3] {
-        pulling.send(None, &[number]).await;
-        assert_eq!(pulling.next().await, (number.to_string(), None, None));
+        fixture.send(None, &[number]).await;
+        assert_eq!(fixture.next().await, (number.to_string(), None, None));
     }
-    assert_eq!(pulling.server.runtime.suppressed_duplicates(), 0);
-    assert!(stays_pending(pulling.puller.recv()).await);
+    assert_eq!(fixture.server.runtime.suppressed_duplicates(), 0);
+    assert!(stays_pending(fixture.puller.recv()).await);
 }
 
-/// A reader that falls behind makes arrivals wait for room, in line: detect
-/// reports what is missing, not how this side shuffled.
+/// Messages that wait for queue space keep their order, so local scheduling causes no gaps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn gs_5_a_slow_reader_sees_no_gaps_that_are_none() {
+async fn slow_reader_sees_no_spurious_gaps() {
     const MESSAGES: u64 = 3000;
-    let mut tight = config(DETECT);
-    tight.endpoint_queue = 4;
-    tight.limits.connection_receive_window = 1 << 20;
-    let server = Server::with(tight).await;
+    let mut small_queue = config(DETECT);
+    small_queue.endpoint_queue = 4;
+    small_queue.limits.connection_receive_window = 1 << 20;
+    let server = Server::with_config(small_queue).await;
     let puller = server.listener.puller("/in").unwrap();
     let runtime = weida::Runtime::new(config(DETECT)).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&server.url("/in"))).await.unwrap();
+    with_timeout(pusher.connect(&server.url("/in")))
+        .await
+        .unwrap();
     let push = async {
         for _ in 0..MESSAGES {
-            soon(pusher.send(&[7; 600])).await.unwrap();
+            with_timeout(pusher.send(&[7; 600])).await.unwrap();
         }
     };
     let pull = async {
         let (mut gaps, mut late) = (0, 0);
         for number in 0..MESSAGES {
-            let transfer = soon(puller.recv()).await.unwrap();
+            let transfer = with_timeout(puller.recv()).await.unwrap();
             gaps += u32::from(transfer.meta().gap.is_some());
             late += u32::from(transfer.meta().sequence != Some(number));
             if number % 100 == 0 {
                 tokio::time::sleep(std::time::Duration::from_millis(5)).await;
             }
-            soon(transfer.collect(1024)).await.unwrap();
+            with_timeout(transfer.collect(1024)).await.unwrap();
         }
         (gaps, late)
     };
-    let ((), seen) = tokio::join!(push, pull);
-    assert_eq!(seen, (0, 0));
+    let ((), received) = tokio::join!(push, pull);
+    assert_eq!(received, (0, 0));
 }

@@ -1,4 +1,4 @@
-//! Which guarantees a runtime takes on, and with whom it then agrees.
+//! Tests of which guarantee sets a runtime supports and how it negotiates them.
 
 use std::time::Duration;
 
@@ -8,28 +8,28 @@ use weida::{
 };
 
 use crate::common::raw::{RawClient, RawServer, close_code, send_uni};
-use crate::common::{Server, loopback, soon};
-use crate::world::{DETECT, REASSEMBLE, config, deduplicated, hello, message, offering};
+use crate::common::{Server, loopback, with_timeout};
+use crate::fixture::{DETECT, REASSEMBLE, config, deduplicated, hello, hello_with, message};
 
 const CORE: GuaranteeSet = GuaranteeSet::CORE;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Neither a bind nor a connect gets anywhere, and both say which level it is.
-async fn refused(set: GuaranteeSet, level: &str) {
+/// Asserts that both bind and connect fail with an error that names `level`.
+async fn assert_unsupported(set: GuaranteeSet, level: &str) {
     let runtime = Runtime::new(config(set)).unwrap();
     let identity = Identity::generate().unwrap();
     let bound = runtime.listener().bind_quic(loopback(), identity).await;
     let silent = RawServer::start("/in");
     let pusher = runtime.pusher(Trust::by_address());
-    let dialled = soon(pusher.connect(&silent.url)).await;
-    for error in [bound.map(drop).unwrap_err(), dialled.unwrap_err()] {
+    let connected = with_timeout(pusher.connect(&silent.url)).await;
+    for error in [bound.map(drop).unwrap_err(), connected.unwrap_err()] {
         let Error::Negotiation(text) = error else {
             panic!("{error}");
         };
         assert_eq!(text, format!("unsupported guarantee: {level}"));
     }
-    let nobody = tokio::time::timeout(Duration::from_millis(50), silent.endpoint.accept());
-    assert!(nobody.await.is_err(), "a packet was sent");
+    let accepted = tokio::time::timeout(Duration::from_millis(50), silent.endpoint.accept());
+    assert!(accepted.await.is_err(), "a packet was sent");
 }
 
 macro_rules! refusals {
@@ -37,7 +37,7 @@ macro_rules! refusals {
         $(
             #[tokio::test]
             async fn $name() {
-                refused(GuaranteeSet { $field: $value, ..CORE }, $level).await;
+                assert_unsupported(GuaranteeSet { $field: $value, ..CORE }, $level).await;
             }
         )*
     };
@@ -66,10 +66,9 @@ refusals! {
     gs_9_control_isolation: control_isolated = true, "control isolation";
 }
 
-/// A set that contradicts itself fails at the first bind and the first dial.
 #[tokio::test]
-async fn gs_3_gs_10_a_contradiction_is_refused_before_any_traffic() {
-    let contradictions = [
+async fn invalid_set_fails_bind_and_connect() {
+    let invalid_sets = [
         GuaranteeSet {
             durability: Some(Durability::Flushed),
             ..CORE
@@ -95,23 +94,22 @@ async fn gs_3_gs_10_a_contradiction_is_refused_before_any_traffic() {
             ..CORE
         },
     ];
-    for set in contradictions {
+    for set in invalid_sets {
         let runtime = Runtime::new(config(set)).unwrap();
         let identity = Identity::generate().unwrap();
         let bound = runtime.listener().bind_quic(loopback(), identity).await;
         let pusher = runtime.pusher(Trust::by_address());
         let silent = RawServer::start("/in");
-        let dialled = soon(pusher.connect(&silent.url)).await;
-        for error in [bound.map(drop).unwrap_err(), dialled.unwrap_err()] {
+        let connected = with_timeout(pusher.connect(&silent.url)).await;
+        for error in [bound.map(drop).unwrap_err(), connected.unwrap_err()] {
             assert!(matches!(error, Error::Negotiation(_)), "{set:?}: {error}");
         }
     }
 }
 
-/// Two runtimes agree exactly when they are configured alike; otherwise the dial
-/// fails and nothing is downgraded.
+/// Guarantees are never downgraded silently.
 #[tokio::test]
-async fn gs_1_unequal_sides_do_not_agree() {
+async fn runtimes_connect_only_with_equal_guarantees() {
     let sets = [
         CORE,
         DETECT,
@@ -121,18 +119,18 @@ async fn gs_1_unequal_sides_do_not_agree() {
         deduplicated(CORE, WINDOW),
     ];
     for ours in sets {
-        let server = Server::with(config(ours)).await;
+        let server = Server::with_config(config(ours)).await;
         let puller = server.listener.puller("/in").unwrap();
         for theirs in sets {
             let runtime = Runtime::new(config(theirs)).unwrap();
             let pusher = runtime.pusher(Trust::by_address());
-            let dialled = soon(pusher.connect(&server.url("/in"))).await;
+            let connected = with_timeout(pusher.connect(&server.url("/in"))).await;
             if ours == theirs {
-                dialled.unwrap();
-                soon(pusher.send(b"x")).await.unwrap();
-                soon(puller.recv()).await.unwrap();
+                connected.unwrap();
+                with_timeout(pusher.send(b"x")).await.unwrap();
+                with_timeout(puller.recv()).await.unwrap();
             } else {
-                let error = dialled.unwrap_err();
+                let error = connected.unwrap_err();
                 let negotiation = matches!(error, Error::Negotiation(_));
                 assert!(negotiation, "{ours:?} {theirs:?}: {error}");
             }
@@ -140,19 +138,18 @@ async fn gs_1_unequal_sides_do_not_agree() {
     }
 }
 
-/// A peer may offer more than it requires; what holds is what is configured
-/// here, and a peer below it is closed on.
+/// A peer may offer more than is configured locally, but not less.
 #[tokio::test]
-async fn gs_1_gs_4_an_offer_above_ours_changes_nothing_here() {
-    let server = Server::with(config(DETECT)).await;
+async fn stronger_offer_keeps_the_local_guarantees() {
+    let server = Server::with_config(config(DETECT)).await;
     let puller = server.listener.puller("/in").unwrap();
     let addr = server.binding.local_addr();
     for (offered, required) in [(REASSEMBLE, DETECT), (REASSEMBLE, CORE), (DETECT, CORE)] {
-        let client = soon(RawClient::dial(addr)).await.unwrap();
-        send_uni(&client.connection, &offering(offered, required)).await;
+        let client = with_timeout(RawClient::dial(addr)).await.unwrap();
+        send_uni(&client.connection, &hello_with(offered, required)).await;
         for number in [0, 2] {
             send_uni(&client.connection, &message("/in", None, number)).await;
-            let transfer = soon(puller.recv()).await.unwrap();
+            let transfer = with_timeout(puller.recv()).await.unwrap();
             assert_eq!(transfer.meta().sequence, Some(number));
             assert_eq!(transfer.meta().gap.is_some(), number == 2, "detect");
         }
@@ -164,7 +161,7 @@ async fn gs_1_gs_4_an_offer_above_ours_changes_nothing_here() {
             ..CORE
         },
     ] {
-        let client = soon(RawClient::dial(addr)).await.unwrap();
+        let client = with_timeout(RawClient::dial(addr)).await.unwrap();
         send_uni(&client.connection, &hello(below)).await;
         assert_eq!(
             close_code(&client.connection).await,
@@ -173,10 +170,9 @@ async fn gs_1_gs_4_an_offer_above_ours_changes_nothing_here() {
     }
 }
 
-/// Naming and backpressure have no weaker of two.
 #[tokio::test]
-async fn gs_2_another_naming_or_backpressure_fails() {
-    let server = Server::with(config(DETECT)).await;
+async fn different_naming_or_backpressure_fails_negotiation() {
+    let server = Server::with_config(config(DETECT)).await;
     let different = [
         GuaranteeSet {
             producer_naming: ProducerNaming::Stable,
@@ -188,7 +184,7 @@ async fn gs_2_another_naming_or_backpressure_fails() {
         },
     ];
     for theirs in different {
-        let client = soon(RawClient::dial(server.binding.local_addr()))
+        let client = with_timeout(RawClient::dial(server.binding.local_addr()))
             .await
             .unwrap();
         send_uni(&client.connection, &hello(theirs)).await;
@@ -200,28 +196,27 @@ async fn gs_2_another_naming_or_backpressure_fails() {
     let other = RawServer::start("/in");
     let runtime = Runtime::new(config(DETECT)).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    let answer = async {
+    let serve = async {
         let connection = other.accept().await;
         send_uni(&connection, &hello(different[0])).await;
         close_code(&connection).await
     };
-    let (dialled, code) = tokio::join!(soon(pusher.connect(&other.url)), answer);
-    assert!(matches!(dialled.unwrap_err(), Error::Negotiation(_)));
+    let (connected, code) = tokio::join!(with_timeout(pusher.connect(&other.url)), serve);
+    assert!(matches!(connected.unwrap_err(), Error::Negotiation(_)));
     assert_eq!(code, codes::NEGOTIATION_FAILED);
 }
 
-/// HELLO says the set once as offered and once as required, and core not at all.
 #[tokio::test]
-async fn gs_1_hello_offers_and_requires_what_is_configured() {
+async fn hello_offers_and_requires_the_configured_set() {
     let sets = [CORE, DETECT, REASSEMBLE, deduplicated(DETECT, WINDOW)];
     for set in sets {
-        let server = Server::with(config(set)).await;
-        let client = soon(RawClient::dial(server.binding.local_addr()))
+        let server = Server::with_config(config(set)).await;
+        let client = with_timeout(RawClient::dial(server.binding.local_addr()))
             .await
             .unwrap();
         send_uni(&client.connection, &hello(set)).await;
-        let mut theirs = soon(client.connection.accept_uni()).await.unwrap();
-        let theirs = soon(theirs.read_to_end(1024)).await.unwrap();
+        let mut theirs = with_timeout(client.connection.accept_uni()).await.unwrap();
+        let theirs = with_timeout(theirs.read_to_end(1024)).await.unwrap();
         assert_eq!(theirs, hello(set));
     }
 }

@@ -1,13 +1,12 @@
-//! Order and repeats per producer: what is numbered, what a receiver makes of
-//! it, and which guarantees are refused. [wire 9, 13], [weida 14]
+//! Tests of per-producer ordering and deduplication. See `docs/wire-protocol.md#sequence-numbers`.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;
 
+mod dedup;
 mod detect;
+mod fixture;
 mod levels;
-mod numbers;
 mod reassemble;
-mod repeats;
-mod world;
+mod sequence;

@@ -1,158 +1,194 @@
-//! What a survey writes and how it ends, seen by its respondents. `[wire 10, 11]`
+//! Tests of the survey pattern: wire format, deadlines and cancellation.
 
 use std::time::Duration;
 
 use weida::{TransferMeta, Trust};
 
 use crate::common::raw::{self, RawClient, RawServer};
-use crate::common::{Server, client, eventually, soon, stays_pending};
-use crate::{data, limited};
+use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::{config_with_limits, data};
 
-const LONG: Duration = Duration::from_secs(30);
-const SHORT: Duration = Duration::from_millis(300);
+const LONG_DEADLINE: Duration = Duration::from_secs(30);
+const SHORT_DEADLINE: Duration = Duration::from_millis(300);
 
-/// DATA on a reply half: an empty header.
+/// A reply's DATA frame with an empty header.
 const REPLY: &[u8] = &[0x57, 0x01, 0x01, 0xA0];
 
 #[tokio::test]
-async fn wire_10_respondent_refuses_one_way_transfers() {
+async fn respondent_rejects_one_way_transfers() {
     let server = Server::start().await;
     let respondent = server.listener.respondent("/s").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
     let stream = raw::open_uni(&raw.connection, &data("/s", b"?")).await;
     assert_eq!(raw::stop_code(&stream).await, Some(9));
     let (_send, mut recv) = raw::send_bi(&raw.connection, &data("/s", b"?")).await;
-    let request = soon(respondent.accept()).await.unwrap();
-    let reply = soon(request.reply(TransferMeta::default())).await.unwrap();
+    let request = with_timeout(respondent.accept()).await.unwrap();
+    let reply = with_timeout(request.reply(TransferMeta::default()))
+        .await
+        .unwrap();
     drop(reply.finish().unwrap());
-    assert_eq!(soon(recv.read_to_end(64)).await.unwrap(), REPLY);
+    assert_eq!(with_timeout(recv.read_to_end(64)).await.unwrap(), REPLY);
 }
 
-/// The question is a request and nothing more; the deadline stays at home. Each
-/// way of not being wanted any more is a stop with CANCELED.
+/// A survey is a plain request, and its deadline is not sent. Unwanted replies are stopped with
+/// CANCELED.
 #[tokio::test]
-async fn wire_11_survey_stops_late_and_unwanted_replies() {
+async fn late_and_unwanted_replies_are_stopped() {
     let server = RawServer::start("/s");
     let runtime = client();
     let surveyor = runtime.surveyor(Trust::by_address());
-    let (connected, connection) =
-        tokio::join!(soon(surveyor.connect(&server.url)), server.greeted());
+    let (connected, connection) = tokio::join!(
+        with_timeout(surveyor.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
-    let question = async || {
-        let (reply, mut request) = soon(connection.accept_bi()).await.unwrap();
-        let asked = soon(request.read_to_end(1024)).await.unwrap();
-        assert_eq!(asked, b"\x57\x01\x05\xA1\x00\x62\x2Fsload?");
+    let accept_request = async || {
+        let (reply, mut request) = with_timeout(connection.accept_bi()).await.unwrap();
+        let frame = with_timeout(request.read_to_end(1024)).await.unwrap();
+        assert_eq!(frame, b"\x57\x01\x05\xA1\x00\x62\x2Fsload?");
         reply
     };
 
-    let mut run = soon(surveyor.survey(b"load?", SHORT)).await.unwrap();
-    let mut late = question().await;
-    assert!(soon(run.next(64)).await.is_none());
+    let mut run = with_timeout(surveyor.survey(b"load?", SHORT_DEADLINE))
+        .await
+        .unwrap();
+    let mut late = accept_request().await;
+    assert!(with_timeout(run.next(64)).await.is_none());
     assert!(
         stays_pending(late.stopped()).await,
         "a late reply is still counted"
     );
-    soon(late.write_all(REPLY)).await.unwrap();
+    with_timeout(late.write_all(REPLY)).await.unwrap();
     assert_eq!(raw::stop_code(&late).await, Some(3));
     assert_eq!(run.late(), 1);
 
-    let run = soon(surveyor.survey(b"load?", LONG)).await.unwrap();
-    let unanswered = question().await;
+    let run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let unanswered = accept_request().await;
     drop(run);
     assert_eq!(raw::stop_code(&unanswered).await, Some(3));
 
-    let run = soon(surveyor.survey(b"load?", LONG)).await.unwrap();
-    let mut unread = question().await;
-    soon(unread.write_all(REPLY)).await.unwrap();
+    let run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let mut unread = accept_request().await;
+    with_timeout(unread.write_all(REPLY)).await.unwrap();
     assert!(stays_pending(unread.stopped()).await);
     drop(run);
     assert_eq!(raw::stop_code(&unread).await, Some(3));
 
-    let mut run = soon(surveyor.survey(b"load?", LONG)).await.unwrap();
-    let mut half = question().await;
-    soon(half.write_all(&[REPLY, b"ha"].concat()))
+    let mut run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let mut half = accept_request().await;
+    with_timeout(half.write_all(&[REPLY, b"ha"].concat()))
         .await
         .unwrap();
     assert!(stays_pending(run.next(64)).await);
-    // The wait was dropped, what it had read was not.
-    soon(half.write_all(b"lf")).await.unwrap();
+    // `next` is cancel safe.
+    with_timeout(half.write_all(b"lf")).await.unwrap();
     half.finish().unwrap();
-    assert_eq!(soon(run.next(64)).await.unwrap().unwrap(), b"half");
-    assert!(soon(run.next(64)).await.is_none());
+    assert_eq!(with_timeout(run.next(64)).await.unwrap().unwrap(), b"half");
+    assert!(with_timeout(run.next(64)).await.is_none());
     assert_eq!((run.late(), run.respondents()), (0, 1));
 }
 
-/// One respondent without room holds up nobody, and whom the question did not
-/// reach by the deadline is not asked after it.
+/// A request that cannot be sent before the deadline is not sent later.
 #[tokio::test]
-async fn weida_12_survey_waits_for_no_budget() {
-    let full = Server::with(limited(|limits| limits.max_concurrent_bidi_streams = 1)).await;
+async fn respondent_without_stream_credit_blocks_no_other() {
+    let full = Server::with_config(config_with_limits(|limits| {
+        limits.max_concurrent_bidi_streams = 1
+    }))
+    .await;
     let free = Server::start().await;
-    let (at_full, at_free) = (
+    let (full_respondent, free_respondent) = (
         full.listener.respondent("/s").unwrap(),
         free.listener.respondent("/s").unwrap(),
     );
     let runtime = client();
     let surveyor = runtime.surveyor(Trust::by_address());
     for server in [&full, &free] {
-        soon(surveyor.connect(&server.url("/s"))).await.unwrap();
+        with_timeout(surveyor.connect(&server.url("/s")))
+            .await
+            .unwrap();
     }
-    let first = soon(surveyor.survey(b"1", LONG)).await.unwrap();
-    let held = soon(at_full.accept()).await.unwrap();
-    let answered = soon(at_free.accept()).await.unwrap();
-    let mut second = soon(surveyor.survey(b"2", SHORT)).await.unwrap();
-    let request = soon(at_free.accept()).await.unwrap();
-    let mut reply = soon(request.reply(TransferMeta::default())).await.unwrap();
+    let first = with_timeout(surveyor.survey(b"1", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let unanswered = with_timeout(full_respondent.accept()).await.unwrap();
+    let answered = with_timeout(free_respondent.accept()).await.unwrap();
+    let mut second = with_timeout(surveyor.survey(b"2", SHORT_DEADLINE))
+        .await
+        .unwrap();
+    let request = with_timeout(free_respondent.accept()).await.unwrap();
+    let mut reply = with_timeout(request.reply(TransferMeta::default()))
+        .await
+        .unwrap();
     reply.write_all(b"here").await.unwrap();
     drop(reply.finish().unwrap());
-    assert_eq!(soon(second.next(64)).await.unwrap().unwrap(), b"here");
-    assert!(soon(second.next(64)).await.is_none());
+    assert_eq!(
+        with_timeout(second.next(64)).await.unwrap().unwrap(),
+        b"here"
+    );
+    assert!(with_timeout(second.next(64)).await.is_none());
     assert_eq!((second.late(), second.respondents()), (0, 2));
-    drop((first, held, answered));
+    drop((first, unanswered, answered));
     assert!(
-        stays_pending(at_full.accept()).await,
+        stays_pending(full_respondent.accept()).await,
         "the expired request is not sent"
     );
-    let _third = soon(surveyor.survey(b"3", LONG)).await.unwrap();
-    let mut request = soon(at_full.accept()).await.unwrap();
-    assert_eq!(soon(request.body().read_capped(8)).await.unwrap(), b"3");
+    let _third = with_timeout(surveyor.survey(b"3", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let mut request = with_timeout(full_respondent.accept()).await.unwrap();
+    assert_eq!(
+        with_timeout(request.body().read_capped(8)).await.unwrap(),
+        b"3"
+    );
 }
 
-/// A respondent that dies is one error, and the others go on.
 #[tokio::test]
-async fn weida_12_survey_outlives_a_respondent() {
-    let (dying, living) = (Server::start().await, Server::start().await);
+async fn survey_continues_after_a_respondent_fails() {
+    let (failing, healthy) = (Server::start().await, Server::start().await);
     let (one, other) = (
-        dying.listener.respondent("/s").unwrap(),
-        living.listener.respondent("/s").unwrap(),
+        failing.listener.respondent("/s").unwrap(),
+        healthy.listener.respondent("/s").unwrap(),
     );
     let runtime = client();
     let surveyor = runtime.surveyor(Trust::by_address());
-    for server in [&dying, &living] {
-        soon(surveyor.connect(&server.url("/s"))).await.unwrap();
+    for server in [&failing, &healthy] {
+        with_timeout(surveyor.connect(&server.url("/s")))
+            .await
+            .unwrap();
     }
-    let mut run = soon(surveyor.survey(b"?", LONG)).await.unwrap();
-    let (_gone, request) = tokio::join!(soon(one.accept()), soon(other.accept()));
-    soon(dying.runtime.clone().shutdown()).await;
-    let error = soon(run.next(64)).await.unwrap().unwrap_err();
+    let mut run = with_timeout(surveyor.survey(b"?", LONG_DEADLINE))
+        .await
+        .unwrap();
+    let (_unanswered, request) =
+        tokio::join!(with_timeout(one.accept()), with_timeout(other.accept()));
+    with_timeout(failing.runtime.clone().shutdown()).await;
+    let error = with_timeout(run.next(64)).await.unwrap().unwrap_err();
     assert!(matches!(error, weida::Error::Indeterminate), "{error}");
-    let reply = soon(request.unwrap().reply(TransferMeta::default())).await;
+    let reply = with_timeout(request.unwrap().reply(TransferMeta::default())).await;
     drop(reply.unwrap().finish().unwrap());
-    assert_eq!(soon(run.next(64)).await.unwrap().unwrap(), b"");
-    assert!(soon(run.next(64)).await.is_none());
-    // Metadata that cannot travel is refused before anybody is asked.
+    assert_eq!(with_timeout(run.next(64)).await.unwrap().unwrap(), b"");
+    assert!(with_timeout(run.next(64)).await.is_none());
+    // Invalid metadata is rejected before any request is sent.
     let meta = TransferMeta::default().with_topic("t".repeat(257));
-    let error = soon(surveyor.survey_with(meta, b"?", LONG)).await;
+    let error = with_timeout(surveyor.survey_with(meta, b"?", LONG_DEADLINE)).await;
     assert!(matches!(
         error.unwrap_err(),
         weida::Error::LimitExceeded(None)
     ));
     assert!(stays_pending(other.accept()).await);
     eventually(|| surveyor.peer_count() == 1).await;
-    // No deadline the clock can tell is none.
-    let mut run = soon(surveyor.survey(b"?", Duration::MAX)).await.unwrap();
-    drop(soon(other.accept()).await.unwrap());
-    let error = soon(run.next(64)).await.unwrap().unwrap_err();
+    // A deadline that overflows the clock never expires.
+    let mut run = with_timeout(surveyor.survey(b"?", Duration::MAX))
+        .await
+        .unwrap();
+    drop(with_timeout(other.accept()).await.unwrap());
+    let error = with_timeout(run.next(64)).await.unwrap().unwrap_err();
     assert!(matches!(error, weida::Error::NoReply), "{error}");
-    assert!(soon(run.next(64)).await.is_none());
+    assert!(with_timeout(run.next(64)).await.is_none());
 }

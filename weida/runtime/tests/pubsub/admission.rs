@@ -1,120 +1,128 @@
-//! The application's say in whose copies are sent. [weida PS-16]
+//! Tests of the publisher's admission callback.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use weida::{Admission, ClientTls, ClientTrust, Identity, Limits, ServerTls, Subscriber, Trust};
 
-use crate::raw::Raw;
-use crate::world::{World, eventually, loopback, soon, taken};
+use crate::raw::RawPeer;
+use crate::world::{Fixture, eventually, loopback, read_message, with_timeout};
 
-/// A binding that knows its clients, and two of them on connections of their own.
-async fn known() -> (World, Identity, Identity) {
+/// Starts a server that requires client keys, and generates two client identities.
+async fn server_with_clients() -> (Fixture, Identity, Identity) {
     let identity = Identity::generate().unwrap();
     let tls = ServerTls::new(identity.clone()).require_client(ClientTrust::AnyKey);
-    let world = World::serving(Limits::default(), tls, identity, loopback()).await;
+    let fixture = Fixture::bind(Limits::default(), tls, identity, loopback()).await;
     let clients = [(); 2].map(|()| Identity::generate().unwrap());
     let [alice, bob] = clients;
-    (world, alice, bob)
+    (fixture, alice, bob)
 }
 
 async fn subscriber(
-    world: &World,
-    who: &Identity,
+    fixture: &Fixture,
+    identity: &Identity,
     filters: &[&str],
 ) -> (weida::Runtime, Subscriber) {
-    let runtime = world.client();
-    let tls = ClientTls::new(Trust::by_address()).with_identity(who.clone());
+    let runtime = fixture.client();
+    let tls = ClientTls::new(Trust::by_address()).with_identity(identity.clone());
     let subscriber = runtime.subscriber(tls);
     for filter in filters {
         subscriber.subscribe(filter).await.unwrap();
     }
-    soon(subscriber.connect(&world.url("/p"))).await.unwrap();
+    with_timeout(subscriber.connect(&fixture.url("/p")))
+        .await
+        .unwrap();
     (runtime, subscriber)
 }
 
-/// The denied peer's connection, its other filters, and its neighbour live.
 #[tokio::test]
-async fn ps_16_s17_14_a_declined_filter_costs_its_copies_and_nothing_else() {
-    let (world, alice, bob) = known().await;
+async fn declined_filter_affects_only_its_own_copies() {
+    let (fixture, alice, bob) = server_with_clients().await;
     let denied = bob.fingerprint().unwrap();
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let log = Arc::clone(&asked);
-    let publisher = world
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&calls);
+    let publisher = fixture
         .listener
         .publisher("/p")
         .unwrap()
         .with_admission(move |request| {
             let key = request.peer.and_then(|peer| peer.key());
             let chain = request.peer_chain.map(|chain| chain.certs().len());
-            let what = (
+            let call = (
                 key,
                 chain,
                 request.path.to_owned(),
                 request.filter.to_owned(),
             );
-            log.lock().unwrap().push(what);
+            log.lock().unwrap().push(call);
             if key == Some(denied) && request.filter.starts_with("secret") {
                 Admission::DeclineCopies
             } else {
                 Admission::Record
             }
         });
-    let (_a, alice_sub) = subscriber(&world, &alice, &["secret.#"]).await;
-    let (_b, bob_sub) = subscriber(&world, &bob, &["secret.#", "open.*", "*.both"]).await;
+    let (_a, alice_sub) = subscriber(&fixture, &alice, &["secret.#"]).await;
+    let (_b, bob_sub) = subscriber(&fixture, &bob, &["secret.#", "open.*", "*.both"]).await;
     eventually(|| publisher.filter_count() == 4).await;
 
-    // Only a declined filter of bob matches; alice gets hers.
+    // Bob matches only through a declined filter.
     assert_eq!(publisher.publish("secret.a", "1").unwrap(), 1);
     let drops = publisher.dropped_on("secret.a").unwrap();
     assert_eq!((drops.declined, drops.total()), (1, 1));
     assert_eq!(publisher.open("secret.a").subscribers(), 1);
     assert_eq!(publisher.dropped_on("secret.a").unwrap().declined, 2);
-    // Another filter of bob matches too, or alone.
+    // Bob matches through an admitted filter.
     assert_eq!(publisher.publish("secret.both", "2").unwrap(), 2);
     assert_eq!(publisher.publish("open.b", "3").unwrap(), 1);
     assert_eq!(publisher.dropped(), 2);
 
     let mut topics = Vec::new();
     for _ in 0..2 {
-        topics.push(taken(soon(bob_sub.recv()).await.unwrap()).await.0);
+        topics.push(
+            read_message(with_timeout(bob_sub.recv()).await.unwrap())
+                .await
+                .0,
+        );
     }
     topics.sort_unstable();
     assert_eq!(topics, ["open.b", "secret.both"]);
     assert_eq!(
-        taken(soon(alice_sub.recv()).await.unwrap()).await.1.len(),
+        read_message(with_timeout(alice_sub.recv()).await.unwrap())
+            .await
+            .1
+            .len(),
         1
     );
     assert_eq!((bob_sub.peer_count(), publisher.subscriber_count()), (1, 2));
 
-    // Proved facts only, and every filter was asked about.
-    let asked = asked.lock().unwrap();
-    let of = |who: &Identity| {
-        let key = who.fingerprint().unwrap();
-        asked.iter().filter(|it| it.0 == Some(key)).count()
+    // The callback ran for every filter, with the authenticated identity.
+    let calls = calls.lock().unwrap();
+    let calls_for = |identity: &Identity| {
+        let key = identity.fingerprint().unwrap();
+        calls.iter().filter(|call| call.0 == Some(key)).count()
     };
-    assert_eq!((of(&alice), of(&bob), asked.len()), (1, 3, 4));
-    assert!(asked.iter().all(|it| it.1 == Some(1) && it.2 == "/p"));
+    assert_eq!((calls_for(&alice), calls_for(&bob), calls.len()), (1, 3, 4));
+    assert!(calls.iter().all(|call| call.1 == Some(1) && call.2 == "/p"));
 }
 
 #[tokio::test]
-async fn ps_16_the_latest_answer_holds() {
-    let world = World::new().await;
+async fn resubscribing_updates_the_admission_decision() {
+    let fixture = Fixture::new().await;
     let allow = Arc::new(AtomicBool::new(false));
-    let answer = Arc::clone(&allow);
-    let publisher = world
+    let allowed = Arc::clone(&allow);
+    let publisher = fixture
         .listener
         .publisher("/p")
         .unwrap()
         .with_admission(move |request| {
             assert_eq!((request.peer, request.peer_chain.is_none()), (None, true));
-            if answer.load(Ordering::Relaxed) {
+            if allowed.load(Ordering::Relaxed) {
                 Admission::Record
             } else {
                 Admission::DeclineCopies
             }
         });
-    let raw = Raw::dial(world.addr()).await;
+    let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "a").await;
     eventually(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "").unwrap(), 0);
@@ -128,16 +136,16 @@ async fn ps_16_the_latest_answer_holds() {
         (publisher.filter_count(), publisher.subscriber_count()),
         (1, 1)
     );
-    raw.is_open();
+    raw.assert_open();
 }
 
 #[tokio::test]
-async fn ps_16_installing_screens_what_is_held_and_replaces_what_was_decided() {
-    let world = World::new().await;
-    let raw = Raw::dial(world.addr()).await;
+async fn new_callback_is_applied_to_existing_subscriptions() {
+    let fixture = Fixture::new().await;
+    let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "a").await;
     raw.subscribe("/p", "b").await;
-    let publisher = world.listener.publisher("/p").unwrap();
+    let publisher = fixture.listener.publisher("/p").unwrap();
     eventually(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "").unwrap(), 1);
     let only_b = |request: &weida::SubscriptionRequest<'_>| match request.filter {
@@ -151,19 +159,19 @@ async fn ps_16_installing_screens_what_is_held_and_replaces_what_was_decided() {
     assert_eq!(publisher.publish("a", "").unwrap(), 1);
     let publisher = publisher.with_admission(|_| Admission::DeclineCopies);
     assert_eq!(publisher.publish("b", "").unwrap(), 0);
-    // A successor inherits the subscriptions and no decision.
+    // A new publisher inherits the subscriptions but not the decisions.
     drop(publisher);
-    let publisher = world.listener.publisher("/p").unwrap();
+    let publisher = fixture.listener.publisher("/p").unwrap();
     assert_eq!(publisher.publish("b", "").unwrap(), 1);
     assert_eq!(publisher.dropped(), 0);
 }
 
 #[tokio::test]
-async fn ps_16_a_panic_declines_and_the_publisher_lives() {
-    let world = World::new().await;
+async fn panicking_callback_declines_the_subscription() {
+    let fixture = Fixture::new().await;
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
-    let publisher = world
+    let publisher = fixture
         .listener
         .publisher("/p")
         .unwrap()
@@ -172,7 +180,7 @@ async fn ps_16_a_panic_declines_and_the_publisher_lives() {
             assert_ne!(request.filter, "boom");
             Admission::Record
         });
-    let raw = Raw::dial(world.addr()).await;
+    let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "boom").await;
     eventually(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("boom", "").unwrap(), 0);
@@ -180,29 +188,28 @@ async fn ps_16_a_panic_declines_and_the_publisher_lives() {
     eventually(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("fine", "").unwrap(), 1);
     assert_eq!(calls.load(Ordering::Relaxed), 2);
-    raw.is_open();
+    raw.assert_open();
 }
 
-/// A declined filter keeps its place under the limit, and declining is never
-/// what closes a connection. [weida S17-13]
+/// Declining does not close the connection.
 #[tokio::test]
-async fn ps_16_s17_13_declining_frees_no_place_and_closes_nothing() {
+async fn declined_filters_count_against_the_limit() {
     let limits = Limits {
         max_subscriptions: 3,
         ..Limits::default()
     };
-    let world = World::with_limits(limits).await;
-    let publisher = world
+    let fixture = Fixture::with_limits(limits).await;
+    let publisher = fixture
         .listener
         .publisher("/p")
         .unwrap()
         .with_admission(|_| Admission::DeclineCopies);
-    let raw = Raw::dial(world.addr()).await;
+    let raw = RawPeer::dial(fixture.addr()).await;
     for filter in ["a", "b", "c"] {
         raw.subscribe("/p", filter).await;
     }
     eventually(|| publisher.filter_count() == 3).await;
-    raw.hears_nothing().await;
+    raw.assert_idle().await;
     raw.subscribe("/p", "d").await;
     assert_eq!(raw.closed().await.0, weida::codes::LIMIT_EXCEEDED);
 }

@@ -1,16 +1,16 @@
-//! What is sent to whom.
+//! Tests of subscription filters and fan-out.
 
 use weida::{Error, Trust};
 
-use crate::raw::{Raw, frame};
-use crate::world::{World, eventually, soon};
+use crate::raw::{RawPeer, frame};
+use crate::world::{Fixture, eventually, with_timeout};
 
-/// The published capture, byte for byte. [wire 26.3]
+/// The expected bytes were captured from the published release.
 #[tokio::test]
-async fn ps_1_only_matching_copies_cross_the_network() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/md").unwrap();
-    let raw = Raw::dial(world.addr()).await;
+async fn only_matching_messages_are_sent() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/md").unwrap();
+    let raw = RawPeer::dial(fixture.addr()).await;
     assert_eq!(
         frame(3, "/md", "px.*"),
         b"\x57\x03\x0C\xA2\x00\x63/md\x01\x64px.*"
@@ -21,7 +21,7 @@ async fn ps_1_only_matching_copies_cross_the_network() {
     assert_eq!(publisher.publish("px", "x").unwrap(), 0);
     assert_eq!(publisher.publish("px.eur", "1.08").unwrap(), 1);
     assert_eq!(
-        raw.heard().await,
+        raw.next_frame().await,
         b"\x57\x01\x10\xA3\x00\x63/md\x01\x04\x05\x66px.eur1.08"
     );
     let mut streamed = publisher.open("px.usd");
@@ -29,49 +29,49 @@ async fn ps_1_only_matching_copies_cross_the_network() {
     assert_eq!(streamed.write_now("cd").unwrap(), 1);
     assert_eq!(streamed.finish(), 1);
     assert_eq!(
-        raw.heard().await,
+        raw.next_frame().await,
         b"\x57\x01\x0E\xA2\x00\x63/md\x05\x66px.usdabcd"
     );
-    raw.hears_nothing().await;
+    raw.assert_idle().await;
     assert_eq!(publisher.dropped(), 0);
 }
 
 #[tokio::test]
-async fn ps_2_overlapping_filters_of_one_connection_get_one_copy() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world
+async fn overlapping_filters_of_one_connection_get_one_copy() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture
         .subscriber("/p", &["a.b", "a.*", "a.#", "", "#", "x"])
         .await;
-    let other = world.subscriber("/p", &["a.b"]).await;
+    let other = fixture.subscriber("/p", &["a.b"]).await;
     eventually(|| publisher.filter_count() == 7).await;
     assert_eq!(publisher.subscriber_count(), 2);
     assert_eq!(publisher.publish("a.b", "once").unwrap(), 2);
     assert_eq!(publisher.publish("q", "").unwrap(), 1);
     assert_eq!(client.topics(2).await, ["a.b", "q"]);
     assert_eq!(other.next().await, ("a.b".into(), b"once".to_vec()));
-    client.hears_nothing().await;
-    other.hears_nothing().await;
+    client.assert_idle().await;
+    other.assert_idle().await;
 }
 
 #[tokio::test]
-async fn ps_3_an_illegal_filter_fails_before_it_travels() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &[]).await;
+async fn invalid_filter_fails_locally() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &[]).await;
     let long = "x".repeat(257);
-    soon(client.subscriber.subscribe(&long[..256]))
+    with_timeout(client.subscriber.subscribe(&long[..256]))
         .await
         .unwrap();
     eventually(|| publisher.filter_count() == 1).await;
     for bad in ["a#", "#.b", "a*b", &long] {
-        for refused in [
+        for result in [
             client.subscriber.subscribe(bad).await,
             client.subscriber.unsubscribe(bad).await,
         ] {
             assert!(
-                matches!(refused, Err(Error::Protocol(_))),
-                "{bad}: {refused:?}"
+                matches!(result, Err(Error::Protocol(_))),
+                "{bad}: {result:?}"
             );
         }
     }
@@ -80,10 +80,10 @@ async fn ps_3_an_illegal_filter_fails_before_it_travels() {
 }
 
 #[tokio::test]
-async fn ps_4_s17_16_repeats_and_unknown_withdrawals_change_nothing() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let raw = Raw::dial(world.addr()).await;
+async fn duplicate_subscribe_and_unknown_unsubscribe_are_ignored() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let raw = RawPeer::dial(fixture.addr()).await;
     for _ in 0..3 {
         raw.subscribe("/p", "a").await;
     }
@@ -93,8 +93,8 @@ async fn ps_4_s17_16_repeats_and_unknown_withdrawals_change_nothing() {
     }
     eventually(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "1").unwrap(), 1);
-    assert!(raw.heard().await.ends_with(b"1"));
-    raw.hears_nothing().await;
+    assert!(raw.next_frame().await.ends_with(b"1"));
+    raw.assert_idle().await;
 
     raw.unsubscribe("/p", "a").await;
     eventually(|| publisher.filter_count() == 1).await;
@@ -102,20 +102,19 @@ async fn ps_4_s17_16_repeats_and_unknown_withdrawals_change_nothing() {
     assert_eq!(publisher.publish("b", "3").unwrap(), 1);
     raw.unsubscribe("/p", "b").await;
     eventually(|| publisher.subscriber_count() == 0).await;
-    raw.is_open();
+    raw.assert_open();
 
-    let client = world.subscriber("/p", &["a"]).await;
+    let client = fixture.subscriber("/p", &["a"]).await;
     client.subscriber.subscribe("a").await.unwrap();
     client.subscriber.unsubscribe("never").await.unwrap();
     assert_eq!(client.subscriber.filter_count(), 1);
 }
 
-/// A filter taken back and asked for again ends as asked for, however often.
 #[tokio::test]
-async fn wire_11_the_last_word_about_a_filter_wins() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &[]).await;
+async fn last_subscribe_or_unsubscribe_wins() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &[]).await;
     for _ in 0..10 {
         client.subscriber.subscribe("a").await.unwrap();
         client.subscriber.unsubscribe("a").await.unwrap();
@@ -130,45 +129,50 @@ async fn wire_11_the_last_word_about_a_filter_wins() {
 }
 
 #[tokio::test]
-async fn ps_6_one_connection_has_one_taker_of_a_path() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let runtime = world.client();
+async fn connection_has_one_subscriber_per_path() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let runtime = fixture.client();
     let first = runtime.subscriber(Trust::by_address());
     let second = runtime.subscriber(Trust::by_address());
     first.subscribe("a").await.unwrap();
     second.subscribe("a").await.unwrap();
-    soon(first.connect(&world.url("/p"))).await.unwrap();
-    let refused = soon(second.connect(&world.url("/p"))).await;
+    with_timeout(first.connect(&fixture.url("/p")))
+        .await
+        .unwrap();
+    let result = with_timeout(second.connect(&fixture.url("/p"))).await;
     assert!(
-        matches!(refused, Err(Error::AlreadyRegistered)),
-        "{refused:?}"
+        matches!(result, Err(Error::AlreadyRegistered)),
+        "{result:?}"
     );
     assert_eq!(second.peer_count(), 0);
-    // Other terms are another connection.
-    let other = runtime.subscriber(Trust::pin(world.key));
+    // A different TLS configuration uses another connection.
+    let other = runtime.subscriber(Trust::pin(fixture.key));
     other.subscribe("a").await.unwrap();
-    soon(other.connect(&world.url("/p"))).await.unwrap();
+    with_timeout(other.connect(&fixture.url("/p")))
+        .await
+        .unwrap();
     eventually(|| publisher.subscriber_count() == 2).await;
 
-    // The path is free once its holder has left, and its filters do not
-    // disturb the successor's.
+    // Dropping the first subscriber frees the path, and its UNSUBSCRIBE does not affect the second.
     drop(first);
-    soon(second.connect(&world.url("/p"))).await.unwrap();
+    with_timeout(second.connect(&fixture.url("/p")))
+        .await
+        .unwrap();
     eventually(|| publisher.subscriber_count() == 2).await;
     assert_eq!(publisher.publish("a", "x").unwrap(), 2);
-    soon(second.recv()).await.unwrap();
+    with_timeout(second.recv()).await.unwrap();
 }
 
 #[tokio::test]
-async fn ps_7_what_fits_nobody_is_refused_before_it_is_sent() {
+async fn oversized_publish_fails_locally() {
     let limits = weida::Limits {
         subscriber_buffer_bytes: 1000,
         ..weida::Limits::default()
     };
-    let world = World::with_limits(limits).await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &[""]).await;
+    let fixture = Fixture::with_limits(limits).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &[""]).await;
     eventually(|| publisher.filter_count() == 1).await;
     let topic = "t".repeat(257);
     assert_eq!(publisher.publish(&topic[..256], vec![0; 1000]).unwrap(), 1);
@@ -177,25 +181,25 @@ async fn ps_7_what_fits_nobody_is_refused_before_it_is_sent() {
     assert!(matches!(too_large, Err(Error::LimitExceeded(None))));
     let too_long = publisher.publish(&topic, "");
     assert!(matches!(too_long, Err(Error::LimitExceeded(None))));
-    client.hears_nothing().await;
+    client.assert_idle().await;
     assert_eq!(publisher.dropped(), 0);
 }
 
 #[tokio::test]
-async fn a_trace_context_crosses_only_when_the_caller_gives_one() {
-    let world = World::new().await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &[""]).await;
+async fn trace_context_is_sent_only_if_given() {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &[""]).await;
     eventually(|| publisher.filter_count() == 1).await;
     publisher.publish("plain", "").unwrap();
-    let plain = soon(client.subscriber.recv()).await.unwrap();
+    let plain = with_timeout(client.subscriber.recv()).await.unwrap();
     assert_eq!(plain.meta().trace, None);
     let trace = weida::new_trace();
     publisher.publish_with_trace("traced", "", trace).unwrap();
-    let traced = soon(client.subscriber.recv()).await.unwrap();
+    let traced = with_timeout(client.subscriber.recv()).await.unwrap();
     assert_eq!(traced.meta().trace, Some(trace));
     let streamed = publisher.open_with_trace("streamed", trace);
     assert_eq!(streamed.finish(), 1);
-    let streamed = soon(client.subscriber.recv()).await.unwrap();
+    let streamed = with_timeout(client.subscriber.recv()).await.unwrap();
     assert_eq!(streamed.meta().trace, Some(trace));
 }

@@ -1,5 +1,4 @@
-//! Pub/Sub between two runtimes, and between a runtime and a raw peer.
-//! `[weida 11, 21]`
+//! Tests of publish/subscribe between two runtimes, and between a runtime and a raw peer.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod admission;
@@ -7,6 +6,6 @@ mod drops;
 mod filters;
 mod lifecycle;
 mod raw;
-mod silence;
 mod streamed;
+mod subscribe;
 mod world;

@@ -1,4 +1,4 @@
-//! A peer that writes its own bytes, in either role.
+//! A raw QUIC client and server that send arbitrary bytes.
 
 use std::future::IntoFuture as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,22 +11,22 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use weida::Identity;
 
-use crate::world::soon;
+use crate::world::with_timeout;
 
-/// HELLO of a default peer. [wire 25.1 G2]
+/// The default HELLO (test vector G2).
 const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,
 ];
 
-/// A raw peer with a live connection.
-pub(crate) struct Raw {
+/// A raw QUIC connection.
+pub(crate) struct RawPeer {
     pub(crate) connection: quinn::Connection,
     _endpoint: quinn::Endpoint,
 }
 
-impl Raw {
-    /// Dials `server` and says HELLO.
+impl RawPeer {
+    /// Connects to `server` and exchanges HELLOs.
     pub(crate) async fn dial(server: SocketAddr) -> Self {
         Self::dial_with(server, quinn::TransportConfig::default(), HELLO).await
     }
@@ -37,8 +37,8 @@ impl Raw {
         hello: &[u8],
     ) -> Self {
         let raw = Self::connect(server, transport).await;
-        raw.say(hello).await;
-        assert_eq!(raw.heard().await, HELLO);
+        raw.send_frame(hello).await;
+        assert_eq!(raw.next_frame().await, HELLO);
         raw
     }
 
@@ -47,74 +47,74 @@ impl Raw {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServer(provider())))
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(provider())))
             .with_no_client_auth();
         tls.alpn_protocols = vec![b"weida/0".to_vec()];
         let crypto = QuicClientConfig::try_from(tls).unwrap();
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(Arc::new(transport));
         let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let dialling = endpoint.connect_with(config, server, "localhost").unwrap();
+        let connecting = endpoint.connect_with(config, server, "localhost").unwrap();
         Self {
-            connection: soon(dialling).await.unwrap(),
+            connection: with_timeout(connecting).await.unwrap(),
             _endpoint: endpoint,
         }
     }
 
-    /// Dials without reading the server's HELLO, so that its only stream credit
-    /// stays used up until [`Raw::recover`].
+    /// Connects without reading the server's HELLO, which uses up the stream credit until
+    /// [`RawPeer::grant_credit`].
     pub(crate) async fn stalled(server: SocketAddr, transport: quinn::TransportConfig) -> Self {
         let raw = Self::connect(server, transport).await;
-        raw.say(HELLO).await;
+        raw.send_frame(HELLO).await;
         raw
     }
 
-    /// Grants stream credit again; the server's HELLO counts as read.
-    pub(crate) fn recover(&self) {
+    /// Grants the server more stream credit.
+    pub(crate) fn grant_credit(&self) {
         self.connection
             .set_max_concurrent_uni_streams(4096u32.into());
     }
 
-    /// Writes `bytes` on a one-way stream and finishes it.
-    pub(crate) async fn say(&self, bytes: &[u8]) {
+    /// Sends `bytes` and a FIN on a new unidirectional stream.
+    pub(crate) async fn send_frame(&self, bytes: &[u8]) {
         let mut stream = self.connection.open_uni().await.unwrap();
         stream.write_all(bytes).await.unwrap();
         stream.finish().unwrap();
     }
 
     pub(crate) async fn subscribe(&self, path: &str, filter: &str) {
-        self.say(&frame(3, path, filter)).await;
+        self.send_frame(&frame(3, path, filter)).await;
     }
 
     pub(crate) async fn unsubscribe(&self, path: &str, filter: &str) {
-        self.say(&frame(4, path, filter)).await;
+        self.send_frame(&frame(4, path, filter)).await;
     }
 
-    /// Everything on the next one-way stream.
-    pub(crate) async fn heard(&self) -> Vec<u8> {
-        let mut stream = soon(self.connection.accept_uni()).await.unwrap();
-        soon(stream.read_to_end(64 << 20)).await.unwrap()
+    /// Reads the next unidirectional stream to its end.
+    pub(crate) async fn next_frame(&self) -> Vec<u8> {
+        let mut stream = with_timeout(self.connection.accept_uni()).await.unwrap();
+        with_timeout(stream.read_to_end(64 << 20)).await.unwrap()
     }
 
-    /// Fails if the other side opens anything within a moment, or closes.
-    pub(crate) async fn hears_nothing(&self) {
-        let moment = std::time::Duration::from_millis(150);
+    /// Asserts that the peer neither opens a stream nor closes the connection for 150 ms.
+    pub(crate) async fn assert_idle(&self) {
+        let timeout = std::time::Duration::from_millis(150);
         tokio::select! {
             stream = self.connection.accept_uni() => panic!("{stream:?}"),
             stream = self.connection.accept_bi() => panic!("{stream:?}"),
-            () = tokio::time::sleep(moment) => {}
+            () = tokio::time::sleep(timeout) => {}
         }
-        self.is_open();
+        self.assert_open();
     }
 
-    pub(crate) fn is_open(&self) {
+    pub(crate) fn assert_open(&self) {
         let closed = self.connection.close_reason();
         assert!(closed.is_none(), "{closed:?}");
     }
 
-    /// The code and sentence the other side closes with.
+    /// Waits for the peer to close, and returns the error code and reason phrase.
     pub(crate) async fn closed(&self) -> (u64, String) {
-        match soon(self.connection.closed()).await {
+        match with_timeout(self.connection.closed()).await {
             quinn::ConnectionError::ApplicationClosed(close) => (
                 close.error_code.into_inner(),
                 String::from_utf8(close.reason.to_vec()).unwrap(),
@@ -124,7 +124,7 @@ impl Raw {
     }
 }
 
-/// A raw server: accepts one connection and says HELLO.
+/// A raw QUIC server.
 pub(crate) struct RawServer {
     pub(crate) endpoint: quinn::Endpoint,
     pub(crate) identity: Identity,
@@ -158,20 +158,20 @@ impl RawServer {
         format!("weida://{key}@{addr}{path}")
     }
 
-    /// The next connection, after HELLO both ways.
-    pub(crate) async fn accept(&self) -> Raw {
-        let incoming = soon(self.endpoint.accept()).await.unwrap();
-        let raw = Raw {
-            connection: soon(incoming.into_future()).await.unwrap(),
+    /// Accepts a connection and exchanges HELLOs.
+    pub(crate) async fn accept(&self) -> RawPeer {
+        let incoming = with_timeout(self.endpoint.accept()).await.unwrap();
+        let raw = RawPeer {
+            connection: with_timeout(incoming.into_future()).await.unwrap(),
             _endpoint: self.endpoint.clone(),
         };
-        raw.say(HELLO).await;
-        assert_eq!(raw.heard().await, HELLO);
+        raw.send_frame(HELLO).await;
+        assert_eq!(raw.next_frame().await, HELLO);
         raw
     }
 }
 
-/// SUBSCRIBE (3) or UNSUBSCRIBE (4) of `filter` at `path`. [wire 8.4]
+/// Encodes a SUBSCRIBE (kind 3) or UNSUBSCRIBE (kind 4) frame.
 pub(crate) fn frame(kind: u8, path: &str, filter: &str) -> Vec<u8> {
     let mut header = vec![0xA2, 0x00];
     text(&mut header, path);
@@ -180,7 +180,7 @@ pub(crate) fn frame(kind: u8, path: &str, filter: &str) -> Vec<u8> {
     head(kind, &header)
 }
 
-/// A frame head around `header`.
+/// Prefixes `header` with a preamble.
 pub(crate) fn head(kind: u8, header: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x57, kind];
     match header.len() {
@@ -191,7 +191,7 @@ pub(crate) fn head(kind: u8, header: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A CBOR text string.
+/// Appends a CBOR text string.
 pub(crate) fn text(out: &mut Vec<u8>, text: &str) {
     match text.len() {
         short @ 0..24 => out.push(0x60 | u8::try_from(short).unwrap()),
@@ -208,11 +208,11 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Accepts every server; a raw peer checks nothing.
+/// A certificate verifier that accepts any server.
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AcceptAnyCert(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

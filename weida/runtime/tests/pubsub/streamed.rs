@@ -1,14 +1,14 @@
-//! A payload of any size, written once. [weida PS-12]
+//! Tests of streaming publishes.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use weida::{Error, Limits};
 
-use crate::raw::Raw;
-use crate::world::{World, eventually, soon};
+use crate::raw::RawPeer;
+use crate::world::{Fixture, eventually, with_timeout};
 
-const LONG: Duration = Duration::from_secs(10);
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn budget(bytes: usize) -> Limits {
     Limits {
@@ -18,11 +18,11 @@ fn budget(bytes: usize) -> Limits {
 }
 
 #[tokio::test]
-async fn ps_12_a_payload_larger_than_the_budget_arrives_whole() {
-    let world = World::with_limits(budget(64 << 10)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &["big"]).await;
-    let other = world.subscriber("/p", &["small"]).await;
+async fn payload_larger_than_the_budget_arrives_complete() {
+    let fixture = Fixture::with_limits(budget(64 << 10)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &["big"]).await;
+    let other = fixture.subscriber("/p", &["small"]).await;
     eventually(|| publisher.subscriber_count() == 2).await;
     let chunk = Bytes::from(vec![5; 48 << 10]);
     let mut fan_out = publisher.open("big");
@@ -30,10 +30,18 @@ async fn ps_12_a_payload_larger_than_the_budget_arrives_whole() {
     let read = async { client.next().await };
     let write = async {
         for _ in 0..100 {
-            assert_eq!(fan_out.write_within(chunk.clone(), LONG).await.unwrap(), 1);
+            assert_eq!(
+                fan_out
+                    .write_within(chunk.clone(), LONG_TIMEOUT)
+                    .await
+                    .unwrap(),
+                1
+            );
         }
-        // A late subscriber gets the next message, not half of this one.
-        soon(other.subscriber.subscribe("big")).await.unwrap();
+        // A late subscriber does not receive part of a message.
+        with_timeout(other.subscriber.subscribe("big"))
+            .await
+            .unwrap();
         eventually(|| publisher.filter_count() == 3).await;
         assert_eq!(fan_out.subscribers(), 1);
         assert_eq!(fan_out.finish(), 1);
@@ -41,22 +49,22 @@ async fn ps_12_a_payload_larger_than_the_budget_arrives_whole() {
     let ((topic, payload), ()) = tokio::join!(read, write);
     assert_eq!((topic.as_str(), payload.len()), ("big", 100 * (48 << 10)));
     assert!(payload.iter().all(|byte| *byte == 5));
-    other.hears_nothing().await;
+    other.assert_idle().await;
     assert_eq!(publisher.dropped(), 0);
 }
 
-/// A copy that lost a chunk is reset with CANCELED and never a short message.
+/// A copy that misses a chunk is reset with CANCELED, never truncated.
 #[tokio::test]
-async fn ps_12_s17_19_who_misses_a_chunk_loses_that_message_only() {
-    let world = World::with_limits(budget(1 << 20)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let raw = Raw::dial(world.addr()).await;
+async fn slow_subscriber_loses_only_the_current_message() {
+    let fixture = Fixture::with_limits(budget(1 << 20)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
-    let client = world.subscriber("/p", &[""]).await;
+    let client = fixture.subscriber("/p", &[""]).await;
     eventually(|| publisher.subscriber_count() == 2).await;
     let mut fan_out = publisher.open("t");
     let chunk = Bytes::from(vec![0; 1 << 20]);
-    // The raw peer does not read: one stream window and one budget, then full.
+    // The raw peer does not read, so its stream window and then its budget fill up.
     let fast = async { client.next().await.1.len() };
     let write = async {
         let mut written = 0;
@@ -66,7 +74,7 @@ async fn ps_12_s17_19_who_misses_a_chunk_loses_that_message_only() {
             written += 1;
             assert!(written < 20);
         }
-        assert_eq!(fan_out.write_within("end", LONG).await.unwrap(), 1);
+        assert_eq!(fan_out.write_within("end", LONG_TIMEOUT).await.unwrap(), 1);
         assert_eq!(fan_out.finish(), 1);
         written * (1 << 20) + 3
     };
@@ -75,27 +83,27 @@ async fn ps_12_s17_19_who_misses_a_chunk_loses_that_message_only() {
     let drops = publisher.dropped_on("t").unwrap();
     assert_eq!((drops.subscriber_budget, drops.total()), (1, 1));
 
-    let mut cut = soon(raw.connection.accept_uni()).await.unwrap();
-    match soon(cut.read_to_end(64 << 20)).await {
+    let mut truncated = with_timeout(raw.connection.accept_uni()).await.unwrap();
+    match with_timeout(truncated.read_to_end(64 << 20)).await {
         Err(quinn::ReadToEndError::Read(quinn::ReadError::Reset(code))) => {
             assert_eq!(code.into_inner(), weida::codes::CANCELED);
         }
         other => panic!("{other:?}"),
     }
-    // Its subscription stayed.
+    // The subscription is still active.
     assert_eq!(publisher.subscriber_count(), 2);
     assert_eq!(publisher.publish("t", "next").unwrap(), 2);
-    assert!(raw.heard().await.ends_with(b"next"));
+    assert!(raw.next_frame().await.ends_with(b"next"));
     assert_eq!(client.next().await.1, b"next");
 }
 
 #[tokio::test]
-async fn ps_12_write_now_never_waits() {
-    let world = World::with_limits(budget(10)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
+async fn write_now_never_waits() {
+    let fixture = Fixture::with_limits(budget(10)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
     let mut transport = quinn::TransportConfig::default();
     transport.max_concurrent_uni_streams(1u32.into());
-    let raw = Raw::stalled(world.addr(), transport).await;
+    let raw = RawPeer::stalled(fixture.addr(), transport).await;
     raw.subscribe("/p", "").await;
     eventually(|| publisher.filter_count() == 1).await;
     let mut fan_out = publisher.open("t");
@@ -103,20 +111,19 @@ async fn ps_12_write_now_never_waits() {
     assert_eq!(fan_out.write_now("x").unwrap(), 0);
     assert_eq!(fan_out.finish(), 0);
     assert_eq!(publisher.dropped_on("t").unwrap().subscriber_budget, 1);
-    // What the lost copy held is given back.
+    // The dropped copy releases its budget.
     eventually(|| publisher.publish("t", "0123456789").unwrap() == 1).await;
 }
 
-/// One limit for the whole call, however many are slow.
 #[tokio::test]
-async fn ps_12_the_slow_ones_are_waited_for_together() {
-    let world = World::with_limits(budget(10)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
+async fn write_timeout_is_shared_by_all_subscribers() {
+    let fixture = Fixture::with_limits(budget(10)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
     let mut stalled = Vec::new();
     for _ in 0..5 {
         let mut transport = quinn::TransportConfig::default();
         transport.max_concurrent_uni_streams(1u32.into());
-        let raw = Raw::stalled(world.addr(), transport).await;
+        let raw = RawPeer::stalled(fixture.addr(), transport).await;
         raw.subscribe("/p", "").await;
         stalled.push(raw);
     }
@@ -126,21 +133,21 @@ async fn ps_12_the_slow_ones_are_waited_for_together() {
     let started = tokio::time::Instant::now();
     let limit = Duration::from_millis(300);
     assert_eq!(fan_out.write_within("x", limit).await.unwrap(), 0);
-    let took = started.elapsed();
-    assert!(took >= limit && took < 3 * limit, "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed >= limit && elapsed < 3 * limit, "{elapsed:?}");
     assert_eq!(publisher.dropped_on("t").unwrap().subscriber_budget, 5);
 }
 
 #[tokio::test]
-async fn ps_12_a_dropped_handle_or_write_aborts_every_copy() {
-    let world = World::with_limits(budget(10)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let raw = Raw::dial(world.addr()).await;
+async fn dropping_the_handle_or_a_write_resets_all_copies() {
+    let fixture = Fixture::with_limits(budget(10)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
     eventually(|| publisher.filter_count() == 1).await;
     let reset = async || {
-        let mut copy = soon(raw.connection.accept_uni()).await.unwrap();
-        let end = soon(copy.read_to_end(1 << 20)).await;
+        let mut copy = with_timeout(raw.connection.accept_uni()).await.unwrap();
+        let end = with_timeout(copy.read_to_end(1 << 20)).await;
         assert!(
             matches!(
                 &end,
@@ -151,24 +158,30 @@ async fn ps_12_a_dropped_handle_or_write_aborts_every_copy() {
     };
     let mut dropped = publisher.open("t");
     dropped.write_now("half").unwrap();
-    // Reset only after it is on the wire, so that there is a copy to see.
-    let mut copy = soon(raw.connection.accept_uni()).await.unwrap();
+    // Wait for the stream to arrive before it is reset.
+    let mut copy = with_timeout(raw.connection.accept_uni()).await.unwrap();
     drop(dropped);
-    let end = soon(copy.read_to_end(1 << 20)).await;
+    let end = with_timeout(copy.read_to_end(1 << 20)).await;
     assert!(end.is_err(), "{end:?}");
 
-    // A write that is dropped while it waits.
+    // Drop a pending write.
     let mut transport = quinn::TransportConfig::default();
     transport.max_concurrent_uni_streams(1u32.into());
-    let stalled = Raw::stalled(world.addr(), transport).await;
+    let stalled = RawPeer::stalled(fixture.addr(), transport).await;
     stalled.subscribe("/p", "").await;
     eventually(|| publisher.subscriber_count() == 2).await;
     let mut fan_out = publisher.open("t");
-    assert_eq!(fan_out.write_within("0123456789", LONG).await.unwrap(), 2);
-    let moment = Duration::from_millis(100);
-    let waiting = tokio::time::timeout(moment, fan_out.write_within("x", LONG));
+    assert_eq!(
+        fan_out
+            .write_within("0123456789", LONG_TIMEOUT)
+            .await
+            .unwrap(),
+        2
+    );
+    let timeout = Duration::from_millis(100);
+    let waiting = tokio::time::timeout(timeout, fan_out.write_within("x", LONG_TIMEOUT));
     assert!(waiting.await.is_err());
-    let after = fan_out.write_within("y", LONG).await;
+    let after = fan_out.write_within("y", LONG_TIMEOUT).await;
     assert!(matches!(after, Err(Error::Canceled)), "{after:?}");
     assert!(matches!(fan_out.write_now("y"), Err(Error::Canceled)));
     assert_eq!(fan_out.finish(), 0);
@@ -177,34 +190,34 @@ async fn ps_12_a_dropped_handle_or_write_aborts_every_copy() {
 }
 
 #[tokio::test]
-async fn ps_7_a_chunk_or_topic_above_its_cap_is_refused() {
-    let world = World::with_limits(budget(10)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &[""]).await;
+async fn oversized_chunk_or_topic_is_rejected() {
+    let fixture = Fixture::with_limits(budget(10)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &[""]).await;
     eventually(|| publisher.filter_count() == 1).await;
     let mut fan_out = publisher.open(&"t".repeat(256));
-    let refused = fan_out.write_now(vec![0; 11]);
-    assert!(matches!(refused, Err(Error::LimitExceeded(None))));
-    let refused = fan_out.write_within(vec![0; 11], LONG).await;
-    assert!(matches!(refused, Err(Error::LimitExceeded(None))));
-    // Nothing was written or aborted by that.
+    let result = fan_out.write_now(vec![0; 11]);
+    assert!(matches!(result, Err(Error::LimitExceeded(None))));
+    let result = fan_out.write_within(vec![0; 11], LONG_TIMEOUT).await;
+    assert!(matches!(result, Err(Error::LimitExceeded(None))));
+    // The rejected writes did not affect the message.
     assert_eq!(fan_out.write_now(vec![0; 10]).unwrap(), 1);
     assert_eq!(fan_out.finish(), 1);
     assert_eq!(client.next().await.1.len(), 10);
 
     let mut too_long = publisher.open(&"t".repeat(257));
     assert_eq!(too_long.subscribers(), 0);
-    let refused = too_long.write_now("x");
-    assert!(matches!(refused, Err(Error::LimitExceeded(None))));
-    client.hears_nothing().await;
+    let result = too_long.write_now("x");
+    assert!(matches!(result, Err(Error::LimitExceeded(None))));
+    client.assert_idle().await;
 }
 
-/// Keep-newest is the application's: one slot, `open`, `write_now`. [weida PS-15]
+/// An application can keep only the latest value by combining `open` and `write_now`.
 #[tokio::test]
-async fn ps_15_the_newest_value_reaches_a_reader_that_lagged() {
-    let world = World::with_limits(budget(8)).await;
-    let publisher = world.listener.publisher("/p").unwrap();
-    let client = world.subscriber("/p", &["v"]).await;
+async fn latest_value_reaches_a_lagging_subscriber() {
+    let fixture = Fixture::with_limits(budget(8)).await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let client = fixture.subscriber("/p", &["v"]).await;
     eventually(|| publisher.filter_count() == 1).await;
     let mut sent = 0u64;
     for value in 0..1000u64 {

@@ -1,4 +1,4 @@
-//! A publisher's runtime and the runtimes of its subscribers, on loopback.
+//! Fixtures: a server runtime and subscriber runtimes on loopback.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -9,31 +9,32 @@ use weida::{
     ServerTls, Subscriber, Trust,
 };
 
-/// Anything that takes longer is a failure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for operations that are expected to succeed.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The serving side.
-pub(crate) struct World {
+/// A server runtime with a QUIC listener.
+pub(crate) struct Fixture {
     pub(crate) runtime: Runtime,
     pub(crate) listener: Listener,
     pub(crate) binding: Binding,
     pub(crate) key: Fingerprint,
     pub(crate) identity: Identity,
-    /// Subscribers get a runtime each, so each has a connection of its own.
+    /// Configuration for client runtimes. Each subscriber has its own runtime and thus its own
+    /// connection.
     config: RuntimeConfig,
 }
 
-impl World {
+impl Fixture {
     pub(crate) async fn new() -> Self {
         Self::with_limits(Limits::default()).await
     }
 
     pub(crate) async fn with_limits(limits: Limits) -> Self {
         let identity = Identity::generate().unwrap();
-        Self::serving(limits, identity.clone().into(), identity, loopback()).await
+        Self::bind(limits, identity.clone().into(), identity, loopback()).await
     }
 
-    pub(crate) async fn serving(
+    pub(crate) async fn bind(
         limits: Limits,
         tls: ServerTls,
         identity: Identity,
@@ -64,19 +65,21 @@ impl World {
         format!("weida://{}@{}{path}", self.key, self.addr())
     }
 
-    /// A runtime for one more subscriber.
+    /// Creates a client runtime.
     pub(crate) fn client(&self) -> Runtime {
         Runtime::new(self.config.clone()).unwrap()
     }
 
-    /// A subscriber connected to `path` with `filters`.
+    /// Connects a subscriber with `filters` to `path`.
     pub(crate) async fn subscriber(&self, path: &str, filters: &[&str]) -> Client {
         let runtime = self.client();
         let subscriber = runtime.subscriber(Trust::by_address());
         for filter in filters {
-            soon(subscriber.subscribe(filter)).await.unwrap();
+            with_timeout(subscriber.subscribe(filter)).await.unwrap();
         }
-        soon(subscriber.connect(&self.url(path))).await.unwrap();
+        with_timeout(subscriber.connect(&self.url(path)))
+            .await
+            .unwrap();
         Client {
             subscriber,
             _runtime: runtime,
@@ -84,20 +87,20 @@ impl World {
     }
 }
 
-/// A subscriber and the runtime it lives in.
+/// A subscriber with its runtime.
 pub(crate) struct Client {
     pub(crate) subscriber: Subscriber,
     _runtime: Runtime,
 }
 
 impl Client {
-    /// The next message: topic and payload.
+    /// Receives the next message and returns its topic and payload.
     pub(crate) async fn next(&self) -> (String, Vec<u8>) {
-        let transfer = soon(self.subscriber.recv()).await.unwrap();
-        taken(transfer).await
+        let transfer = with_timeout(self.subscriber.recv()).await.unwrap();
+        read_message(transfer).await
     }
 
-    /// Up to `count` messages, sorted: copies come in any order.
+    /// Receives `count` messages and returns their topics, sorted.
     pub(crate) async fn topics(&self, count: usize) -> Vec<String> {
         let mut topics = Vec::new();
         for _ in 0..count {
@@ -107,17 +110,17 @@ impl Client {
         topics
     }
 
-    /// Fails if anything arrives within a moment.
-    pub(crate) async fn hears_nothing(&self) {
-        let moment = Duration::from_millis(150);
-        let heard = tokio::time::timeout(moment, self.subscriber.recv()).await;
-        assert!(heard.is_err(), "{heard:?}");
+    /// Asserts that no message arrives for 150 ms.
+    pub(crate) async fn assert_idle(&self) {
+        let timeout = Duration::from_millis(150);
+        let received = tokio::time::timeout(timeout, self.subscriber.recv()).await;
+        assert!(received.is_err(), "{received:?}");
     }
 }
 
-pub(crate) async fn taken(transfer: IncomingTransfer) -> (String, Vec<u8>) {
+pub(crate) async fn read_message(transfer: IncomingTransfer) -> (String, Vec<u8>) {
     let topic = transfer.meta().topic.clone().unwrap().to_string();
-    let payload = soon(transfer.collect(64 << 20)).await.unwrap();
+    let payload = with_timeout(transfer.collect(64 << 20)).await.unwrap();
     (topic, payload.to_vec())
 }
 
@@ -125,18 +128,18 @@ pub(crate) fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-/// Fails the test instead of hanging it.
-pub(crate) async fn soon<F: Future>(what: F) -> F::Output {
-    let what = tokio::time::timeout(PATIENCE, what).await;
-    what.expect("took too long")
+/// Awaits `what`, and panics if it exceeds the test timeout.
+pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
+    let future = tokio::time::timeout(TEST_TIMEOUT, future).await;
+    future.expect("took too long")
 }
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        let left = tokio::time::Instant::now() < deadline;
-        assert!(left, "the condition never held");
+        let has_time = tokio::time::Instant::now() < deadline;
+        assert!(has_time, "the condition never held");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

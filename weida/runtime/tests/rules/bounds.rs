@@ -1,16 +1,15 @@
-//! What a peer can make this side hold. [weida 16]
+//! Tests of how much memory a peer can make the runtime buffer.
 
 use std::time::Duration;
 
 use weida::{Limits, RuntimeConfig, Trust};
 
 use crate::common::raw::{RawClient, open_uni};
-use crate::common::{Server, soon};
+use crate::common::{Server, with_timeout};
 
-/// Payload nobody reads is bounded by the connection's window, however many
-/// streams it is spread over; and the window is there to be used.
+/// The connection window applies across all streams.
 #[tokio::test]
-async fn inv_2_unread_payload_is_bounded_by_the_windows() {
+async fn unread_payload_is_bounded_by_the_windows() {
     const WINDOW_BYTES: usize = 256 << 10;
     let config = RuntimeConfig {
         limits: Limits {
@@ -20,27 +19,29 @@ async fn inv_2_unread_payload_is_bounded_by_the_windows() {
         },
         ..RuntimeConfig::default()
     };
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let _puller = server.listener.puller("/x").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
     let head = [0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'x'];
     let mut streams = Vec::new();
     for _ in 0..16 {
         streams.push(open_uni(&raw.connection, &head).await);
     }
-    let mut taken = 0;
+    let mut total = 0;
     for stream in &mut streams {
-        let moment = Duration::from_millis(50);
-        // A write is accepted as far as the other side granted room.
-        while let Ok(written) = tokio::time::timeout(moment, stream.write(&[7; 8192])).await {
-            taken += written.unwrap();
-            assert!(taken <= WINDOW_BYTES, "{taken}");
+        let timeout = Duration::from_millis(50);
+        // Writes succeed until the flow control credit is exhausted.
+        while let Ok(written) = tokio::time::timeout(timeout, stream.write(&[7; 8192])).await {
+            total += written.unwrap();
+            assert!(total <= WINDOW_BYTES, "{total}");
         }
     }
-    assert!(taken > WINDOW_BYTES / 2, "{taken}");
-    // The sender stalled itself and nobody else.
+    assert!(total > WINDOW_BYTES / 2, "{total}");
+    // Other connections are not affected.
     let runtime = crate::common::client();
     let other = runtime.pusher(Trust::by_address());
-    soon(other.connect(&server.url("/x"))).await.unwrap();
-    soon(other.send(b"alive")).await.unwrap();
+    with_timeout(other.connect(&server.url("/x")))
+        .await
+        .unwrap();
+    with_timeout(other.send(b"alive")).await.unwrap();
 }

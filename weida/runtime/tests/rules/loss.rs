@@ -1,4 +1,4 @@
-//! Why a connection is gone. [weida CN-12]
+//! Tests of the reported cause of a connection loss.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use weida::{
 use weida_testkit::UdpRelay;
 
 use crate::common::raw::RawServer;
-use crate::common::soon;
+use crate::common::with_timeout;
 
-/// A dialler that does not redial, so that the first loss is the only one.
+/// Creates a runtime that never reconnects.
 fn runtime(limits: Limits) -> Runtime {
     let config = RuntimeConfig {
         limits,
@@ -22,29 +22,29 @@ fn runtime(limits: Limits) -> Runtime {
     Runtime::new(config).unwrap()
 }
 
-async fn lost(events: &mut PeerEvents) -> LossCause {
+async fn next_loss(events: &mut PeerEvents) -> LossCause {
     loop {
-        if let PeerEvent::Lost { cause, .. } = soon(events.recv()).await.unwrap() {
+        if let PeerEvent::Lost { cause, .. } = with_timeout(events.recv()).await.unwrap() {
             return cause;
         }
     }
 }
 
-/// Every cause once, each by the event that makes it; and the operation that
-/// meets it afterwards says the same.
 #[tokio::test]
-async fn cn_12_each_cause_is_kept() {
-    // Closes on purpose, with a reason and as a restart.
+async fn each_loss_cause_is_reported() {
+    // The peer closes, with a reason and for a restart.
     for (code, text) in [(6_u32, "bye"), (10, "successor")] {
         let server = RawServer::start("/x");
         let runtime = runtime(Limits::default());
         let peer = runtime.peer(Trust::by_address());
-        let (connected, connection) =
-            tokio::join!(soon(peer.connect(&server.url)), server.greeted());
+        let (connected, connection) = tokio::join!(
+            with_timeout(peer.connect(&server.url)),
+            server.accept_with_hello()
+        );
         connected.unwrap();
         let mut events = peer.events();
         connection.close(code.into(), text.as_bytes());
-        let cause = lost(&mut events).await;
+        let cause = next_loss(&mut events).await;
         match &cause {
             LossCause::PeerClosed(Some(reason)) => {
                 assert_eq!((reason.code(), reason.text()), (6, "bye"));
@@ -54,43 +54,58 @@ async fn cn_12_each_cause_is_kept() {
         }
     }
 
-    // Says nothing any more.
+    // The connection times out.
     let server = RawServer::start("/x");
-    let quick = Limits {
+    let short_idle = Limits {
         idle_timeout: Duration::from_millis(300),
         ..Limits::default()
     };
-    let idle = runtime(quick);
+    let idle = runtime(short_idle);
     let peer = idle.peer(Trust::by_address());
-    let (connected, _connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
+    let (connected, _connection) = tokio::join!(
+        with_timeout(peer.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
     let mut events = peer.events();
-    assert_eq!(lost(&mut events).await, LossCause::IdleTimeout);
-    let error = soon(peer.open(TransferMeta::default())).await.unwrap_err();
+    assert_eq!(next_loss(&mut events).await, LossCause::IdleTimeout);
+    let error = with_timeout(peer.open(TransferMeta::default()))
+        .await
+        .unwrap_err();
     assert!(
         matches!(error, Error::ConnectionLost(LossCause::IdleTimeout)),
         "{error}"
     );
 
-    // This side closes.
+    // The connection is closed locally.
     let server = RawServer::start("/x");
     let closing = runtime(Limits::default());
     let peer = closing.peer(Trust::by_address());
-    let (connected, _connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
+    let (connected, _connection) = tokio::join!(
+        with_timeout(peer.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
-    soon(closing.shutdown()).await;
-    let error = soon(peer.open(TransferMeta::default())).await.unwrap_err();
+    with_timeout(closing.shutdown()).await;
+    let error = with_timeout(peer.open(TransferMeta::default()))
+        .await
+        .unwrap_err();
     assert!(
         matches!(error, Error::ConnectionLost(LossCause::LocallyClosed)),
         "{error}"
     );
 
-    // QUIC itself refuses.
+    // The server refuses the QUIC connection.
     let server = RawServer::start("/x");
     let refused = runtime(Limits::default());
     let peer = refused.peer(Trust::by_address());
-    let refuse = async { soon(server.endpoint.accept()).await.unwrap().refuse() };
-    let (connected, ()) = tokio::join!(soon(peer.connect(&server.url)), refuse);
+    let refuse = async {
+        with_timeout(server.endpoint.accept())
+            .await
+            .unwrap()
+            .refuse()
+    };
+    let (connected, ()) = tokio::join!(with_timeout(peer.connect(&server.url)), refuse);
     let error = connected.unwrap_err();
     assert!(
         matches!(error, Error::ConnectionLost(LossCause::TransportError)),
@@ -98,10 +113,10 @@ async fn cn_12_each_cause_is_kept() {
     );
 }
 
-/// Connection ids that any endpoint takes for one of its own.
-struct Ids(u64);
+/// Generates connection IDs that any endpoint accepts as its own.
+struct SequentialCidGenerator(u64);
 
-impl quinn::ConnectionIdGenerator for Ids {
+impl quinn::ConnectionIdGenerator for SequentialCidGenerator {
     fn generate_cid(&mut self) -> quinn::ConnectionId {
         self.0 += 1;
         quinn::ConnectionId::new(&self.0.to_be_bytes())
@@ -116,13 +131,11 @@ impl quinn::ConnectionIdGenerator for Ids {
     }
 }
 
-/// A server that came back without its connections: it cannot close what it
-/// does not know, so it resets.
 #[tokio::test]
-async fn cn_12_a_forgotten_connection_is_a_reset() {
+async fn stateless_reset_is_reported_as_reset() {
     let mut shared = EndpointConfig::default();
-    // Ids that only their own endpoint recognises would be ignored instead.
-    shared.cid_generator(|| Box::new(Ids(0)));
+    // With the default generator, the second endpoint would ignore the first one's IDs.
+    shared.cid_generator(|| Box::new(SequentialCidGenerator(0)));
     let server = RawServer::start_with("/x", shared.clone());
     let relay = UdpRelay::start(server.endpoint.local_addr().unwrap(), 1)
         .await
@@ -130,16 +143,17 @@ async fn cn_12_a_forgotten_connection_is_a_reset() {
     let runtime = runtime(Limits::default());
     let peer = runtime.peer(Trust::by_address());
     let url = server.url_via(relay.addr());
-    let (connected, _connection) = tokio::join!(soon(peer.connect(&url)), server.greeted());
+    let (connected, _connection) =
+        tokio::join!(with_timeout(peer.connect(&url)), server.accept_with_hello());
     connected.unwrap();
     let mut events = peer.events();
-    // The same secret for resets, none of the state: what a restart leaves.
+    // Simulate a restart: the same reset key, but no connection state.
     let socket = std::net::UdpSocket::bind(crate::common::loopback()).unwrap();
     let quic = quinn::default_runtime().unwrap();
     let restarted = Endpoint::new(shared, None, socket, quic).unwrap();
     relay.redirect(restarted.local_addr().unwrap());
-    soon(peer.send(TransferMeta::default(), &[0; 1000]))
+    with_timeout(peer.send(TransferMeta::default(), &[0; 1000]))
         .await
         .unwrap();
-    assert_eq!(lost(&mut events).await, LossCause::Reset);
+    assert_eq!(next_loss(&mut events).await, LossCause::Reset);
 }

@@ -1,4 +1,4 @@
-//! Rules that no single pattern owns, one module per part of the specification.
+//! Tests of runtime behaviour that is not specific to one messaging pattern.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
@@ -13,6 +13,6 @@ mod outbox;
 mod path_reports;
 mod patterns;
 mod provider;
-mod refusals;
-mod totals;
+mod rejections;
+mod stats;
 mod types;

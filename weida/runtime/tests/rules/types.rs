@@ -1,28 +1,27 @@
-//! What the types do not let anybody say. [weida ID-8]
+//! Compile-time checks of the API's types.
 
 use weida::{ClientTls, ClientTrust, ServerTls, Trust, TrustSource};
 
-/// Two implementations match a type that converts into `ClientTls`, so that
-/// naming the item is ambiguous and this file does not compile.
-trait NotForDialling<Which> {
+/// For a type that implements `Into<ClientTls>`, both impls apply, so naming the constant is
+/// ambiguous and fails to compile.
+trait NotIntoClientTls<Marker> {
     const HOLDS: bool = true;
 }
 
 struct Converts;
 
-impl<T: ?Sized> NotForDialling<()> for T {}
-impl<T: Into<ClientTls>> NotForDialling<Converts> for T {}
+impl<T: ?Sized> NotIntoClientTls<()> for T {}
+impl<T: Into<ClientTls>> NotIntoClientTls<Converts> for T {}
 
-/// "Whoever proves a key" is for those who are dialled. A dialler that would
-/// take it, would trust anybody: no conversion leads there, while the same type
-/// is accepted by a binding.
+/// A client that accepted any key would trust every server, so `ClientTrust` must not convert to
+/// `ClientTls`.
 #[test]
-fn id_8_any_key_cannot_reach_the_dialling_side() {
-    const { assert!(<ClientTrust as NotForDialling<_>>::HOLDS) };
+fn any_key_trust_cannot_be_used_by_a_client() {
+    const { assert!(<ClientTrust as NotIntoClientTls<_>>::HOLDS) };
     let identity = weida::Identity::generate().unwrap();
     let server = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
     assert!(matches!(server.client_trust, Some(ClientTrust::AnyKey)));
-    // What a dialler takes: trust, or a source of it.
-    let _dialler: ClientTls = Trust::by_address().into();
-    let _dialler: ClientTls = TrustSource::from_trust(Trust::by_address()).into();
+    // Clients accept a `Trust` or a `TrustSource`.
+    let _client_tls: ClientTls = Trust::by_address().into();
+    let _client_tls: ClientTls = TrustSource::from_trust(Trust::by_address()).into();
 }

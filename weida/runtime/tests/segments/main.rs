@@ -1,6 +1,5 @@
-//! Segments against raw peers: frames byte for byte, and what is late or wrong.
-//! What they promise on every transport is in `tests/transports/radio.rs`.
-//! [wire 8.4, 15.3, 15.4, 17, 26.4]
+//! Tests of segments against raw QUIC peers: wire format, and stale or malformed segments.
+//! Behaviour on all transports is tested in `tests/transports/radio.rs`.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
@@ -14,27 +13,28 @@ use weida::{
 };
 
 use common::raw::{self, RawClient, RawServer};
-use common::{Server, eventually, soon, stays_pending};
+use common::{Server, eventually, stays_pending, with_timeout};
 
-/// HELLO of a side that takes datagrams (wire G3).
+/// A HELLO with the datagram capability (test vector G3).
 const HELLO: &[u8] = &[
     0x57, 0x00, 0x11, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x81, 0x01, 0x04, 0x80,
 ];
 
-fn on() -> RuntimeConfig {
+fn datagram_config() -> RuntimeConfig {
     let mut config = RuntimeConfig::default();
     config.limits.datagram_receive_bytes = weida::DEFAULT_DATAGRAM_RECEIVE_BYTES;
     config
 }
 
-async fn greet(connection: &Connection) {
+async fn exchange_hello(connection: &Connection) {
     raw::send_uni(connection, HELLO).await;
-    let mut theirs = soon(connection.accept_uni()).await.unwrap();
-    assert_eq!(soon(theirs.read_to_end(1024)).await.unwrap(), HELLO);
+    let mut theirs = with_timeout(connection.accept_uni()).await.unwrap();
+    assert_eq!(with_timeout(theirs.read_to_end(1024)).await.unwrap(), HELLO);
 }
 
-/// DATA `/v` with topic `t`, `number` and `layer`, both below 24, and "x".
+/// Encodes a segment for `/v` with topic `t` and payload `x`. `number` and `layer` must be
+/// below 24.
 fn segment(number: u8, layer: u8) -> Vec<u8> {
     let (keys, length, end) = match layer {
         0 => (0xA3, 0x0A, vec![]),
@@ -44,27 +44,30 @@ fn segment(number: u8, layer: u8) -> Vec<u8> {
     [&head.concat()[..], &[number], &end, b"x"].concat()
 }
 
-/// A dish at a raw radio, joined on "#".
-struct Tuned {
+/// A dish that has joined "#" at a raw server.
+struct DishFixture {
     dish: Dish,
     _runtime: Runtime,
     connection: Connection,
 }
 
-impl Tuned {
+impl DishFixture {
     async fn start() -> Self {
         let server = RawServer::start("/v");
-        let runtime = Runtime::new(on()).unwrap();
+        let runtime = Runtime::new(datagram_config()).unwrap();
         let dish = runtime.dish(Trust::by_address());
-        soon(dish.join("#", JoinTerms::default())).await.unwrap();
-        let greeted = async {
+        with_timeout(dish.join("#", JoinTerms::default()))
+            .await
+            .unwrap();
+        let accepting = async {
             let connection = server.accept().await;
-            greet(&connection).await;
+            exchange_hello(&connection).await;
             connection
         };
-        let (connected, connection) = tokio::join!(soon(dish.connect(&server.url)), greeted);
+        let (connected, connection) =
+            tokio::join!(with_timeout(dish.connect(&server.url)), accepting);
         connected.unwrap();
-        let join = next(&connection).await;
+        let join = next_frame(&connection).await;
         assert_eq!(join, b"\x57\x03\x08\xA2\x00\x62/v\x01\x61#");
         Self {
             dish,
@@ -77,12 +80,12 @@ impl Tuned {
         raw::send_uni(&self.connection, bytes).await;
     }
 
-    async fn stopped(&self, bytes: &[u8]) -> Option<u64> {
-        stopped(&self.connection, bytes).await
+    async fn stop_code_for(&self, bytes: &[u8]) -> Option<u64> {
+        stop_code_for(&self.connection, bytes).await
     }
 
-    async fn number(&self) -> u64 {
-        match soon(self.dish.recv()).await.unwrap() {
+    async fn next_segment_number(&self) -> u64 {
+        match with_timeout(self.dish.recv()).await.unwrap() {
             Received::Segment(transfer) => transfer.meta().segment.unwrap(),
             Received::Datagram { segment, .. } => segment,
             other => panic!("{other:?}"),
@@ -90,24 +93,24 @@ impl Tuned {
     }
 }
 
-/// What a stream that begins with `bytes` is stopped with. It has no end: a
-/// finished one is past stopping.
-async fn stopped(connection: &Connection, bytes: &[u8]) -> Option<u64> {
+/// Sends `bytes` on a new stream and returns the STOP_SENDING code. The stream is left open, since
+/// a finished stream cannot be stopped.
+async fn stop_code_for(connection: &Connection, bytes: &[u8]) -> Option<u64> {
     raw::stop_code(&raw::open_uni(connection, bytes).await).await
 }
 
-/// The whole next stream of a peer.
-async fn next(connection: &Connection) -> Vec<u8> {
-    let mut stream = soon(connection.accept_uni()).await.unwrap();
-    soon(stream.read_to_end(4096)).await.unwrap()
+/// Reads the next unidirectional stream to its end.
+async fn next_frame(connection: &Connection) -> Vec<u8> {
+    let mut stream = with_timeout(connection.accept_uni()).await.unwrap();
+    with_timeout(stream.read_to_end(4096)).await.unwrap()
 }
 
-/// The captured exchanges, byte for byte.
+/// The expected bytes were captured from the published release.
 #[tokio::test]
-async fn wire_26_4_radio_and_dish_say_what_was_captured() {
+async fn radio_and_dish_have_the_expected_wire_format() {
     let server = Server::start().await;
     let radio: Radio = server.listener.radio("/radio").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
     let join = b"\x57\x03\x0E\xA3\x00\x66/radio\x01\x61*\x03\x00";
     raw::send_uni(&raw.connection, join).await;
     eventually(|| radio.dish_count() == 1).await;
@@ -121,39 +124,45 @@ async fn wire_26_4_radio_and_dish_say_what_was_captured() {
             &[number],
             b"k",
         ];
-        assert_eq!(next(&raw.connection).await, sent.concat());
+        assert_eq!(next_frame(&raw.connection).await, sent.concat());
     }
     let leave = b"\x57\x04\x0C\xA2\x00\x66/radio\x01\x61*";
     raw::send_uni(&raw.connection, leave).await;
     eventually(|| radio.dish_count() == 0).await;
-    // A dish's terms, both of them.
-    let there = RawServer::start("/radio");
+    // A join with both options.
+    let raw_server = RawServer::start("/radio");
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let dish = runtime.dish(Trust::by_address());
-    let (connected, connection) = tokio::join!(soon(dish.connect(&there.url)), there.greeted());
+    let (connected, connection) = tokio::join!(
+        with_timeout(dish.connect(&raw_server.url)),
+        raw_server.accept_with_hello()
+    );
     connected.unwrap();
-    let terms = JoinTerms::default()
+    let options = JoinTerms::default()
         .with_max_age(Duration::from_micros(4_500))
         .with_max_layer(0);
-    soon(dish.join("*", terms)).await.unwrap();
+    with_timeout(dish.join("*", options)).await.unwrap();
     let join = b"\x57\x03\x10\xA4\x00\x66/radio\x01\x61*\x02\x05\x03\x00";
-    assert_eq!(next(&connection).await, join, "rounded up to 5 ms");
+    assert_eq!(next_frame(&connection).await, join, "rounded up to 5 ms");
 }
 
 #[tokio::test]
-async fn wire_26_4_segment_of_a_peer_is_what_was_captured() {
+async fn peer_segment_has_the_expected_wire_format() {
     let server = RawServer::start("/cam");
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let peer: Peer = runtime.peer(Trust::by_address());
-    let (connected, connection) = tokio::join!(soon(peer.connect(&server.url)), server.greeted());
+    let (connected, connection) = tokio::join!(
+        with_timeout(peer.connect(&server.url)),
+        server.accept_with_hello()
+    );
     connected.unwrap();
-    let mut segment = soon(peer.segment("v", SegmentTerms::default()))
+    let mut segment = with_timeout(peer.segment("v", SegmentTerms::default()))
         .await
         .unwrap();
     segment.write("base").unwrap();
     segment.write_layer(1, "enh").unwrap();
     segment.finish();
-    let mut streams = [next(&connection).await, next(&connection).await];
+    let mut streams = [next_frame(&connection).await, next_frame(&connection).await];
     streams.sort();
     assert_eq!(
         streams[0],
@@ -165,12 +174,12 @@ async fn wire_26_4_segment_of_a_peer_is_what_was_captured() {
     );
 }
 
-/// Late is lost, whatever serves the path.
+/// This applies to any kind of endpoint, here a puller.
 #[tokio::test]
-async fn wire_15_4_segment_that_is_not_newer_is_stopped() {
+async fn stale_segment_is_stopped() {
     let server = Server::start().await;
     let puller = server.listener.puller("/v").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
     for (number, layer, fresh) in [
         (5, 0, true),
         (5, 0, false),
@@ -183,54 +192,58 @@ async fn wire_15_4_segment_that_is_not_newer_is_stopped() {
     ] {
         let bytes = segment(number, layer);
         if !fresh {
-            let code = stopped(&raw.connection, &bytes).await;
+            let code = stop_code_for(&raw.connection, &bytes).await;
             assert_eq!(code, Some(3), "{number} {layer}");
             continue;
         }
         raw::send_uni(&raw.connection, &bytes).await;
-        let meta = soon(puller.recv()).await.unwrap().meta().clone();
+        let meta = with_timeout(puller.recv()).await.unwrap().meta().clone();
         let head = (meta.segment, meta.layer);
         assert_eq!(head, (Some(number.into()), Some(layer)));
     }
     assert!(stays_pending(puller.recv()).await);
-    // Another connection begins for itself.
-    let other = RawClient::greeted(server.binding.local_addr()).await;
+    // Segment numbers are tracked per connection.
+    let other = RawClient::handshake(server.binding.local_addr()).await;
     raw::send_uni(&other.connection, &segment(0, 0)).await;
-    assert_eq!(soon(puller.recv()).await.unwrap().meta().segment, Some(0));
+    assert_eq!(
+        with_timeout(puller.recv()).await.unwrap().meta().segment,
+        Some(0)
+    );
 }
 
 #[tokio::test]
-async fn wire_10_dish_takes_segments_and_nothing_else() {
-    let tuned = Tuned::start().await;
-    tuned.send(&segment(3, 0)).await;
-    assert_eq!(tuned.number().await, 3);
-    assert_eq!(tuned.stopped(&segment(3, 0)).await, Some(3));
-    assert_eq!(tuned.stopped(&segment(2, 0)).await, Some(3));
-    assert_eq!((tuned.dish.stale(), tuned.dish.overflow()), (2, 0));
-    for (what, bytes) in [
+async fn dish_accepts_only_segments() {
+    let fixture = DishFixture::start().await;
+    fixture.send(&segment(3, 0)).await;
+    assert_eq!(fixture.next_segment_number().await, 3);
+    assert_eq!(fixture.stop_code_for(&segment(3, 0)).await, Some(3));
+    assert_eq!(fixture.stop_code_for(&segment(2, 0)).await, Some(3));
+    assert_eq!((fixture.dish.stale(), fixture.dish.overflow()), (2, 0));
+    for (case, bytes) in [
         ("plain", &b"\x57\x01\x05\xA1\x00\x62/vx"[..]),
         ("no topic", b"\x57\x01\x07\xA2\x00\x62/v\x0D\x05x"),
         ("no segment", b"\x57\x01\x08\xA2\x00\x62/v\x05\x61tx"),
     ] {
-        assert_eq!(tuned.stopped(bytes).await, Some(9), "{what}");
+        assert_eq!(fixture.stop_code_for(bytes).await, Some(9), "{case}");
     }
-    let (_send, mut reply) = raw::send_bi(&tuned.connection, b"\x57\x01\x05\xA1\x00\x62/vx").await;
-    let answer = soon(reply.read_to_end(64)).await.unwrap();
-    assert_eq!(answer, b"\x57\x02\x03\xA1\x00\x03", "ERROR 3");
-    // A flow without a topic has no segments.
-    let flow = raw::open_uni(&tuned.connection, b"\x57\x07\x07\xA2\x00\x62/v\x01\x00").await;
+    let (_send, mut reply) =
+        raw::send_bi(&fixture.connection, b"\x57\x01\x05\xA1\x00\x62/vx").await;
+    let response = with_timeout(reply.read_to_end(64)).await.unwrap();
+    assert_eq!(response, b"\x57\x02\x03\xA1\x00\x03", "ERROR 3");
+    // A flow without a topic is rejected.
+    let flow = raw::open_uni(&fixture.connection, b"\x57\x07\x07\xA2\x00\x62/v\x01\x00").await;
     assert_eq!(raw::stop_code(&flow).await, Some(9));
-    assert_eq!(tuned.dish.peer_count(), 1, "the connection stays open");
-    assert!(stays_pending(tuned.dish.recv()).await);
+    assert_eq!(fixture.dish.peer_count(), 1, "the connection stays open");
+    assert!(stays_pending(fixture.dish.recv()).await);
 }
 
 #[tokio::test]
-async fn wire_15_3_dish_takes_datagrams_that_are_newer() {
-    let tuned = Tuned::start().await;
+async fn dish_drops_stale_datagrams() {
+    let fixture = DishFixture::start().await;
     let open = b"\x57\x07\x0A\xA3\x00\x62/v\x01\x07\x05\x61t";
-    let flow = raw::open_uni(&tuned.connection, open).await;
+    let flow = raw::open_uni(&fixture.connection, open).await;
     let datagram = |bytes: &'static [u8]| {
-        let sent = tuned.connection.send_datagram(bytes.into());
+        let sent = fixture.connection.send_datagram(bytes.into());
         sent.unwrap();
     };
     for bytes in [
@@ -243,77 +256,74 @@ async fn wire_15_3_dish_takes_datagrams_that_are_newer() {
         datagram(bytes);
     }
     for (number, payload) in [(2, "b"), (64, "c")] {
-        let received = soon(tuned.dish.recv()).await.unwrap();
+        let received = with_timeout(fixture.dish.recv()).await.unwrap();
         let Received::Datagram {
             topic,
             segment,
-            payload: got,
+            payload: received_payload,
             ..
         } = received
         else {
             panic!("{received:?}");
         };
         assert_eq!((&*topic, segment), ("t", number));
-        assert_eq!(got, payload);
+        assert_eq!(received_payload, payload);
     }
-    assert_eq!(tuned.dish.stale(), 2);
-    // Streams and datagrams of a topic are one sequence.
-    assert_eq!(tuned.stopped(&segment(23, 0)).await, Some(3));
+    assert_eq!(fixture.dish.stale(), 2);
+    // The streams and datagrams of a topic share one sequence.
+    assert_eq!(fixture.stop_code_for(&segment(23, 0)).await, Some(3));
     drop(flow);
-    assert!(stays_pending(tuned.dish.recv()).await);
-    assert_eq!(tuned.dish.peer_count(), 1);
+    assert!(stays_pending(fixture.dish.recv()).await);
+    assert_eq!(fixture.dish.peer_count(), 1);
 }
 
-/// A radio asks again a dish that refuses its flow, ever later.
 #[tokio::test]
-async fn wire_15_3_radio_flow_that_is_refused_is_tried_again() {
-    let server = Server::with(on()).await;
+async fn radio_retries_a_rejected_flow_with_backoff() {
+    let server = Server::with_config(datagram_config()).await;
     let radio = server.listener.radio("/v").unwrap();
-    let raw = soon(RawClient::dial(server.binding.local_addr()))
+    let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
         .await
         .unwrap();
-    greet(&raw.connection).await;
+    exchange_hello(&raw.connection).await;
     raw::send_uni(&raw.connection, b"\x57\x03\x08\xA2\x00\x62/v\x01\x61#").await;
     eventually(|| radio.dish_count() == 1).await;
-    let mut tried = 0;
-    let mut refused: Vec<RecvStream> = Vec::new();
-    while tried < 3 {
+    let mut attempts = 0;
+    let mut stopped_streams: Vec<RecvStream> = Vec::new();
+    while attempts < 3 {
         radio.datagram("t", "x").unwrap();
-        let moment = Duration::from_millis(20);
-        let opened = tokio::time::timeout(moment, raw.connection.accept_uni());
+        let timeout = Duration::from_millis(20);
+        let opened = tokio::time::timeout(timeout, raw.connection.accept_uni());
         if let Ok(stream) = opened.await {
             let mut stream = stream.unwrap();
             stream.stop(raw::code(7)).unwrap();
-            refused.push(stream);
-            tried += 1;
+            stopped_streams.push(stream);
+            attempts += 1;
         }
     }
-    let lost = radio.dropped_on("t").unwrap();
-    assert!(lost.no_datagrams > 5, "{lost:?}");
-    assert_eq!(radio.dish_drops()[0].no_datagrams, lost.no_datagrams);
-    // Nobody takes it for a stream meanwhile.
+    let drops = radio.dropped_on("t").unwrap();
+    assert!(drops.no_datagrams > 5, "{drops:?}");
+    assert_eq!(radio.dish_drops()[0].no_datagrams, drops.no_datagrams);
+    // Datagrams do not fall back to streams.
     assert_eq!(
-        (lost.total() - lost.no_datagrams, radio.dish_count()),
+        (drops.total() - drops.no_datagrams, radio.dish_count()),
         (0, 1)
     );
 }
 
-/// A copy that waits for the dish's window is cut by its successor; one that is
-/// all there, and only not acknowledged, gets its time.
 #[tokio::test]
-async fn wire_15_4_radio_cuts_what_the_path_does_not_take() {
+async fn new_segment_resets_a_blocked_predecessor() {
     let server = Server::start().await;
     let radio = server.listener.radio("/v").unwrap();
-    let raw = RawClient::greeted(server.binding.local_addr()).await;
+    let raw = RawClient::handshake(server.binding.local_addr()).await;
     raw::send_uni(&raw.connection, b"\x57\x03\x08\xA2\x00\x62/v\x01\x61#").await;
     eventually(|| radio.dish_count() == 1).await;
     let mut large = radio.segment("t", SegmentTerms::default()).unwrap();
     assert_eq!(large.write(vec![7; 4 << 20]).unwrap(), 1);
     assert_eq!(large.finish(), 1);
-    let mut stalled = soon(raw.connection.accept_uni()).await.unwrap();
+    let mut stalled = with_timeout(raw.connection.accept_uni()).await.unwrap();
     let next_one = radio.segment("t", SegmentTerms::default()).unwrap();
     assert_eq!(next_one.finish(), 1);
-    let reset = soon(async {
+    let reset = with_timeout(async {
         loop {
             if let Err(error) = stalled.read_chunk(64 << 10, true).await {
                 return error;
@@ -325,57 +335,55 @@ async fn wire_15_4_radio_cuts_what_the_path_does_not_take() {
     eventually(|| {
         radio
             .dropped_on("t")
-            .is_some_and(|lost| lost.superseded == 1)
+            .is_some_and(|drops| drops.superseded == 1)
     })
     .await;
     assert_eq!(
-        next(&raw.connection).await.last(),
+        next_frame(&raw.connection).await.last(),
         Some(&1),
         "number 1, empty"
     );
 }
 
-/// The 257th filter of a dish ends its slot, as a subscriber's does.
 #[tokio::test]
-async fn rd_8_dish_over_the_filter_limit_hears_why() {
+async fn dish_above_max_subscriptions_gets_the_close_reason() {
     let mut config = RuntimeConfig::default();
     config.limits.max_subscriptions = 2;
-    let server = Server::with(config).await;
+    let server = Server::with_config(config).await;
     let _radio = server.listener.radio("/v").unwrap();
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let dish = runtime.dish(Trust::by_address());
-    soon(dish.connect(&server.url("/v"))).await.unwrap();
+    with_timeout(dish.connect(&server.url("/v"))).await.unwrap();
     for filter in ["a", "b", "c"] {
-        // The last one may be written before the close is here.
-        drop(soon(dish.join(filter, JoinTerms::default())).await);
+        // The last join may succeed before the close arrives.
+        drop(with_timeout(dish.join(filter, JoinTerms::default())).await);
     }
-    let error = soon(dish.recv()).await.unwrap_err();
+    let error = with_timeout(dish.recv()).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(Some(_))), "{error}");
 }
 
-/// What flows carried and nobody read does not pile up with flows that end.
 #[tokio::test]
-async fn inv_14_dish_keeps_little_of_flows_that_ended() {
-    let tuned = Tuned::start().await;
+async fn unread_datagrams_of_ended_flows_are_bounded() {
+    let fixture = DishFixture::start().await;
     for id in 0..200_u8 {
         let head = [
             b"\x57\x07\x0B\xA3\x00\x62/v\x01\x18",
             &[id][..],
             b"\x05\x61t",
         ];
-        let mut flow = raw::open_uni(&tuned.connection, &head.concat()).await;
-        // Two bytes, as id and as number.
+        let mut flow = raw::open_uni(&fixture.connection, &head.concat()).await;
+        // A two-byte varint, used as both flow ID and segment number.
         let number = (0x4000 | u16::from(id)).to_be_bytes();
         let datagram = [&number[..], &number, &[7; 1000]].concat();
-        tuned.connection.send_datagram(datagram.into()).unwrap();
+        fixture.connection.send_datagram(datagram.into()).unwrap();
         flow.finish().unwrap();
-        soon(flow.stopped()).await.unwrap();
+        with_timeout(flow.stopped()).await.unwrap();
     }
-    // As many as may be live are kept, `max_flows`.
-    let mut kept = 0;
-    while !stays_pending(tuned.dish.recv()).await {
-        kept += 1;
+    // At most `max_flows` flows are retained.
+    let mut retained = 0;
+    while !stays_pending(fixture.dish.recv()).await {
+        retained += 1;
     }
-    assert!((1..=64).contains(&kept), "{kept}");
-    assert_eq!(tuned.dish.peer_count(), 1);
+    assert!((1..=64).contains(&retained), "{retained}");
+    assert_eq!(fixture.dish.peer_count(), 1);
 }

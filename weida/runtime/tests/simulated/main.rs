@@ -1,13 +1,12 @@
-//! Two or a hundred runtimes on a simulated network, in virtual time: loss,
-//! silence, partition and restart without a second of waiting.
+//! Tests on a simulated network with virtual time: packet loss, partitions, timeouts and restarts.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod backpressure;
 mod capability;
 mod faults;
+mod fixture;
 mod network;
 mod outcomes;
-mod pace;
 mod reports;
 mod restart;
-mod silence;
-mod world;
+mod timeouts;

@@ -1,4 +1,4 @@
-//! The simulated network itself, and that nothing bypasses it.
+//! Tests of the simulated network itself.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,65 +9,68 @@ use weida::{
     TransferMeta, Trust,
 };
 
-use super::world::{World, rough, soon};
+use super::fixture::{Fixture, unreliable_link, with_timeout};
 
-/// How long one request takes on a rough path.
+/// Returns the duration of twenty requests on an unreliable link.
 async fn round_trips(seed: u64) -> Duration {
-    let world = World::start(seed).await;
-    let replier = world.listener().replier("/x").unwrap();
-    let (runtime, _) = world.client();
+    let fixture = Fixture::start(seed).await;
+    let replier = fixture.listener().replier("/x").unwrap();
+    let (runtime, _) = fixture.client();
     let requester = runtime.requester(Trust::by_address());
-    soon(requester.connect(&world.url("/x"))).await.unwrap();
-    world.net.set_link(rough());
-    let began = Instant::now();
+    with_timeout(requester.connect(&fixture.url("/x")))
+        .await
+        .unwrap();
+    fixture.net.set_link(unreliable_link());
+    let started = Instant::now();
     for _ in 0..20 {
-        let answer = async {
+        let serve = async {
             let request = replier.accept().await.unwrap();
             let reply = request.reply(TransferMeta::default()).await.unwrap();
             drop(reply.finish().unwrap());
         };
-        let (reply, ()) = soon(async { tokio::join!(requester.request(b"?"), answer) }).await;
-        soon(reply.unwrap().collect(1)).await.unwrap();
+        let (reply, ()) =
+            with_timeout(async { tokio::join!(requester.request(b"?"), serve) }).await;
+        with_timeout(reply.unwrap().collect(1)).await.unwrap();
     }
-    began.elapsed()
+    started.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_seed_is_one_course_of_events() {
+async fn simulation_is_deterministic_per_seed() {
     let first = round_trips(7).await;
     assert_eq!(first, round_trips(7).await);
     assert_ne!(first, round_trips(8).await);
 }
 
-/// How long a dial takes across a path of 50 ms each way, to a server that asks
-/// for a key or does not.
-async fn dial(asks: bool) -> Duration {
-    let world = World::start(1).await;
-    let tls = ServerTls::new(world.identity.clone());
-    let tls = match asks {
+/// Returns the time to connect over a link with 50 ms latency, with or without client
+/// authentication.
+async fn dial(requires_client_key: bool) -> Duration {
+    let fixture = Fixture::start(1).await;
+    let tls = ServerTls::new(fixture.identity.clone());
+    let tls = match requires_client_key {
         true => tls.require_client(ClientTrust::AnyKey),
         false => tls,
     };
-    let addr = SocketAddr::new(world.ip(), 7444);
-    let bound = world.listener().bind_quic(addr, tls).await.unwrap();
-    let key = world.identity.fingerprint().unwrap();
+    let addr = SocketAddr::new(fixture.ip(), 7444);
+    let bound = fixture.listener().bind_quic(addr, tls).await.unwrap();
+    let key = fixture.identity.fingerprint().unwrap();
     let url = format!("weida://{key}@{}/x", bound.local_addr());
-    world.net.set_link(SimLink {
+    fixture.net.set_link(SimLink {
         latency: Duration::from_millis(50),
         ..SimLink::default()
     });
-    let (runtime, _) = world.client();
-    let me = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
-    let peer = runtime.peer(me);
-    let began = Instant::now();
-    soon(peer.connect(&url)).await.unwrap();
-    began.elapsed()
+    let (runtime, _) = fixture.client();
+    let client_tls =
+        ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
+    let peer = runtime.peer(client_tls);
+    let started = Instant::now();
+    with_timeout(peer.connect(&url)).await.unwrap();
+    started.elapsed()
 }
 
-/// HELLO comes with the end of the handshake, unless it must say that this
-/// side's key was accepted.
+/// With client authentication, the server sends its HELLO only after it has verified the client.
 #[tokio::test(start_paused = true)]
-async fn cn_1_a_dial_takes_one_round_trip_and_a_proof_another() {
+async fn connect_takes_one_round_trip_or_two_with_client_auth() {
     let rounding = Duration::from_millis(10);
     let anonymous = dial(false).await;
     assert!(anonymous >= Duration::from_millis(100), "{anonymous:?}");
@@ -75,71 +78,71 @@ async fn cn_1_a_dial_takes_one_round_trip_and_a_proof_another() {
         anonymous <= Duration::from_millis(100) + rounding,
         "{anonymous:?}"
     );
-    let proved = dial(true).await;
-    assert!(proved >= Duration::from_millis(200), "{proved:?}");
+    let authenticated = dial(true).await;
     assert!(
-        proved <= Duration::from_millis(200) + rounding,
-        "{proved:?}"
+        authenticated >= Duration::from_millis(200),
+        "{authenticated:?}"
+    );
+    assert!(
+        authenticated <= Duration::from_millis(200) + rounding,
+        "{authenticated:?}"
     );
 }
 
-/// DR-7 holds on a simulated network too: an address is one socket's until it
-/// is closed, and free at once after that.
 #[tokio::test(start_paused = true)]
-async fn dr_7_a_simulated_port_is_taken_until_its_binding_closes() {
-    let world = World::start(2).await;
-    let network = Network::sim_at(&world.net, world.ip());
+async fn port_is_in_use_until_its_binding_closes() {
+    let fixture = Fixture::start(2).await;
+    let network = Network::sim_at(&fixture.net, fixture.ip());
     let config = RuntimeConfig {
         network,
         ..RuntimeConfig::default()
     };
     let runtime = Runtime::new(config).unwrap();
-    let addr = world.binding().local_addr();
+    let addr = fixture.binding().local_addr();
     let listener = runtime.listener();
-    let taken = listener.bind_quic(addr, world.identity.clone()).await;
-    let Err(Error::Io(error)) = taken else {
+    let result = listener.bind_quic(addr, fixture.identity.clone()).await;
+    let Err(Error::Io(error)) = result else {
         panic!("two sockets on one address");
     };
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
-    world.binding().close().await;
+    fixture.binding().close().await;
     listener
-        .bind_quic(addr, world.identity.clone())
+        .bind_quic(addr, fixture.identity.clone())
         .await
         .unwrap();
-    // Port 0 is a free one.
+    // Port 0 selects a free port.
     let any = SocketAddr::from(([0, 0, 0, 0], 0));
     let one = listener
-        .bind_quic(any, world.identity.clone())
+        .bind_quic(any, fixture.identity.clone())
         .await
         .unwrap();
     let two = listener
-        .bind_quic(any, world.identity.clone())
+        .bind_quic(any, fixture.identity.clone())
         .await
         .unwrap();
     assert_ne!(one.local_addr(), two.local_addr());
 }
 
-/// Whatever opened a UDP socket or a QUIC endpoint past the network would talk
-/// to the real one.
+/// A socket opened anywhere else would bypass the simulated network.
 #[test]
 fn only_the_socket_module_opens_udp() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let (mut folders, mut seen, mut binds) = (vec![root.clone()], 0, 0);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    let (mut dirs, mut files, mut binds) = (vec![root.clone()], 0, 0);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
                 continue;
             }
             if path.ends_with("tests.rs") {
                 continue;
             }
-            seen += 1;
+            files += 1;
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("#[cfg(test)]").next().unwrap();
-            let here = path.strip_prefix(&root).unwrap();
-            let opens = |what: &str| code.contains(what);
+            let relative_path = path.strip_prefix(&root).unwrap();
+            let opens = |pattern: &str| code.contains(pattern);
             let banned = [
                 "UdpSocket::bind",
                 "Type::DGRAM",
@@ -148,20 +151,24 @@ fn only_the_socket_module_opens_udp() {
                 "Endpoint::new(",
                 "Socket::bind(",
             ];
-            for what in banned {
+            for pattern in banned {
                 let (socket, network) = ("socket.rs", "network/mod.rs");
-                let allowed = match what {
-                    "Type::DGRAM" => here.ends_with(socket),
-                    "Socket::bind(" => here.ends_with(network),
+                let allowed = match pattern {
+                    "Type::DGRAM" => relative_path.ends_with(socket),
+                    "Socket::bind(" => relative_path.ends_with(network),
                     _ => false,
                 };
-                assert!(allowed || !opens(what), "{what} in {}", here.display());
-                binds += usize::from(allowed && opens(what));
+                assert!(
+                    allowed || !opens(pattern),
+                    "{pattern} in {}",
+                    relative_path.display()
+                );
+                binds += usize::from(allowed && opens(pattern));
             }
         }
     }
     assert!(
-        seen > 50 && binds == 2,
-        "the scan reads the sources: {seen}, {binds}"
+        files > 50 && binds == 2,
+        "the scan reads the sources: {files}, {binds}"
     );
 }

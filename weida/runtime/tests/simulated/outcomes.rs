@@ -1,38 +1,50 @@
-//! What a partition that outlasts the idle timeout leaves behind: an outcome for
-//! everything, and no word of what was missed. `[weida 6.2, 7.2]`
+//! Tests of transfer outcomes after a partition that outlasts the idle timeout.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weida::{Error, LossCause, PeerEvent, ReconnectPolicy, RuntimeConfig, TransferMeta, Trust};
 
-use super::world::{World, eventually, settled, soon};
+use super::fixture::{Fixture, eventually, next_after_retries, with_timeout};
 
-/// TX-13: a finished request is unknown and never lost, an unfinished transfer
-/// is lost and never unknown, and both say so when the connection ends.
+/// Finished transfers become `Indeterminate`, and unfinished ones fail with `ConnectionLost`.
 #[tokio::test(start_paused = true)]
-async fn tx_13_what_a_partition_swallows_is_unknown_only_after_its_end() {
-    let world = World::start(1).await;
-    let _replier = world.listener().replier("/ask").unwrap();
-    let puller = world.listener().puller("/push").unwrap();
-    let (runtime, ip) = world.client_with(RuntimeConfig {
+async fn partition_outcome_depends_on_whether_the_transfer_finished() {
+    let fixture = Fixture::start(1).await;
+    let _replier = fixture.listener().replier("/ask").unwrap();
+    let puller = fixture.listener().puller("/push").unwrap();
+    let (runtime, ip) = fixture.client_with(RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
         ..RuntimeConfig::default()
     });
     let requester = runtime.requester(Trust::by_address());
-    soon(requester.connect(&world.url("/ask"))).await.unwrap();
+    with_timeout(requester.connect(&fixture.url("/ask")))
+        .await
+        .unwrap();
     let pusher = runtime.pusher(Trust::by_address());
-    soon(pusher.connect(&world.url("/push"))).await.unwrap();
-    let mut unfinished = soon(pusher.open(TransferMeta::default())).await.unwrap();
-    soon(unfinished.write_all(b"half")).await.unwrap();
-    let mut arrived = soon(puller.recv()).await.unwrap();
-    assert_eq!(soon(arrived.read_chunk(64)).await.unwrap().unwrap(), "half");
-    let mut finished = soon(pusher.open(TransferMeta::default())).await.unwrap();
-    world.cut(ip);
-    let began = Instant::now();
-    soon(finished.write_all(b"whole")).await.unwrap();
+    with_timeout(pusher.connect(&fixture.url("/push")))
+        .await
+        .unwrap();
+    let mut unfinished = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
+    with_timeout(unfinished.write_all(b"half")).await.unwrap();
+    let mut incoming = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(
+        with_timeout(incoming.read_chunk(64))
+            .await
+            .unwrap()
+            .unwrap(),
+        "half"
+    );
+    let mut finished = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
+    fixture.partition(ip);
+    let started = Instant::now();
+    with_timeout(finished.write_all(b"whole")).await.unwrap();
     let receipt = finished.finish().unwrap();
-    let cut_off = async {
+    let write_error = async {
         loop {
             match unfinished.write_all(b"more").await {
                 Ok(()) => tokio::time::sleep(Duration::from_secs(1)).await,
@@ -40,43 +52,46 @@ async fn tx_13_what_a_partition_swallows_is_unknown_only_after_its_end() {
             }
         }
     };
-    let all = async { tokio::join!(requester.request(b"?"), receipt.delivered(), cut_off) };
-    let (asked, delivered, cut_off) = soon(all).await;
-    assert!(matches!(asked.map(drop), Err(Error::Indeterminate)));
+    let all = async { tokio::join!(requester.request(b"?"), receipt.delivered(), write_error) };
+    let (reply, delivered, write_error) = with_timeout(all).await;
+    assert!(matches!(reply.map(drop), Err(Error::Indeterminate)));
     assert!(matches!(delivered, Err(Error::Indeterminate)));
-    let lost = matches!(cut_off, Error::ConnectionLost(LossCause::IdleTimeout));
-    assert!(lost, "{cut_off}");
-    assert!(began.elapsed() >= Duration::from_secs(30));
-    // At the other side the read ends in an error, and nothing else came.
-    assert!(soon(arrived.read_chunk(64)).await.is_err());
+    let lost = matches!(write_error, Error::ConnectionLost(LossCause::IdleTimeout));
+    assert!(lost, "{write_error}");
+    assert!(started.elapsed() >= Duration::from_secs(30));
+    // The receiver's read fails, and nothing else arrives.
+    assert!(with_timeout(incoming.read_chunk(64)).await.is_err());
     let more = tokio::time::timeout(Duration::from_secs(60), puller.recv());
     assert!(more.await.is_err(), "a message crossed the partition");
 }
 
-/// RD-5: the filters come back with the subscriber, what was published
-/// meanwhile does not.
 #[tokio::test(start_paused = true)]
-async fn rd_5_a_subscriber_that_was_cut_off_is_served_again_and_missed_the_rest() {
-    let world = World::start(2).await;
-    let publisher = world.listener().publisher("/x").unwrap();
-    let (runtime, ip) = world.client();
+async fn subscriber_resubscribes_after_a_partition() {
+    let fixture = Fixture::start(2).await;
+    let publisher = fixture.listener().publisher("/x").unwrap();
+    let (runtime, ip) = fixture.client();
     let subscriber = runtime.subscriber(Trust::by_address());
     let mut events = subscriber.events();
-    soon(subscriber.subscribe("a.*")).await.unwrap();
-    soon(subscriber.connect(&world.url("/x"))).await.unwrap();
+    with_timeout(subscriber.subscribe("a.*")).await.unwrap();
+    with_timeout(subscriber.connect(&fixture.url("/x")))
+        .await
+        .unwrap();
     eventually(|| publisher.filter_count() == 1).await;
     assert!(matches!(
-        settled(&mut events).await,
+        next_after_retries(&mut events).await,
         PeerEvent::Connected { .. }
     ));
-    world.cut(ip);
-    assert!(matches!(settled(&mut events).await, PeerEvent::Lost { .. }));
-    // This side hears nothing either, and forgets the filters.
+    fixture.partition(ip);
+    assert!(matches!(
+        next_after_retries(&mut events).await,
+        PeerEvent::Lost { .. }
+    ));
+    // The server also times out and removes the subscriptions.
     eventually(|| publisher.filter_count() == 0).await;
     assert_eq!(publisher.publish("a.b", "missed").unwrap(), 0);
-    world.heal(ip);
+    fixture.heal(ip);
     eventually(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a.b", "after").unwrap(), 1);
-    let copy = soon(subscriber.recv()).await.unwrap();
-    assert_eq!(soon(copy.collect(16)).await.unwrap(), b"after");
+    let copy = with_timeout(subscriber.recv()).await.unwrap();
+    assert_eq!(with_timeout(copy.collect(16)).await.unwrap(), b"after");
 }

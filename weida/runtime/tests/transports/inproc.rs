@@ -1,4 +1,4 @@
-//! What is peculiar to a bus: its name. `[wire 20.6]`
+//! Tests specific to the in-process transport.
 
 use std::time::Duration;
 
@@ -7,26 +7,25 @@ use weida::{
     Runtime, RuntimeConfig,
 };
 
-use super::world::{client, eventually, soon, stays_pending, terms, unique};
+use super::fixture::{client, eventually, stays_pending, trust, unique_bus_name, with_timeout};
 
 #[tokio::test]
-async fn a_bus_name_is_unique_in_the_process_and_free_after_its_binding() {
+async fn bus_name_is_exclusive_until_unbound() {
     let (one, two) = (client(), client());
-    let bus = unique();
+    let bus = unique_bus_name();
     let binding = one.listener().bind_inproc(&bus).unwrap();
-    let again = two.listener().bind_inproc(&bus).map(drop).unwrap_err();
-    assert!(matches!(again, Error::AlreadyRegistered), "{again}");
+    let error = two.listener().bind_inproc(&bus).map(drop).unwrap_err();
+    assert!(matches!(error, Error::AlreadyRegistered), "{error}");
     drop(binding);
     let binding = two.listener().bind_inproc(&bus).unwrap();
-    // DR-7: the end of the runtime frees it under a handle that survives.
-    soon(two.shutdown()).await;
+    // Shutdown frees the name even though the binding handle is alive.
+    with_timeout(two.shutdown()).await;
     drop(one.listener().bind_inproc(&bus).unwrap());
     drop(binding);
 }
 
-/// AD-6: what an address cannot say cannot be bound either.
 #[tokio::test]
-async fn ad_6_a_bus_is_what_an_address_can_say() {
+async fn invalid_bus_names_cannot_be_bound() {
     let runtime = client();
     let long = "x".repeat(257);
     for bad in ["", "a/b", "a@b", "a\nb", &long] {
@@ -40,11 +39,11 @@ async fn ad_6_a_bus_is_what_an_address_can_say() {
 }
 
 #[tokio::test]
-async fn ad_8_an_unbound_bus_is_refused_at_once() {
+async fn connecting_to_an_unbound_bus_fails_immediately() {
     let runtime = client();
-    let pusher = runtime.pusher(terms());
-    let url = format!("weida+inproc://{}/x", unique());
-    let error = soon(pusher.connect(&url)).await.unwrap_err();
+    let pusher = runtime.pusher(trust());
+    let url = format!("weida+inproc://{}/x", unique_bus_name());
+    let error = with_timeout(pusher.connect(&url)).await.unwrap_err();
     assert!(
         matches!(&error, Error::Io(io) if io.kind() == std::io::ErrorKind::ConnectionRefused),
         "{error}"
@@ -52,11 +51,11 @@ async fn ad_8_an_unbound_bus_is_refused_at_once() {
     assert_eq!(pusher.peer_count(), 0);
 }
 
-/// RD-6: no timer is due for an hour, and yet the address is back at once.
+/// The backoff is one hour, so only a notification can trigger the reconnect.
 #[tokio::test]
-async fn rd_6_a_redial_waits_for_the_name_instead_of_polling() {
+async fn reconnect_happens_as_soon_as_the_name_is_bound() {
     let server = client();
-    let bus = unique();
+    let bus = unique_bus_name();
     let listener = server.listener();
     let _puller = listener.puller("/x").unwrap();
     let binding = listener.bind_inproc(&bus).unwrap();
@@ -69,22 +68,27 @@ async fn rd_6_a_redial_waits_for_the_name_instead_of_polling() {
         ..RuntimeConfig::default()
     })
     .unwrap();
-    let pusher = runtime.pusher(terms());
+    let pusher = runtime.pusher(trust());
     let url = format!("weida+inproc://{bus}/x");
-    soon(pusher.connect(&url)).await.unwrap();
+    with_timeout(pusher.connect(&url)).await.unwrap();
     let mut events = pusher.events();
     drop(binding);
-    soon(server.shutdown()).await;
+    with_timeout(server.shutdown()).await;
     eventually(|| pusher.peer_count() == 0).await;
     assert!(stays_pending(pusher.open(weida::TransferMeta::default())).await);
     let server = client();
     let listener = server.listener();
     let puller = listener.puller("/x").unwrap();
     let _binding = listener.bind_inproc(&bus).unwrap();
-    soon(pusher.send(b"back")).await.unwrap();
-    let body = soon(puller.recv()).await.unwrap().collect(8).await.unwrap();
+    with_timeout(pusher.send(b"back")).await.unwrap();
+    let body = with_timeout(puller.recv())
+        .await
+        .unwrap()
+        .collect(8)
+        .await
+        .unwrap();
     assert_eq!(body, b"back");
-    let lost = soon(events.recv()).await.unwrap();
+    let lost = with_timeout(events.recv()).await.unwrap();
     let PeerEvent::Lost { cause, .. } = lost else {
         panic!("{lost:?}");
     };
@@ -94,26 +98,25 @@ async fn rd_6_a_redial_waits_for_the_name_instead_of_polling() {
     assert_eq!(reason.code(), weida::codes::SHUTDOWN);
 }
 
-/// CN-8 on a bus: one above `max_connections` is refused and says so.
 #[tokio::test]
-async fn cn_8_a_bus_admits_max_connections() {
+async fn bus_enforces_max_connections() {
     let server = Runtime::new(RuntimeConfig {
         max_connections: 1,
         ..RuntimeConfig::default()
     })
     .unwrap();
-    let bus = unique();
+    let bus = unique_bus_name();
     let _binding = server.listener().bind_inproc(&bus).unwrap();
     let runtime = client();
-    let pusher = runtime.pusher(terms());
+    let pusher = runtime.pusher(trust());
     let url = |path: &str| format!("weida+inproc://{bus}{path}");
-    soon(pusher.connect(&url("/a"))).await.unwrap();
-    let error = soon(pusher.connect(&url("/b"))).await.unwrap_err();
+    with_timeout(pusher.connect(&url("/a"))).await.unwrap();
+    let error = with_timeout(pusher.connect(&url("/b"))).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(Some(_))), "{error}");
-    soon(runtime.shutdown()).await;
+    with_timeout(runtime.shutdown()).await;
     let runtime = client();
-    let pusher = runtime.pusher(terms());
-    let deadline = tokio::time::Instant::now() + super::world::PATIENCE;
+    let pusher = runtime.pusher(trust());
+    let deadline = tokio::time::Instant::now() + super::fixture::TEST_TIMEOUT;
     while pusher.connect(&url("/b")).await.is_err() {
         assert!(
             tokio::time::Instant::now() < deadline,
@@ -123,22 +126,22 @@ async fn cn_8_a_bus_admits_max_connections() {
     }
 }
 
-/// A server that lets in few, and reads nothing yet.
-struct Crowded {
+/// A server with a low connection limit and a queue of one.
+struct LimitedServer {
     listener: Listener,
     bus: String,
     _binding: LocalBinding,
 }
 
-impl Crowded {
-    fn admitting(max_connections: usize) -> Self {
+impl LimitedServer {
+    fn with_max_connections(max_connections: usize) -> Self {
         let runtime = Runtime::new(RuntimeConfig {
             max_connections,
             endpoint_queue: 1,
             ..RuntimeConfig::default()
         })
         .unwrap();
-        let bus = unique();
+        let bus = unique_bus_name();
         let listener = runtime.listener();
         let _binding = listener.bind_inproc(&bus).unwrap();
         Self {
@@ -152,11 +155,11 @@ impl Crowded {
         format!("weida+inproc://{}/x", self.bus)
     }
 
-    /// Whether somebody new is refused, and not only for the moment in which
-    /// whoever left is noticed.
+    /// Returns `true` if new connections are rejected for 200 ms, which is long enough for closed
+    /// ones to be released.
     async fn is_full(&self) -> bool {
         let runtime = client();
-        let pusher = runtime.pusher(terms());
+        let pusher = runtime.pusher(trust());
         for _ in 0..40 {
             if pusher.connect(&self.url()).await.is_ok() {
                 return false;
@@ -167,94 +170,95 @@ impl Crowded {
     }
 }
 
-/// What lost connections sent and nobody read is bounded by their places.
+/// This bounds the unread messages of closed connections.
 #[tokio::test]
-async fn inv_3_what_waits_for_a_reader_keeps_the_place_of_its_connection() {
-    let server = Crowded::admitting(1);
+async fn unread_messages_hold_their_connections_slot() {
+    let server = LimitedServer::with_max_connections(1);
     let puller = server.listener.puller("/x").unwrap();
     let runtime = client();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&server.url())).await.unwrap();
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&server.url())).await.unwrap();
     for _ in 0..3 {
-        soon(pusher.send(b"job")).await.unwrap();
+        with_timeout(pusher.send(b"job")).await.unwrap();
     }
-    soon(runtime.shutdown()).await;
+    with_timeout(runtime.shutdown()).await;
     assert!(server.is_full().await, "two messages are still waiting");
     for _ in 0..3 {
-        let job = soon(puller.recv()).await.unwrap();
-        assert_eq!(soon(job.collect(3)).await.unwrap(), b"job");
+        let job = with_timeout(puller.recv()).await.unwrap();
+        assert_eq!(with_timeout(job.collect(3)).await.unwrap(), b"job");
     }
-    soon(async { while server.is_full().await {} }).await;
+    with_timeout(async { while server.is_full().await {} }).await;
 }
 
-/// Consumers that come, subscribe and go find no place in the end, while the
-/// acceptor reads nothing; and of each that it heard of it hears the end.
+/// While the acceptor is not read, pending events hold connection slots. Every `Subscribed` is
+/// followed by an `Unsubscribed`.
 #[tokio::test]
-async fn inv_14_consumers_that_come_and_go_are_bounded_by_places() {
-    let server = Crowded::admitting(2);
+async fn subscriber_churn_is_bounded_by_max_connections() {
+    let server = LimitedServer::with_max_connections(2);
     let acceptor = server.listener.acceptor("/x").unwrap();
-    let mut let_in = 0;
-    while let_in < 20 && !server.is_full().await {
+    let mut admitted = 0;
+    while admitted < 20 && !server.is_full().await {
         let runtime = client();
-        let subscriber = runtime.subscriber(terms());
+        let subscriber = runtime.subscriber(trust());
         subscriber.subscribe("a").await.unwrap();
-        // The one that looked for room may not be gone yet.
+        // The probe connection of `is_full` may still hold a slot.
         let connected = async {
             while subscriber.connect(&server.url()).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        soon(connected).await;
-        soon(runtime.shutdown()).await;
-        let_in += 1;
+        with_timeout(connected).await;
+        with_timeout(runtime.shutdown()).await;
+        admitted += 1;
     }
-    // One is queued, two departures have room, two wait with their places.
+    // One event is queued, two disconnects are buffered, and two hold their slots.
     assert!(
-        (1..=5).contains(&let_in),
-        "{let_in} subscribers were admitted"
+        (1..=5).contains(&admitted),
+        "{admitted} subscribers were admitted"
     );
-    let (mut came, mut went) = (Vec::new(), Vec::new());
-    for _ in 0..2 * let_in {
-        match soon(acceptor.accept()).await.unwrap() {
-            Incoming::Subscribed(consumer) => came.push(consumer.id()),
-            Incoming::Unsubscribed { id, filter: None } => went.push(id),
+    let (mut subscribed, mut unsubscribed) = (Vec::new(), Vec::new());
+    for _ in 0..2 * admitted {
+        match with_timeout(acceptor.accept()).await.unwrap() {
+            Incoming::Subscribed(consumer) => subscribed.push(consumer.id()),
+            Incoming::Unsubscribed { id, filter: None } => unsubscribed.push(id),
             other => panic!("{other:?}"),
         }
     }
-    came.sort();
-    went.sort();
-    assert_eq!((came.len(), &came), (let_in, &went));
-    soon(async { while server.is_full().await {} }).await;
+    subscribed.sort();
+    unsubscribed.sort();
+    assert_eq!((subscribed.len(), &subscribed), (admitted, &unsubscribed));
+    with_timeout(async { while server.is_full().await {} }).await;
 }
 
-/// A body is handed over, not copied: what arrives is the very buffer.
 #[tokio::test]
-async fn a_chunk_crosses_without_a_copy() {
+async fn chunks_are_passed_without_copying() {
     let server = client();
-    let bus = unique();
+    let bus = unique_bus_name();
     let listener = server.listener();
     let puller = listener.puller("/x").unwrap();
     let _binding = listener.bind_inproc(&bus).unwrap();
     let runtime = client();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&format!("weida+inproc://{bus}/x")))
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&format!("weida+inproc://{bus}/x")))
         .await
         .unwrap();
     let body = bytes::Bytes::from(vec![3; 100_000]);
-    let mut transfer = soon(pusher.open(weida::TransferMeta::default()))
+    let mut transfer = with_timeout(pusher.open(weida::TransferMeta::default()))
         .await
         .unwrap();
     transfer.write_chunk(body.clone()).await.unwrap();
     transfer.finish().unwrap();
-    let mut arrived = soon(puller.recv()).await.unwrap();
-    let chunk = soon(arrived.read_chunk(1 << 20)).await.unwrap().unwrap();
+    let mut incoming = with_timeout(puller.recv()).await.unwrap();
+    let chunk = with_timeout(incoming.read_chunk(1 << 20))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(chunk.as_ptr(), body.as_ptr());
     assert_eq!(chunk.len(), body.len());
 }
 
-/// INV-2: unread bytes stop at the stream window, whatever the chunks are.
 #[tokio::test]
-async fn inv_2_unread_bytes_stop_at_the_window() {
+async fn unread_bytes_are_limited_by_the_stream_window() {
     let config = RuntimeConfig {
         limits: Limits {
             stream_receive_window: 64 << 10,
@@ -263,16 +267,16 @@ async fn inv_2_unread_bytes_stop_at_the_window() {
         ..RuntimeConfig::default()
     };
     let server = Runtime::new(config).unwrap();
-    let bus = unique();
+    let bus = unique_bus_name();
     let listener = server.listener();
     let puller = listener.puller("/x").unwrap();
     let _binding = listener.bind_inproc(&bus).unwrap();
     let runtime = client();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&format!("weida+inproc://{bus}/x")))
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&format!("weida+inproc://{bus}/x")))
         .await
         .unwrap();
-    let mut transfer = soon(pusher.open(weida::TransferMeta::default()))
+    let mut transfer = with_timeout(pusher.open(weida::TransferMeta::default()))
         .await
         .unwrap();
     let mut write = Box::pin(transfer.write_chunk(vec![3; 160 << 10]));
@@ -280,12 +284,12 @@ async fn inv_2_unread_bytes_stop_at_the_window() {
         stays_pending(&mut write).await,
         "the write exceeds the window"
     );
-    let mut arrived = soon(puller.recv()).await.unwrap();
+    let mut incoming = with_timeout(puller.recv()).await.unwrap();
     let mut read = 0;
-    soon(async {
+    with_timeout(async {
         tokio::join!(async { write.await.unwrap() }, async {
             while read < 160 << 10 {
-                let chunk = arrived.read_chunk(1 << 20).await.unwrap().unwrap();
+                let chunk = incoming.read_chunk(1 << 20).await.unwrap().unwrap();
                 assert!(chunk.len() <= 64 << 10);
                 read += chunk.len();
             }

@@ -1,8 +1,8 @@
-//! What every transport promises, as one suite that runs on each; and what is
-//! peculiar to one. `[weida 13]`
+//! One test suite that runs on every transport, plus transport-specific tests.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod fixture;
 mod flows;
 mod inproc;
 mod patterns;
@@ -13,4 +13,3 @@ mod suite;
 mod unix;
 mod unix_hostile;
 mod unix_hostile_client;
-mod world;

@@ -1,4 +1,4 @@
-//! Bare sockets that say what they are told to.
+//! Raw Unix socket peers and frame encoders.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::world::soon;
+use super::fixture::with_timeout;
 
-/// HELLO as the published crate says it, in one chunk. `[wire 26.5]`
+/// The published release's HELLO, in one chunk.
 pub(crate) const HELLO: &str = "00 13000000 57 00 10 A5008100011940000219080003800480";
 
-/// HELLO of a side that takes flows.
-pub(crate) const FLOWING: &str = "00 14000000 57 00 11 A5008100011940000219080003810104 80";
+/// A HELLO with the datagram capability.
+pub(crate) const DATAGRAM_HELLO: &str = "00 14000000 57 00 11 A5008100011940000219080003810104 80";
 
 pub(crate) fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
@@ -22,7 +22,7 @@ pub(crate) fn hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// A payload chunk.
+/// Encodes a payload chunk.
 pub(crate) fn chunk(bytes: &[u8]) -> Vec<u8> {
     let mut chunk = vec![0];
     chunk.extend_from_slice(&u32::try_from(bytes.len()).unwrap().to_le_bytes());
@@ -30,14 +30,14 @@ pub(crate) fn chunk(bytes: &[u8]) -> Vec<u8> {
     chunk
 }
 
-/// A DATA frame for `path` with `body`, as one chunk and the FIN.
+/// Encodes a DATA frame for `path` with `body` as one chunk, followed by FIN.
 pub(crate) fn data(path: &str, body: &[u8]) -> Vec<u8> {
     let mut chunks = chunk(&frame(path, body));
     chunks.push(1);
     chunks
 }
 
-/// A frame of any kind, its header below 64 bytes or up to 16 KiB.
+/// Encodes a frame of `kind` with a header of less than 16 KiB.
 pub(crate) fn framed(kind: u8, header: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x57, kind];
     match u8::try_from(header.len()) {
@@ -52,14 +52,14 @@ pub(crate) fn framed(kind: u8, header: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// `bytes` as one chunk and the FIN.
+/// Encodes `bytes` as one chunk, followed by FIN.
 pub(crate) fn finished(bytes: &[u8]) -> Vec<u8> {
     let mut chunks = chunk(bytes);
     chunks.push(1);
     chunks
 }
 
-/// A text of CBOR.
+/// Encodes a CBOR text string.
 pub(crate) fn text(text: &str) -> Vec<u8> {
     let mut bytes = match u8::try_from(text.len()) {
         Ok(short) if short < 24 => vec![0x60 | short],
@@ -73,13 +73,13 @@ pub(crate) fn text(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// SUBSCRIBE (3) or UNSUBSCRIBE (4) of `filter` at `path`.
+/// Encodes a SUBSCRIBE (kind 3) or UNSUBSCRIBE (kind 4) frame.
 pub(crate) fn subscription(kind: u8, path: &str, filter: &str) -> Vec<u8> {
     let parts = [&[0xA2, 0x00][..], &text(path), &[0x01], &text(filter)];
     framed(kind, &parts.concat())
 }
 
-/// CREDIT of one for `filter` at `path`.
+/// Encodes a CREDIT frame with a limit of one.
 pub(crate) fn credit(path: &str, filter: &str) -> Vec<u8> {
     let parts = [&[0xA3, 0x00][..], &text(path), &[0x01], &text(filter)];
     framed(5, &[&parts.concat()[..], &[0x02, 0x01]].concat())
@@ -95,37 +95,37 @@ pub(crate) fn frame(path: &str, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A group: its control connection and its token.
-pub(crate) struct Peer {
+/// A raw client: the control connection and the token of its group.
+pub(crate) struct RawPeer {
     pub(crate) control: UnixStream,
     pub(crate) token: [u8; 16],
     socket: std::path::PathBuf,
 }
 
-impl Peer {
-    /// Connects, takes the token and says HELLO.
-    pub(crate) async fn enter(socket: &Path) -> Self {
-        let (peer, theirs) = Self::enter_with(socket, HELLO).await;
+impl RawPeer {
+    /// Connects, reads the token and exchanges HELLOs.
+    pub(crate) async fn connect(socket: &Path) -> Self {
+        let (peer, theirs) = Self::connect_with_hello(socket, HELLO).await;
         assert_eq!(theirs[..5], hex("00 13000000")[..]);
         peer
     }
 
-    /// The same with a HELLO of one's own; also gives theirs.
-    pub(crate) async fn enter_with(socket: &Path, hello: &str) -> (Self, Vec<u8>) {
-        let mut peer = Self::knock(socket).await;
+    /// Like [`Self::connect`], with a custom HELLO. Also returns the server's HELLO.
+    pub(crate) async fn connect_with_hello(socket: &Path, hello: &str) -> (Self, Vec<u8>) {
+        let mut peer = Self::connect_without_hello(socket).await;
         peer.control.write_all(&hex(hello)).await.unwrap();
-        // Theirs, the FIN, and the end of their direction.
-        let theirs = rest(&mut peer.control).await;
+        // The server sends its HELLO and a FIN, then shuts down its write half.
+        let theirs = read_remaining(&mut peer.control).await;
         assert_eq!(theirs.last(), Some(&1));
         (peer, theirs)
     }
 
-    /// Connects and takes the token.
-    pub(crate) async fn knock(socket: &Path) -> Self {
+    /// Connects and reads the token, without sending a HELLO.
+    pub(crate) async fn connect_without_hello(socket: &Path) -> Self {
         let mut control = UnixStream::connect(socket).await.unwrap();
         control.write_all(&[1]).await.unwrap();
         let mut token = [0; 16];
-        soon(control.read_exact(&mut token)).await.unwrap();
+        with_timeout(control.read_exact(&mut token)).await.unwrap();
         Self {
             control,
             token,
@@ -133,7 +133,7 @@ impl Peer {
         }
     }
 
-    /// A further connection of the group, opened by `kind`.
+    /// Opens another connection of the group with the preface `kind`.
     pub(crate) async fn open(&self, kind: u8, bytes: &[u8]) -> UnixStream {
         open(&self.socket, kind, &self.token, bytes).await
     }
@@ -142,40 +142,42 @@ impl Peer {
         self.open(2, bytes).await
     }
 
-    /// The RESET that answers a push; the connection stays until it is read.
+    /// Sends a push and reads the RESET that the server responds with.
     pub(crate) async fn push(&self, path: &str, body: &[u8]) -> UnixStream {
         let mut stream = self.transfer(&data(path, body)).await;
-        let mut answer = [0; 9];
-        soon(stream.read_exact(&mut answer)).await.unwrap();
-        assert_eq!(answer[..], hex("02 0300000000000000"));
+        let mut response = [0; 9];
+        with_timeout(stream.read_exact(&mut response))
+            .await
+            .unwrap();
+        assert_eq!(response[..], hex("02 0300000000000000"));
         stream
     }
 
-    /// What comes back on a transfer connection.
+    /// Sends `bytes` on a transfer connection and returns the response.
     pub(crate) async fn exchange(&self, bytes: &[u8]) -> Vec<u8> {
-        rest(&mut self.transfer(bytes).await).await
+        read_remaining(&mut self.transfer(bytes).await).await
     }
 }
 
 pub(crate) async fn open(socket: &Path, kind: u8, token: &[u8; 16], bytes: &[u8]) -> UnixStream {
     let mut stream = UnixStream::connect(socket).await.unwrap();
-    let mut opening = vec![kind];
-    opening.extend_from_slice(token);
-    opening.extend_from_slice(bytes);
-    // One that is refused at once may not take all of it.
-    drop(stream.write_all(&opening).await);
+    let mut preface = vec![kind];
+    preface.extend_from_slice(token);
+    preface.extend_from_slice(bytes);
+    // The write can fail if the server rejects the connection immediately.
+    drop(stream.write_all(&preface).await);
     stream
 }
 
-/// Everything until the other side ends its direction; a reset is an end too.
-pub(crate) async fn rest(stream: &mut UnixStream) -> Vec<u8> {
+/// Reads until the end of the stream or an error.
+pub(crate) async fn read_remaining(stream: &mut UnixStream) -> Vec<u8> {
     let mut bytes = Vec::new();
-    drop(soon(stream.read_to_end(&mut bytes)).await);
+    drop(with_timeout(stream.read_to_end(&mut bytes)).await);
     bytes
 }
 
-/// Whether the other side says nothing and stays.
-pub(crate) async fn is_quiet(stream: &mut UnixStream) -> bool {
+/// Returns `true` if the stream stays open and idle for 150 ms.
+pub(crate) async fn is_idle(stream: &mut UnixStream) -> bool {
     let mut byte = [0];
     tokio::time::timeout(Duration::from_millis(150), stream.read(&mut byte))
         .await

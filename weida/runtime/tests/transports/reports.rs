@@ -1,121 +1,131 @@
-//! The back channel on every transport: on a local socket it needs a way that
-//! the ordering side makes. `[wire 14, 20.4]`
+//! Tests of cursor reports on every transport. On a Unix socket, a report to the client needs a
+//! parked connection.
 
 use tokio::task::JoinSet;
 use weida::{Acknowledgement, CursorLevel, Limits, ReportMode, RuntimeConfig, TransferMeta};
 
-use super::world::{Via, World, client, soon, terms};
+use super::fixture::{Fixture, Transport, client, trust, with_timeout};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 
-/// More at once than a client parks connections.
+/// More messages than the client has parked connections.
 const MESSAGES: usize = 50;
 
-fn order() -> TransferMeta {
+fn with_report() -> TransferMeta {
     TransferMeta::default()
         .with_report([ACCEPTED])
         .with_report_mode(ReportMode::FinalOnly)
 }
 
 #[tokio::test]
-async fn wire_14_a_push_is_reported_over_quic() {
-    a_push_is_reported(Via::Quic).await;
+async fn a_push_is_reported_over_quic() {
+    assert_push_is_reported(Transport::Quic).await;
 }
 
 #[tokio::test]
-async fn wire_14_a_push_is_reported_in_process() {
-    a_push_is_reported(Via::Inproc).await;
+async fn a_push_is_reported_in_process() {
+    assert_push_is_reported(Transport::Inproc).await;
 }
 
 #[tokio::test]
-async fn wire_20_4_a_push_is_reported_over_a_socket() {
-    a_push_is_reported(Via::Unix).await;
+async fn a_push_is_reported_over_a_socket() {
+    assert_push_is_reported(Transport::Unix).await;
 }
 
-async fn a_push_is_reported(via: Via) {
-    let world = World::start(via).await;
+async fn assert_push_is_reported(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let puller = world.listener.puller("/x").unwrap();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&world.url("/x"))).await.unwrap();
+    let puller = fixture.listener.puller("/x").unwrap();
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&fixture.url("/x")))
+        .await
+        .unwrap();
     let mut reporting = JoinSet::new();
-    let taking = async {
+    let receiving = async {
         for _ in 0..MESSAGES {
-            let arrived = soon(puller.recv()).await.unwrap();
+            let incoming = with_timeout(puller.recv()).await.unwrap();
             reporting.spawn(async move {
-                let mut reporter = arrived.reporter().unwrap();
-                let body = soon(arrived.collect(1 << 10)).await.unwrap();
+                let mut reporter = incoming.reporter().unwrap();
+                let body = with_timeout(incoming.collect(1 << 10)).await.unwrap();
                 reporter.report(ACCEPTED, body.len() as u64).await.unwrap();
-                soon(reporter.finish()).await.unwrap();
+                with_timeout(reporter.finish()).await.unwrap();
             });
         }
     };
     let pushing = async {
-        let mut ordered = Vec::new();
-        for at in 0..MESSAGES {
-            let mut transfer = soon(pusher.open(order())).await.unwrap();
-            ordered.push(transfer.cursors().unwrap());
-            transfer.write_all(&vec![7; at]).await.unwrap();
+        let mut handles = Vec::new();
+        for index in 0..MESSAGES {
+            let mut transfer = with_timeout(pusher.open(with_report())).await.unwrap();
+            handles.push(transfer.cursors().unwrap());
+            transfer.write_all(&vec![7; index]).await.unwrap();
             drop(transfer.finish().unwrap());
         }
-        ordered
+        handles
     };
-    let ((), ordered) = tokio::join!(taking, pushing);
-    for (at, mut cursors) in ordered.into_iter().enumerate() {
-        let said = soon(cursors.changed()).await.unwrap();
-        assert_eq!(said.offset(ACCEPTED), Some(at as u64));
-        assert_eq!(soon(cursors.changed()).await, None);
+    let ((), handles) = tokio::join!(receiving, pushing);
+    for (index, mut cursors) in handles.into_iter().enumerate() {
+        let report = with_timeout(cursors.changed()).await.unwrap();
+        assert_eq!(report.offset(ACCEPTED), Some(index as u64));
+        assert_eq!(with_timeout(cursors.changed()).await, None);
     }
 }
 
 #[tokio::test]
-async fn wire_14_both_halves_are_reported_in_process() {
-    both_halves_are_reported(Via::Inproc).await;
+async fn request_and_reply_are_reported_in_process() {
+    assert_request_and_reply_are_reported(Transport::Inproc).await;
 }
 
 #[tokio::test]
-async fn wire_20_4_both_halves_are_reported_over_a_socket() {
-    both_halves_are_reported(Via::Unix).await;
+async fn request_and_reply_are_reported_over_a_socket() {
+    assert_request_and_reply_are_reported(Transport::Unix).await;
 }
 
-async fn both_halves_are_reported(via: Via) {
-    let world = World::start(via).await;
+async fn assert_request_and_reply_are_reported(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let replier = world.listener.replier("/x").unwrap();
-    let requester = runtime.requester(terms());
-    soon(requester.connect(&world.url("/x"))).await.unwrap();
-    let answering = async {
-        let mut request = soon(replier.accept()).await.unwrap();
+    let replier = fixture.listener.replier("/x").unwrap();
+    let requester = runtime.requester(trust());
+    with_timeout(requester.connect(&fixture.url("/x")))
+        .await
+        .unwrap();
+    let replying = async {
+        let mut request = with_timeout(replier.accept()).await.unwrap();
         let mut reporter = request.body().reporter().unwrap();
-        drop(soon(request.body().read_capped(64)).await.unwrap());
+        drop(with_timeout(request.body().read_capped(64)).await.unwrap());
         reporter.report(ACCEPTED, 8).await.unwrap();
-        soon(reporter.finish()).await.unwrap();
-        let mut reply = soon(request.reply(order())).await.unwrap();
+        with_timeout(reporter.finish()).await.unwrap();
+        let mut reply = with_timeout(request.reply(with_report())).await.unwrap();
         let mut cursors = reply.cursors().unwrap();
         reply.write_all(b"answer").await.unwrap();
         drop(reply.finish().unwrap());
-        soon(cursors.changed()).await.unwrap().offset(ACCEPTED)
+        with_timeout(cursors.changed())
+            .await
+            .unwrap()
+            .offset(ACCEPTED)
     };
-    let asking = async {
-        let (mut request, reply) = soon(requester.open(order())).await.unwrap();
+    let requesting = async {
+        let (mut request, reply) = with_timeout(requester.open(with_report())).await.unwrap();
         let mut cursors = request.cursors().unwrap();
         request.write_all(b"question").await.unwrap();
         drop(request.finish().unwrap());
-        let reply = soon(reply.recv()).await.unwrap();
+        let reply = with_timeout(reply.recv()).await.unwrap();
         let mut reporter = reply.reporter().unwrap();
-        drop(soon(reply.collect(64)).await.unwrap());
+        drop(with_timeout(reply.collect(64)).await.unwrap());
         reporter.report(ACCEPTED, 6).await.unwrap();
-        soon(reporter.finish()).await.unwrap();
-        soon(cursors.changed()).await.unwrap().offset(ACCEPTED)
+        with_timeout(reporter.finish()).await.unwrap();
+        with_timeout(cursors.changed())
+            .await
+            .unwrap()
+            .offset(ACCEPTED)
     };
-    let (of_reply, of_request) = tokio::join!(answering, asking);
-    assert_eq!((of_reply, of_request), (Some(6), Some(8)));
+    let (reply_offset, request_offset) = tokio::join!(replying, requesting);
+    assert_eq!((reply_offset, request_offset), (Some(6), Some(8)));
 }
 
-/// A client that parks nothing gets no report, and everything else.
+/// The transfer itself still succeeds.
 #[tokio::test]
-async fn wire_20_4_without_a_way_back_there_is_no_report() {
-    let world = World::start(Via::Unix).await;
+async fn client_without_parked_connections_gets_no_report() {
+    let fixture = Fixture::start(Transport::Unix).await;
     let config = RuntimeConfig {
         limits: Limits {
             max_parked_reverse: 0,
@@ -124,17 +134,21 @@ async fn wire_20_4_without_a_way_back_there_is_no_report() {
         ..RuntimeConfig::default()
     };
     let runtime = weida::Runtime::new(config).unwrap();
-    let puller = world.listener.puller("/x").unwrap();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&world.url("/x"))).await.unwrap();
-    let mut transfer = soon(pusher.open(order())).await.unwrap();
+    let puller = fixture.listener.puller("/x").unwrap();
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&fixture.url("/x")))
+        .await
+        .unwrap();
+    let mut transfer = with_timeout(pusher.open(with_report())).await.unwrap();
     let cursors = transfer.cursors().unwrap();
     transfer.write_all(b"body").await.unwrap();
-    soon(transfer.finish().unwrap().delivered()).await.unwrap();
-    let arrived = soon(puller.recv()).await.unwrap();
-    let mut reporter = arrived.reporter().unwrap();
-    assert_eq!(soon(arrived.collect(64)).await.unwrap(), b"body");
+    with_timeout(transfer.finish().unwrap().delivered())
+        .await
+        .unwrap();
+    let incoming = with_timeout(puller.recv()).await.unwrap();
+    let mut reporter = incoming.reporter().unwrap();
+    assert_eq!(with_timeout(incoming.collect(64)).await.unwrap(), b"body");
     reporter.report(ACCEPTED, 4).await.unwrap();
-    soon(reporter.finish()).await.unwrap();
+    with_timeout(reporter.finish()).await.unwrap();
     assert!(cursors.snapshot().is_empty());
 }

@@ -1,4 +1,4 @@
-//! Connections, channels, consumers and confirmations, with the traps of the library closed. [amqp 1]
+//! Wrappers around `lapin`'s connections, channels, consumers and publisher confirms.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,48 +16,48 @@ use lapin::types::FieldTable;
 use lapin::{ErrorKind, Event, ExchangeKind};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::convert::{from_properties, short, table, to_properties};
-use super::pulse::Pulse;
-use super::returns::Returns;
+use super::convert::{from_properties, short_string, table, to_properties};
+use super::heartbeat::HeartbeatMonitor;
+use super::returns::ReturnTracker;
 use crate::amqp091::config::{Exchange, Queue};
 use crate::amqp091::topology::Binding;
-use crate::amqp091::value::{Properties, Received, Table};
+use crate::amqp091::value::{Properties, ReceivedMessage, Table};
 
-/// Why something at the broker did not work.
+/// The failure of an operation at the broker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Fault {
-    /// The broker said no, and closed the channel or the connection over it.
+pub(crate) enum ClientError {
+    /// The broker raised an exception and closed the channel or the connection.
     #[error("the broker returned error {code}: {text}")]
-    Refused {
-        /// Its reply code.
+    Exception {
+        /// The reply code.
         code: u16,
-        /// Its reason; a mismatch names both values here.
+        /// The reply text. For a declaration mismatch it includes both values.
         text: Box<str>,
     },
-    /// The connection is gone.
+    /// The connection was lost.
     #[error("the connection to the broker was lost")]
     Lost,
-    /// No answer in time.
+    /// The broker did not respond in time.
     #[error("the broker did not respond in time")]
-    Silent,
-    /// 0-9-1 has no spelling for it.
+    Timeout,
+    /// The value cannot be encoded in AMQP 0-9-1.
     #[error("the value cannot be encoded in AMQP 0-9-1")]
-    Unsendable,
+    Unencodable,
     /// The negotiated `channel_max` is reached.
     #[error("the connection has no free channel; raise channel_max at the broker")]
     NoChannel,
 }
 
-impl Fault {
-    /// The broker's reply code.
+impl ClientError {
+    /// Returns the broker's reply code, if there is one.
     pub(crate) const fn code(&self) -> Option<u16> {
         match self {
-            Self::Refused { code, .. } => Some(*code),
-            Self::Lost | Self::Silent | Self::Unsendable | Self::NoChannel => None,
+            Self::Exception { code, .. } => Some(*code),
+            Self::Lost | Self::Timeout | Self::Unencodable | Self::NoChannel => None,
         }
     }
 
-    /// Describes the end of a connection with this fault.
+    /// Converts the error into the reason for a disconnect.
     pub(crate) fn disconnect(&self) -> Disconnect {
         let (kind, reason) = match self.code() {
             // An operator closed the connection, or the broker is shutting down.
@@ -75,42 +75,51 @@ impl Fault {
     }
 }
 
-pub(super) fn fault(error: &lapin::Error) -> Fault {
+pub(super) fn map_error(error: &lapin::Error) -> ClientError {
     match error.kind() {
-        ErrorKind::ProtocolError(error) => Fault::Refused {
+        ErrorKind::ProtocolError(error) => ClientError::Exception {
             code: error.get_id(),
             text: error.get_message().as_str().into(),
         },
-        ErrorKind::SerialisationError(_) => Fault::Unsendable,
-        ErrorKind::ChannelsLimitReached => Fault::NoChannel,
-        _ => Fault::Lost,
+        ErrorKind::SerialisationError(_) => ClientError::Unencodable,
+        ErrorKind::ChannelsLimitReached => ClientError::NoChannel,
+        _ => ClientError::Lost,
     }
 }
 
-fn failed(error: lapin::Error) -> Fault {
-    fault(&error)
+fn into_client_error(error: lapin::Error) -> ClientError {
+    map_error(&error)
 }
 
 /// One connection to a broker.
 #[derive(Debug)]
 pub(crate) struct Connection {
     inner: lapin::Connection,
-    returns: Returns,
-    pulse: Pulse,
+    returns: ReturnTracker,
+    heartbeat: HeartbeatMonitor,
 }
 
 impl Connection {
-    pub(super) const fn new(inner: lapin::Connection, returns: Returns, pulse: Pulse) -> Self {
+    pub(super) const fn new(
+        inner: lapin::Connection,
+        returns: ReturnTracker,
+        heartbeat: HeartbeatMonitor,
+    ) -> Self {
         Self {
             inner,
             returns,
-            pulse,
+            heartbeat,
         }
     }
 
     /// Opens a channel.
-    pub(crate) async fn channel(&self) -> Result<Channel, Fault> {
-        let inner = Arc::new(self.inner.create_channel().await.map_err(failed)?);
+    pub(crate) async fn channel(&self) -> Result<Channel, ClientError> {
+        let inner = Arc::new(
+            self.inner
+                .create_channel()
+                .await
+                .map_err(into_client_error)?,
+        );
         let returns = self.returns.clone();
         let frame_max = self.inner.configuration().frame_max() as usize;
         Ok(Channel {
@@ -120,139 +129,144 @@ impl Connection {
         })
     }
 
-    /// What happens to the connection from now on. The library keeps events for whoever asked, so there is one reader.
-    pub(crate) fn events(&self) -> Events {
-        Events {
+    /// Returns the connection's future events. Call this only once, because `lapin` buffers events
+    /// for every listener.
+    pub(crate) fn events(&self) -> ConnectionEvents {
+        ConnectionEvents {
             stream: Box::pin(self.inner.events_listener()),
             status: self.inner.status().clone(),
-            pulse: self.pulse.clone(),
+            heartbeat: self.heartbeat.clone(),
         }
     }
 
-    /// Says goodbye.
+    /// Closes the connection gracefully.
     pub(crate) async fn close(&self) {
-        // It may be gone already, and then there is nobody to say it to.
+        // The connection may be closed already.
         let _: lapin::Result<()> = self.inner.close(200, "OK".into()).await;
     }
 }
 
-/// What happened to a connection.
+/// A change in the state of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// The broker reads no more publishes, for this reason.
+pub(crate) enum ConnectionEvent {
+    /// The broker has blocked publishing, for the given reason.
     Blocked(Box<str>),
-    /// It reads them again.
+    /// The broker accepts publishes again.
     Unblocked,
-    /// It is over.
-    Ended(Fault),
+    /// The connection is closed.
+    Closed(ClientError),
 }
 
-/// The changes of one connection.
-pub(crate) struct Events {
+/// The event stream of one connection.
+pub(crate) struct ConnectionEvents {
     stream: Pin<Box<dyn Stream<Item = Event> + Send>>,
     status: lapin::ConnectionStatus,
-    pulse: Pulse,
+    heartbeat: HeartbeatMonitor,
 }
 
-impl Events {
-    /// The next change; after [`Change::Ended`] there is none.
+impl ConnectionEvents {
+    /// Waits for the next event. [`ConnectionEvent::Closed`] is the last one.
     ///
     /// # Cancel safety
-    /// Safe.
-    pub(crate) async fn next(&mut self) -> Change {
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn next(&mut self) -> ConnectionEvent {
         loop {
-            // What ended before anybody listened is told nobody.
+            // `lapin` does not replay an error that occurred before the listener was registered.
             if !self.status.connected() {
-                return Change::Ended(self.last_words());
+                return ConnectionEvent::Closed(self.last_error());
             }
             let event = tokio::select! {
                 biased;
                 event = self.stream.next() => event,
-                () = self.pulse.stopped() => None,
+                () = self.heartbeat.expired() => None,
             };
             match event {
-                Some(Event::ConnectionBlocked(reason)) => return Change::Blocked(reason.into()),
-                Some(Event::ConnectionUnblocked) => return Change::Unblocked,
-                Some(Event::Error(error)) if !self.status.connected() => {
-                    return Change::Ended(fault(&error));
+                Some(Event::ConnectionBlocked(reason)) => {
+                    return ConnectionEvent::Blocked(reason.into());
                 }
-                None => return Change::Ended(Fault::Lost),
-                // Errors of single channels are told here too, and their routes know of them.
+                Some(Event::ConnectionUnblocked) => return ConnectionEvent::Unblocked,
+                Some(Event::Error(error)) if !self.status.connected() => {
+                    return ConnectionEvent::Closed(map_error(&error));
+                }
+                None => return ConnectionEvent::Closed(ClientError::Lost),
+                // Channel errors arrive here too. The affected route handles them.
                 Some(_) => {}
             }
         }
     }
 
-    /// The reason that may be waiting already.
-    fn last_words(&mut self) -> Fault {
-        let mut last = Fault::Lost;
-        let waiting = async {
+    /// Returns the most recent buffered error, or `Lost` if no error is buffered.
+    fn last_error(&mut self) -> ClientError {
+        let mut last = ClientError::Lost;
+        let drain = async {
             while let Some(event) = self.stream.next().await {
                 if let Event::Error(error) = event {
-                    last = fault(&error);
+                    last = map_error(&error);
                 }
             }
         };
-        let _: Option<()> = futures_util::FutureExt::now_or_never(waiting);
+        let _: Option<()> = futures_util::FutureExt::now_or_never(drain);
         last
     }
 }
 
-/// One channel; a route has its own, so that what one does wrong closes nobody else's.
+/// An AMQP channel. Each route has its own, so that a channel exception affects only that route.
 #[derive(Debug, Clone)]
 pub(crate) struct Channel {
-    /// Every publish holds it, and a clone of the library's is a dozen reference counts.
+    /// Wrapped in an `Arc` because every publish clones it, and cloning a `lapin::Channel` updates
+    /// about a dozen reference counts.
     inner: Arc<lapin::Channel>,
-    returns: Returns,
+    returns: ReturnTracker,
     frame_max: usize,
 }
 
-/// How a queue is read.
+/// The options of `basic.consume`.
 #[derive(Debug, Default)]
-pub(crate) struct Consume {
-    /// The broker forgets messages as it sends them.
+pub(crate) struct ConsumeOptions {
+    /// Whether the broker considers messages acknowledged as soon as it sends them.
     pub(crate) no_ack: bool,
     pub(crate) exclusive: bool,
     pub(crate) arguments: Table,
 }
 
 impl Channel {
-    pub(crate) async fn check_queue(&self, name: &str) -> Result<(), Fault> {
+    pub(crate) async fn check_queue(&self, name: &str) -> Result<(), ClientError> {
         let options = QueueDeclareOptions {
             passive: true,
             ..QueueDeclareOptions::default()
         };
         let checked = self
             .inner
-            .queue_declare(short(name)?, options, FieldTable::default());
-        checked.await.map(|_queue| ()).map_err(failed)
+            .queue_declare(short_string(name)?, options, FieldTable::default());
+        checked.await.map(|_queue| ()).map_err(into_client_error)
     }
 
-    pub(crate) async fn check_exchange(&self, name: &str) -> Result<(), Fault> {
+    pub(crate) async fn check_exchange(&self, name: &str) -> Result<(), ClientError> {
         let options = ExchangeDeclareOptions {
             passive: true,
             ..ExchangeDeclareOptions::default()
         };
         let checked = self.inner.exchange_declare(
-            short(name)?,
+            short_string(name)?,
             ExchangeKind::Direct,
             options,
             FieldTable::default(),
         );
-        checked.await.map_err(failed)
+        checked.await.map_err(into_client_error)
     }
 
     pub(crate) async fn declare_exchange(
         &self,
         exchange: &Exchange,
         arguments: Table,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ClientError> {
         let kind = match exchange.kind() {
             "direct" => ExchangeKind::Direct,
             "fanout" => ExchangeKind::Fanout,
             "headers" => ExchangeKind::Headers,
             "topic" => ExchangeKind::Topic,
-            other => ExchangeKind::Custom(short(other)?.as_str().to_owned()),
+            other => ExchangeKind::Custom(short_string(other)?.as_str().to_owned()),
         };
         let options = ExchangeDeclareOptions {
             passive: false,
@@ -261,19 +275,19 @@ impl Channel {
             internal: false,
             nowait: false,
         };
-        let name = short(&exchange.name)?;
+        let name = short_string(&exchange.name)?;
         let declared = self
             .inner
             .exchange_declare(name, kind, options, table(arguments)?);
-        declared.await.map_err(failed)
+        declared.await.map_err(into_client_error)
     }
 
-    /// Declares a queue and gives its name, which the broker may have chosen.
+    /// Declares a queue and returns its name, which the broker may have chosen.
     pub(crate) async fn declare_queue(
         &self,
         queue: &Queue,
         arguments: Table,
-    ) -> Result<Box<str>, Fault> {
+    ) -> Result<Box<str>, ClientError> {
         let options = QueueDeclareOptions {
             passive: false,
             durable: queue.durable,
@@ -281,69 +295,83 @@ impl Channel {
             auto_delete: queue.auto_delete,
             nowait: false,
         };
-        let name = short(&queue.name)?;
+        let name = short_string(&queue.name)?;
         let declared = self.inner.queue_declare(name, options, table(arguments)?);
-        let declared = declared.await.map_err(failed)?;
+        let declared = declared.await.map_err(into_client_error)?;
         Ok(declared.name().as_str().into())
     }
 
-    pub(crate) async fn bind(&self, binding: &Binding) -> Result<(), Fault> {
-        let source = short(&binding.exchange)?;
-        let key = short(&binding.routing_key)?;
-        let (queue, options) = (short(&binding.queue)?, QueueBindOptions::default());
+    pub(crate) async fn bind(&self, binding: &Binding) -> Result<(), ClientError> {
+        let source = short_string(&binding.exchange)?;
+        let key = short_string(&binding.routing_key)?;
+        let (queue, options) = (short_string(&binding.queue)?, QueueBindOptions::default());
         let bound = self
             .inner
             .queue_bind(queue, source, key, options, FieldTable::default());
-        bound.await.map_err(failed)
+        bound.await.map_err(into_client_error)
     }
 
-    /// Bounds the deliveries of each consumer that may be unsettled; before the first consumer, or it counts for none.
-    pub(crate) async fn prefetch(&self, deliveries: u16) -> Result<(), Fault> {
+    /// Limits the unacknowledged deliveries per consumer. Applies only to consumers created
+    /// afterwards.
+    pub(crate) async fn prefetch(&self, deliveries: u16) -> Result<(), ClientError> {
         let options = BasicQosOptions { global: false };
         let set = self.inner.basic_qos(deliveries, options);
-        set.await.map_err(failed)
+        set.await.map_err(into_client_error)
     }
 
-    /// Asks for a confirmation of every publish.
-    pub(crate) async fn confirm(&self) -> Result<(), Fault> {
+    /// Enables publisher confirms.
+    pub(crate) async fn confirm(&self) -> Result<(), ClientError> {
         let options = ConfirmSelectOptions::default();
-        self.inner.confirm_select(options).await.map_err(failed)
+        self.inner
+            .confirm_select(options)
+            .await
+            .map_err(into_client_error)
     }
 
-    pub(crate) async fn consume(&self, queue: &str, how: Consume) -> Result<Consumer, Fault> {
+    pub(crate) async fn consume(
+        &self,
+        queue: &str,
+        consume_options: ConsumeOptions,
+    ) -> Result<Consumer, ClientError> {
         let options = BasicConsumeOptions {
             no_local: false,
-            no_ack: how.no_ack,
-            exclusive: how.exclusive,
+            no_ack: consume_options.no_ack,
+            exclusive: consume_options.exclusive,
             nowait: false,
         };
-        let consumer =
-            self.inner
-                .basic_consume(short(queue)?, "".into(), options, table(how.arguments)?);
-        let inner = consumer.await.map_err(failed)?;
+        let consumer = self.inner.basic_consume(
+            short_string(queue)?,
+            "".into(),
+            options,
+            table(consume_options.arguments)?,
+        );
+        let inner = consumer.await.map_err(into_client_error)?;
         Ok(Consumer { inner })
     }
 
-    /// No more deliveries; those that came already stay unsettled.
-    pub(crate) async fn cancel(&self, consumer: &Consumer) -> Result<(), Fault> {
+    /// Cancels the consumer. Deliveries that were already received stay unacknowledged.
+    pub(crate) async fn cancel(&self, consumer: &Consumer) -> Result<(), ClientError> {
         let tag = consumer.inner.tag();
         let cancelled = self.inner.basic_cancel(tag, BasicCancelOptions::default());
-        cancelled.await.map_err(failed)
+        cancelled.await.map_err(into_client_error)
     }
 
-    /// Acknowledges a delivery, with `multiple` all before it too.
-    pub(crate) async fn ack(&self, tag: u64, multiple: bool) -> Result<(), Fault> {
+    /// Acknowledges a delivery and, with `multiple`, all earlier ones.
+    pub(crate) async fn ack(&self, tag: u64, multiple: bool) -> Result<(), ClientError> {
         let sent = self.inner.basic_ack(tag, BasicAckOptions { multiple });
-        sent.await.map_err(failed)
+        sent.await.map_err(into_client_error)
     }
 
-    /// Gives a delivery back, to the queue or to its dead letters.
-    pub(crate) async fn nack(&self, tag: u64, requeue: bool) -> Result<(), Fault> {
+    /// Rejects a delivery. The broker requeues it or dead-letters it.
+    pub(crate) async fn nack(&self, tag: u64, requeue: bool) -> Result<(), ClientError> {
         let options = BasicNackOptions {
             multiple: false,
             requeue,
         };
-        self.inner.basic_nack(tag, options).await.map_err(failed)
+        self.inner
+            .basic_nack(tag, options)
+            .await
+            .map_err(into_client_error)
     }
 
     /// Returns whether the properties fit into one frame. A larger content header would close the
@@ -352,8 +380,10 @@ impl Channel {
         properties.frame_len() <= self.frame_max
     }
 
-    /// Publishes and waits for the broker's word. The message is on its way with the first poll, so futures that are polled
-    /// in order publish in order. It needs a message id, by which it is known when it comes back.
+    /// Publishes a message and waits for the publisher confirm.
+    ///
+    /// The message is sent on the first poll, so futures that are polled in order publish in order.
+    /// It must have a message ID, which identifies it if the broker returns it.
     pub(crate) fn publish(
         &self,
         exchange: &str,
@@ -361,7 +391,7 @@ impl Channel {
         mandatory: bool,
         properties: Properties,
         payload: Bytes,
-    ) -> Confirmation {
+    ) -> PublisherConfirm {
         let (channel, returns) = (Arc::clone(&self.inner), self.returns.clone());
         let (writer, key) = (Arc::clone(&channel), routing_key.to_owned());
         let id = properties.message_id.clone();
@@ -369,67 +399,69 @@ impl Channel {
             mandatory,
             immediate: false,
         };
-        let names = short(exchange).and_then(|exchange| Ok((exchange, short(routing_key)?)));
+        let names =
+            short_string(exchange).and_then(|exchange| Ok((exchange, short_string(routing_key)?)));
         let names = names.and_then(|names| {
             self.fits(&properties)
                 .then_some(names)
-                .ok_or(Fault::Unsendable)
+                .ok_or(ClientError::Unencodable)
         });
-        // In a box that goes when it is written: the wait for the broker is long, and needs little.
+        // Boxed separately so that this large future is freed before the long wait for the confirm.
         let written = Box::pin(async move {
             let ((exchange, key), properties) = (names?, to_properties(properties)?);
             let written = writer.basic_publish(exchange, key, options, &payload, properties);
-            written.await.map_err(failed)
+            written.await.map_err(into_client_error)
         });
         Box::pin(async move {
             let confirm = written.await?;
-            let confirmed = confirm.await.map_err(failed)?;
-            // What went nowhere is acknowledged all the same.
+            let confirmed = confirm.await.map_err(into_client_error)?;
+            // The broker also acknowledges a message that it returned.
             if returns.take(channel.id(), &key, id.as_deref().unwrap_or_default()) {
-                return Ok(Answer::Unroutable);
+                return Ok(PublishResult::Unroutable);
             }
             Ok(match confirmed {
                 lapin::Confirmation::Ack(_) | lapin::Confirmation::NotRequested => {
-                    Answer::Confirmed
+                    PublishResult::Confirmed
                 }
-                lapin::Confirmation::Nack(_) => Answer::Refused,
+                lapin::Confirmation::Nack(_) => PublishResult::Nacked,
             })
         })
     }
 
-    /// Says goodbye; what was unsettled goes back to its queue.
+    /// Closes the channel. The broker requeues its unacknowledged deliveries.
     pub(crate) async fn close(&self) {
-        // It may be gone already.
+        // The channel may be closed already.
         let _: lapin::Result<()> = self.inner.close(200, "OK".into()).await;
-        self.returns.forget(self.inner.id());
+        self.returns.clear_channel(self.inner.id());
     }
 }
 
-/// The future of a publish. Dropped, the answer is lost and the message is not.
-pub(crate) type Confirmation = Pin<Box<dyn Future<Output = Result<Answer, Fault>> + Send>>;
+/// The pending result of a publish. Dropping it does not recall a message that was sent.
+pub(crate) type PublisherConfirm =
+    Pin<Box<dyn Future<Output = Result<PublishResult, ClientError>> + Send>>;
 
-/// What a broker says to a published message.
+/// The broker's response to a published message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
-    /// It is the broker's now.
+pub(crate) enum PublishResult {
+    /// The broker accepted the message (`basic.ack`).
     Confirmed,
-    /// No queue takes it.
+    /// The message reached no queue (`basic.return`).
     Unroutable,
-    /// The queue does not take it, now or ever.
-    Refused,
+    /// The broker rejected the message (`basic.nack`), temporarily or permanently.
+    Nacked,
 }
 
-/// A queue that is being read.
+/// A consumer of a queue.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     inner: lapin::Consumer,
 }
 
-/// A message with its place in the channel.
+/// A received message with its delivery tag.
 #[derive(Debug)]
-pub(crate) struct Delivered {
+pub(crate) struct ChannelDelivery {
     pub(crate) tag: u64,
-    pub(crate) message: Received,
+    pub(crate) message: ReceivedMessage,
 }
 
 impl Consumer {
@@ -438,17 +470,21 @@ impl Consumer {
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Delivered, Fault>>> {
+    ) -> Poll<Option<Result<ChannelDelivery, ClientError>>> {
         let delivery = ready!(self.inner.poll_next_unpin(cx));
-        Poll::Ready(delivery.map(|delivery| delivery.map(Delivered::new).map_err(failed)))
+        Poll::Ready(delivery.map(|delivery| {
+            delivery
+                .map(ChannelDelivery::new)
+                .map_err(into_client_error)
+        }))
     }
 }
 
-impl Delivered {
+impl ChannelDelivery {
     fn new(delivery: lapin::message::Delivery) -> Self {
         Self {
             tag: delivery.delivery_tag,
-            message: Received {
+            message: ReceivedMessage {
                 exchange: delivery.exchange.as_str().into(),
                 routing_key: delivery.routing_key.as_str().into(),
                 redelivered: delivery.redelivered,

@@ -1,98 +1,101 @@
-//! Values and properties, from the library's types and back. Total in both directions; what cannot be spelled is a fault.
+//! Converts field values and properties to and from `lapin`'s types. Values that cannot be encoded
+//! return an error.
 
 use lapin::BasicProperties;
 use lapin::types::{
     AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString,
 };
 
-use super::connection::Fault;
-use crate::amqp091::value::{Properties, Table, Value, is_short};
+use super::connection::ClientError;
+use crate::amqp091::value::{Properties, Table, Value, is_short_string};
 
-pub(super) fn short(text: &str) -> Result<ShortString, Fault> {
-    if !is_short(text) {
-        return Err(Fault::Unsendable);
+pub(super) fn short_string(text: &str) -> Result<ShortString, ClientError> {
+    if !is_short_string(text) {
+        return Err(ClientError::Unencodable);
     }
-    ShortString::try_new(text).map_err(|_| Fault::Unsendable)
+    ShortString::try_new(text).map_err(|_| ClientError::Unencodable)
 }
 
-pub(super) fn table(table: Table) -> Result<FieldTable, Fault> {
+pub(super) fn table(table: Table) -> Result<FieldTable, ClientError> {
     let mut out = FieldTable::default();
     for (name, value) in table {
-        out.insert(short(&name)?, to_library(value)?);
+        out.insert(short_string(&name)?, to_lapin(value)?);
     }
     Ok(out)
 }
 
-fn to_library(value: Value) -> Result<AMQPValue, Fault> {
+fn to_lapin(value: Value) -> Result<AMQPValue, ClientError> {
     Ok(match value {
         Value::Void => AMQPValue::Void,
-        Value::Bool(it) => AMQPValue::Boolean(it),
-        Value::I8(it) => AMQPValue::ShortShortInt(it),
-        Value::U8(it) => AMQPValue::ShortShortUInt(it),
-        Value::I16(it) => AMQPValue::ShortInt(it),
-        Value::U16(it) => AMQPValue::ShortUInt(it),
-        Value::I32(it) => AMQPValue::LongInt(it),
-        Value::U32(it) => AMQPValue::LongUInt(it),
-        Value::I64(it) => AMQPValue::LongLongInt(it),
-        Value::F32(it) => AMQPValue::Float(it),
-        Value::F64(it) => AMQPValue::Double(it),
+        Value::Bool(value) => AMQPValue::Boolean(value),
+        Value::I8(value) => AMQPValue::ShortShortInt(value),
+        Value::U8(value) => AMQPValue::ShortShortUInt(value),
+        Value::I16(value) => AMQPValue::ShortInt(value),
+        Value::U16(value) => AMQPValue::ShortUInt(value),
+        Value::I32(value) => AMQPValue::LongInt(value),
+        Value::U32(value) => AMQPValue::LongUInt(value),
+        Value::I64(value) => AMQPValue::LongLongInt(value),
+        Value::F32(value) => AMQPValue::Float(value),
+        Value::F64(value) => AMQPValue::Double(value),
         Value::Decimal { scale, mantissa } => AMQPValue::DecimalValue(DecimalValue {
             scale,
             value: mantissa.cast_unsigned(),
         }),
-        Value::Text(it) => AMQPValue::LongString(LongString::from(it.as_bytes())),
-        Value::Octets(it) => AMQPValue::LongString(LongString::from(it)),
-        Value::Timestamp(it) => AMQPValue::Timestamp(it),
-        Value::Bytes(it) => AMQPValue::ByteArray(ByteArray::from(it)),
+        Value::Text(value) => AMQPValue::LongString(LongString::from(value.as_bytes())),
+        Value::Octets(value) => AMQPValue::LongString(LongString::from(value)),
+        Value::Timestamp(value) => AMQPValue::Timestamp(value),
+        Value::Bytes(value) => AMQPValue::ByteArray(ByteArray::from(value)),
         Value::Array(items) => {
-            let items: Result<Vec<_>, _> = items.into_iter().map(to_library).collect();
+            let items: Result<Vec<_>, _> = items.into_iter().map(to_lapin).collect();
             AMQPValue::FieldArray(FieldArray::from(items?))
         }
         Value::Table(entries) => AMQPValue::FieldTable(table(entries)?),
     })
 }
 
-fn from_library(value: &AMQPValue) -> Value {
+fn from_lapin(value: &AMQPValue) -> Value {
     match value {
         AMQPValue::Void => Value::Void,
-        AMQPValue::Boolean(it) => Value::Bool(*it),
-        AMQPValue::ShortShortInt(it) => Value::I8(*it),
-        AMQPValue::ShortShortUInt(it) => Value::U8(*it),
-        AMQPValue::ShortInt(it) => Value::I16(*it),
-        AMQPValue::ShortUInt(it) => Value::U16(*it),
-        AMQPValue::LongInt(it) => Value::I32(*it),
-        AMQPValue::LongUInt(it) => Value::U32(*it),
-        AMQPValue::LongLongInt(it) => Value::I64(*it),
-        AMQPValue::Float(it) => Value::F32(*it),
-        AMQPValue::Double(it) => Value::F64(*it),
-        AMQPValue::DecimalValue(it) => Value::Decimal {
-            scale: it.scale,
-            mantissa: it.value.cast_signed(),
+        AMQPValue::Boolean(value) => Value::Bool(*value),
+        AMQPValue::ShortShortInt(value) => Value::I8(*value),
+        AMQPValue::ShortShortUInt(value) => Value::U8(*value),
+        AMQPValue::ShortInt(value) => Value::I16(*value),
+        AMQPValue::ShortUInt(value) => Value::U16(*value),
+        AMQPValue::LongInt(value) => Value::I32(*value),
+        AMQPValue::LongUInt(value) => Value::U32(*value),
+        AMQPValue::LongLongInt(value) => Value::I64(*value),
+        AMQPValue::Float(value) => Value::F32(*value),
+        AMQPValue::Double(value) => Value::F64(*value),
+        AMQPValue::DecimalValue(value) => Value::Decimal {
+            scale: value.scale,
+            mantissa: value.value.cast_signed(),
         },
-        AMQPValue::ShortString(it) => Value::Text(it.as_str().into()),
-        AMQPValue::LongString(it) => match std::str::from_utf8(it.as_bytes()) {
+        AMQPValue::ShortString(value) => Value::Text(value.as_str().into()),
+        AMQPValue::LongString(value) => match std::str::from_utf8(value.as_bytes()) {
             Ok(text) => Value::Text(text.into()),
-            Err(_) => Value::Octets(it.as_bytes().to_vec()),
+            Err(_) => Value::Octets(value.as_bytes().to_vec()),
         },
-        AMQPValue::Timestamp(it) => Value::Timestamp(*it),
-        AMQPValue::ByteArray(it) => Value::Bytes(it.as_slice().to_vec()),
-        AMQPValue::FieldArray(it) => Value::Array(it.as_slice().iter().map(from_library).collect()),
-        AMQPValue::FieldTable(it) => Value::Table(from_table(it)),
+        AMQPValue::Timestamp(value) => Value::Timestamp(*value),
+        AMQPValue::ByteArray(value) => Value::Bytes(value.as_slice().to_vec()),
+        AMQPValue::FieldArray(value) => {
+            Value::Array(value.as_slice().iter().map(from_lapin).collect())
+        }
+        AMQPValue::FieldTable(value) => Value::Table(from_table(value)),
     }
 }
 
 fn from_table(table: &FieldTable) -> Table {
     let entries = table.inner().iter();
     entries
-        .map(|(name, value)| (name.as_str().into(), from_library(value)))
+        .map(|(name, value)| (name.as_str().into(), from_lapin(value)))
         .collect()
 }
 
-/// Persistent is the only delivery mode with a meaning.
+/// The `delivery-mode` of a persistent message.
 const PERSISTENT: u8 = 2;
 
 pub(super) fn from_properties(from: &BasicProperties) -> Properties {
-    let text = |it: &Option<ShortString>| it.as_ref().map(|it| Box::from(it.as_str()));
+    let text = |value: &Option<ShortString>| value.as_ref().map(|value| Box::from(value.as_str()));
     Properties {
         content_type: text(from.content_type()),
         content_encoding: text(from.content_encoding()),
@@ -110,16 +113,16 @@ pub(super) fn from_properties(from: &BasicProperties) -> Properties {
     }
 }
 
-pub(super) fn to_properties(from: Properties) -> Result<BasicProperties, Fault> {
+pub(super) fn to_properties(from: Properties) -> Result<BasicProperties, ClientError> {
     let mut out = BasicProperties::default().with_delivery_mode(match from.persistent {
         true => PERSISTENT,
         false => 1,
     });
     if let Some(text) = &from.content_type {
-        out = out.with_content_type(short(text)?);
+        out = out.with_content_type(short_string(text)?);
     }
     if let Some(text) = &from.content_encoding {
-        out = out.with_content_encoding(short(text)?);
+        out = out.with_content_encoding(short_string(text)?);
     }
     if !from.headers.is_empty() {
         out = out.with_headers(table(from.headers)?);
@@ -128,28 +131,28 @@ pub(super) fn to_properties(from: Properties) -> Result<BasicProperties, Fault> 
         out = out.with_priority(priority);
     }
     if let Some(text) = &from.correlation_id {
-        out = out.with_correlation_id(short(text)?);
+        out = out.with_correlation_id(short_string(text)?);
     }
     if let Some(text) = &from.reply_to {
-        out = out.with_reply_to(short(text)?);
+        out = out.with_reply_to(short_string(text)?);
     }
     if let Some(text) = &from.expiration {
-        out = out.with_expiration(short(text)?);
+        out = out.with_expiration(short_string(text)?);
     }
     if let Some(text) = &from.message_id {
-        out = out.with_message_id(short(text)?);
+        out = out.with_message_id(short_string(text)?);
     }
     if let Some(seconds) = from.timestamp {
         out = out.with_timestamp(seconds);
     }
     if let Some(text) = &from.kind {
-        out = out.with_type(short(text)?);
+        out = out.with_type(short_string(text)?);
     }
     if let Some(text) = &from.user_id {
-        out = out.with_user_id(short(text)?);
+        out = out.with_user_id(short_string(text)?);
     }
     if let Some(text) = &from.app_id {
-        out = out.with_app_id(short(text)?);
+        out = out.with_app_id(short_string(text)?);
     }
     Ok(out)
 }
@@ -158,10 +161,9 @@ pub(super) fn to_properties(from: Properties) -> Result<BasicProperties, Fault> 
 mod tests {
     use super::*;
 
-    /// Every type there is, nested too: what a table held it holds again. [amqp 21 A-15]
     #[test]
-    fn amqp_a15_every_field_type_comes_back_as_it_was() {
-        let each: Table = [
+    fn every_field_type_round_trips() {
+        let all_types: Table = [
             Value::Void,
             Value::Bool(true),
             Value::I8(-1),
@@ -184,10 +186,10 @@ mod tests {
         ]
         .into_iter()
         .enumerate()
-        .map(|(at, value)| (format!("{at:02}").into(), value))
+        .map(|(index, value)| (format!("{index:02}").into(), value))
         .collect();
-        let mut headers = each.clone();
-        headers.push(("array".into(), Value::Array(vec![Value::Table(each)])));
+        let mut headers = all_types.clone();
+        headers.push(("array".into(), Value::Array(vec![Value::Table(all_types)])));
         let sent = Properties {
             content_type: Some("text/plain".into()),
             content_encoding: Some("gzip".into()),
@@ -203,24 +205,30 @@ mod tests {
             user_id: Some("u".into()),
             app_id: Some("a".into()),
         };
-        let library = to_properties(sent.clone()).unwrap();
-        assert_eq!(from_properties(&library), sent);
+        let converted = to_properties(sent.clone()).unwrap();
+        assert_eq!(from_properties(&converted), sent);
     }
 
     #[test]
-    fn amqp_17_what_does_not_fit_a_short_string_is_refused_and_never_cut() {
-        assert!(short(&"x".repeat(255)).is_ok());
-        assert!(matches!(short(&"x".repeat(256)), Err(Fault::Unsendable)));
-        assert!(matches!(short("a\0b"), Err(Fault::Unsendable)));
+    fn invalid_short_string_is_rejected_not_truncated() {
+        assert!(short_string(&"x".repeat(255)).is_ok());
+        assert!(matches!(
+            short_string(&"x".repeat(256)),
+            Err(ClientError::Unencodable)
+        ));
+        assert!(matches!(
+            short_string("a\0b"),
+            Err(ClientError::Unencodable)
+        ));
         let sent = Properties {
             headers: vec![("n".repeat(256).into(), Value::Void)],
             ..Properties::default()
         };
-        assert!(matches!(to_properties(sent), Err(Fault::Unsendable)));
+        assert!(matches!(to_properties(sent), Err(ClientError::Unencodable)));
     }
 
     #[test]
-    fn amqp_17_what_cannot_be_sent_is_named() {
+    fn unencodable_property_is_reported_by_name() {
         let (longest, long) = ("x".repeat(255), "x".repeat(256));
         for (name, id, key) in [
             (&longest, &longest, None),
@@ -232,7 +240,7 @@ mod tests {
                 message_id: Some(id.as_str().into()),
                 ..Properties::default()
             };
-            assert_eq!(properties.unsendable(), key);
+            assert_eq!(properties.unencodable_key(), key);
             assert_eq!(to_properties(properties).is_ok(), key.is_none());
         }
     }

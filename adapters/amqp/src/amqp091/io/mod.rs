@@ -1,22 +1,23 @@
-//! The library that speaks 0-9-1, behind our own words: nothing of it is seen outside this folder. Floor 4.
+//! Wraps `lapin`, the AMQP 0-9-1 library. None of its types is visible outside this module.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `open` | an address to an open connection |
-//! | `sieve` | bytes of a broker that the library would end the connection over |
-//! | `pulse` | when the broker was last heard |
-//! | `returns` | published messages that came back |
-//! | `connection` | connections, channels, consumers, confirmations |
-//! | `convert` | values and properties, both ways |
+//! | `open` | dials the broker and performs the handshake |
+//! | `frame_sanitizer` | repairs incoming frames that `lapin` would treat as fatal |
+//! | `heartbeat` | detects a silent broker |
+//! | `returns` | matches `basic.return` to published messages |
+//! | `connection` | connections, channels, consumers and publisher confirms |
+//! | `convert` | converts field values and properties in both directions |
 
 mod connection;
 mod convert;
+mod frame_sanitizer;
+mod heartbeat;
 mod open;
-mod pulse;
 mod returns;
-mod sieve;
 
 pub(crate) use connection::{
-    Answer, Change, Channel, Confirmation, Connection, Consume, Consumer, Delivered, Fault,
+    Channel, ChannelDelivery, ClientError, Connection, ConnectionEvent, ConsumeOptions, Consumer,
+    PublishResult, PublisherConfirm,
 };
 pub(crate) use open::open;

@@ -20,10 +20,10 @@ use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_bridge::config::{Count, Secret};
 use weida_net::{BrokerUrl, Disconnect, dial, with_timeout};
 
-use super::connection::{Connection, Fault, fault};
-use super::pulse::Pulse;
-use super::returns::Returns;
-use super::sieve::Sieved;
+use super::connection::{ClientError, Connection, map_error};
+use super::frame_sanitizer::SanitizedStream;
+use super::heartbeat::HeartbeatMonitor;
+use super::returns::ReturnTracker;
 use crate::amqp091::config::{Broker, Mechanism};
 use crate::broker::{tls_failure, vhost};
 
@@ -36,7 +36,7 @@ impl Broker {
     }
 }
 
-/// Dials and logs in. `purpose` tells the connections apart in the broker's own tools.
+/// Dials and logs in. `purpose` is appended to the connection name that the broker displays.
 pub(crate) async fn open(
     broker: &Broker,
     url: &BrokerUrl,
@@ -65,7 +65,7 @@ async fn handshake(
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQP,
         authority: AMQPAuthority {
-            // The login is what `Login` says; here it would only be printed.
+            // `Login` supplies the credentials. In the URI they could end up in logs.
             userinfo: AMQPUserInfo {
                 username: String::new(),
                 password: String::new(),
@@ -86,12 +86,18 @@ async fn handshake(
     let properties = ConnectionProperties::default()
         .with_connection_name(name.into())
         .with_auth_provider(login);
-    let kit = RuntimeParts::new(Tokio::current(), Streams(Tokio::current()));
-    let returns = Returns::default();
-    let pulse = Pulse::new(heartbeat);
-    let stream = Sieved::new(stream, frame_max, returns.clone(), pulse.clone()).compat();
+    let runtime_parts = RuntimeParts::new(Tokio::current(), StreamReactor(Tokio::current()));
+    let returns = ReturnTracker::default();
+    let heartbeat_monitor = HeartbeatMonitor::new(heartbeat);
+    let stream = SanitizedStream::new(
+        stream,
+        frame_max,
+        returns.clone(),
+        heartbeat_monitor.clone(),
+    )
+    .compat();
     let stream = Mutex::new(Some(stream));
-    // Called once: the library dials again only where it is told to.
+    // Called only once, because `lapin`'s automatic recovery is disabled.
     let connect = async move |_: AMQPUri, _: Runtime<_>| {
         let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
         match stream {
@@ -99,31 +105,31 @@ async fn handshake(
             None => Err(io::Error::from(io::ErrorKind::NotConnected).into()),
         }
     };
-    lapin::Connection::connector(uri, Runtime::new(kit), connect, properties)
+    lapin::Connection::connector(uri, Runtime::new(runtime_parts), connect, properties)
         .await
-        .map(|inner| Connection::new(inner, returns, pulse))
+        .map(|inner| Connection::new(inner, returns, heartbeat_monitor))
         .map_err(|error| match error.kind() {
             ErrorKind::IOError(error) => {
-                tls_failure(error).unwrap_or_else(|| Fault::Lost.disconnect())
+                tls_failure(error).unwrap_or_else(|| ClientError::Lost.disconnect())
             }
-            _ => not_opened(broker, &fault(&error)),
+            _ => handshake_failure(broker, &map_error(&error)),
         })
 }
 
-fn not_opened(broker: &Broker, fault: &Fault) -> Disconnect {
-    match fault.code() {
-        Some(403) => broker.bad_login().with_detail(fault),
-        Some(530 | 402) => broker.bad_vhost().with_detail(fault),
-        _ => fault.disconnect(),
+fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
+    match error.code() {
+        Some(403) => broker.bad_login().with_detail(error),
+        Some(530 | 402) => broker.bad_vhost().with_detail(error),
+        _ => error.disconnect(),
     }
 }
 
-/// Zero would switch heartbeats off.
+/// Converts to whole seconds, but at least 1, because 0 would disable heartbeats.
 fn seconds(time: Duration) -> u16 {
     u16::try_from(time.as_secs()).unwrap_or(u16::MAX).max(1)
 }
 
-/// What we say when the broker asks who we are.
+/// The SASL credentials.
 struct Login {
     mechanism: Mechanism,
     user_name: Box<str>,
@@ -161,19 +167,20 @@ impl Login {
                 }
                 table
             }
-            // The certificate says it all.
+            // The client certificate identifies the user.
             Mechanism::External => Vec::new(),
         }
     }
 }
 
-type Socket = Compat<Sieved<weida_net::Stream>>;
+type Socket = Compat<SanitizedStream<weida_net::Stream>>;
 
-/// tokio, with our own stream in place of a bare socket: the library gets TLS that is spoken already.
+/// A tokio reactor for `lapin` whose stream type is our own stream, on which TLS is already
+/// established.
 #[derive(Debug, Clone)]
-struct Streams(Tokio);
+struct StreamReactor(Tokio);
 
-impl Reactor for Streams {
+impl Reactor for StreamReactor {
     type TcpStream = Socket;
     type Sleep = tokio::time::Sleep;
 
@@ -205,11 +212,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amqp_16_a_refused_login_is_not_tried_in_a_storm() {
+    fn rejected_login_is_retried_slowly() {
         let broker = Broker::new("rabbit", crate::URLS.parse("amqp://localhost").unwrap());
         for (code, is_broken) in [(403, true), (530, true), (320, false), (541, false)] {
             let text = "why".into();
-            let disconnect = not_opened(&broker, &Fault::Refused { code, text });
+            let disconnect = handshake_failure(&broker, &ClientError::Exception { code, text });
             let is_slow = disconnect.retry == weida_net::Retry::After(Duration::from_secs(30));
             assert_eq!(
                 (disconnect.is_broken, is_slow),
@@ -220,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn amqp_11_each_mechanism_has_its_own_response() {
+    fn each_mechanism_has_its_own_response() {
         let response = |mechanism| {
             let login = Login {
                 mechanism,

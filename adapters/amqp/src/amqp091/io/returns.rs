@@ -1,77 +1,85 @@
-//! Published messages that came back because no queue takes them.
+//! Tracks published messages that the broker returned because they reached no queue.
 //!
-//! The library hands a returned message to whichever confirmation arrives next. As soon as two are waited for that may be the
-//! wrong one: a delivered message would count as lost, and a lost one as delivered. So they are told apart here by what they
-//! are, seen on their way in and therefore before the confirmation that follows them.
+//! `lapin` attaches a returned message to whichever confirm arrives next. With two confirms
+//! outstanding that may be the wrong one, so a delivered message would count as lost and vice
+//! versa. Instead, the frame sanitizer records each `basic.return` here as it is read, which is
+//! before its confirm, and the publisher looks it up by message ID and routing key.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Shared by the stream of a connection and its channels.
+/// The returned messages of one connection, shared by its stream and its channels.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Returns(Arc<Mutex<Book>>);
+pub(super) struct ReturnTracker(Arc<Mutex<ReturnState>>);
 
 #[derive(Debug, Default)]
-struct Book {
-    /// Routing keys whose message ids follow in the next header of their channel.
-    coming: HashMap<u16, Box<[u8]>>,
-    /// By message ID. Messages with the same ID and routing key cannot be told apart.
-    back: HashMap<Box<[u8]>, Vec<Back>>,
+struct ReturnState {
+    /// The routing key of each channel's `basic.return` whose content header has not arrived yet.
+    awaiting_header: HashMap<u16, Box<[u8]>>,
+    /// Returned messages by message ID. Messages with the same ID and routing key are
+    /// indistinguishable.
+    returned: HashMap<Box<[u8]>, Vec<ReturnedMessage>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Back {
+struct ReturnedMessage {
     channel: u16,
     routing_key: Box<[u8]>,
 }
 
-impl Returns {
-    /// A channel says that a message with this routing key comes back.
+impl ReturnTracker {
+    /// Records a `basic.return` method. Its content header follows on the same channel.
     pub(super) fn begin(&self, channel: u16, routing_key: &[u8]) {
-        self.lock().coming.insert(channel, routing_key.into());
+        self.lock()
+            .awaiting_header
+            .insert(channel, routing_key.into());
     }
 
-    /// The header of a message came on a channel.
+    /// Records a content header, which completes a pending `basic.return` on its channel.
     pub(super) fn header(&self, channel: u16, message_id: &[u8]) {
-        let mut book = self.lock();
-        if let Some(routing_key) = book.coming.remove(&channel) {
-            let back = Back {
+        let mut state = self.lock();
+        if let Some(routing_key) = state.awaiting_header.remove(&channel) {
+            let returned = ReturnedMessage {
                 channel,
                 routing_key,
             };
-            book.back.entry(message_id.into()).or_default().push(back);
+            state
+                .returned
+                .entry(message_id.into())
+                .or_default()
+                .push(returned);
         }
     }
 
-    /// Whether the message came back that was published so.
+    /// Returns whether the given message was returned, and removes its record.
     pub(super) fn take(&self, channel: u16, routing_key: &str, message_id: &str) -> bool {
-        let mut book = self.lock();
-        let Some(same) = book.back.get_mut(message_id.as_bytes()) else {
+        let mut state = self.lock();
+        let Some(entries) = state.returned.get_mut(message_id.as_bytes()) else {
             return false;
         };
-        let found = same
-            .iter()
-            .position(|it| it.channel == channel && *it.routing_key == *routing_key.as_bytes());
-        if let Some(at) = found {
-            same.swap_remove(at);
+        let found = entries.iter().position(|entry| {
+            entry.channel == channel && *entry.routing_key == *routing_key.as_bytes()
+        });
+        if let Some(index) = found {
+            entries.swap_remove(index);
         }
-        if same.is_empty() {
-            book.back.remove(message_id.as_bytes());
+        if entries.is_empty() {
+            state.returned.remove(message_id.as_bytes());
         }
         found.is_some()
     }
 
-    /// Nobody waits for confirmations of this channel any more.
-    pub(super) fn forget(&self, channel: u16) {
-        let mut book = self.lock();
-        book.coming.remove(&channel);
-        book.back.retain(|_, same| {
-            same.retain(|it| it.channel != channel);
-            !same.is_empty()
+    /// Removes all records of a closed channel.
+    pub(super) fn clear_channel(&self, channel: u16) {
+        let mut state = self.lock();
+        state.awaiting_header.remove(&channel);
+        state.returned.retain(|_, entries| {
+            entries.retain(|entry| entry.channel != channel);
+            !entries.is_empty()
         });
     }
 
-    fn lock(&self) -> MutexGuard<'_, Book> {
+    fn lock(&self) -> MutexGuard<'_, ReturnState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -81,8 +89,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amqp_20_03_a_returned_message_is_told_from_its_neighbours() {
-        let returns = Returns::default();
+    fn returned_message_is_matched_by_channel_key_and_id() {
+        let returns = ReturnTracker::default();
         for (channel, key, id) in [(1, "us.new", "b"), (2, "us.new", "a")] {
             returns.begin(channel, key.as_bytes());
             returns.header(channel, id.as_bytes());
@@ -95,8 +103,8 @@ mod tests {
         );
         assert!(returns.take(1, "us.new", "b"));
         assert!(!returns.take(1, "us.new", "b"), "once");
-        returns.forget(2);
+        returns.clear_channel(2);
         assert!(!returns.take(2, "us.new", "a"));
-        assert!(returns.lock().back.is_empty());
+        assert!(returns.lock().returned.is_empty());
     }
 }

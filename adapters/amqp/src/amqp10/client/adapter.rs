@@ -83,7 +83,7 @@ impl Adapter for Amqp10Broker {
     ) -> SinkCaps {
         let queue = sink.queue.as_deref();
         resolve_address(&mut sink.address, queue, true, cx.section, out);
-        if sink.stores() && (sink.settled || !sink.durable) {
+        if sink.is_durable() && (sink.settled || !sink.durable) {
             report!(out, error "E041" at cx.section.value("sink_durability"),
                 "the broker confirms storage only for durable messages that are sent unsettled";
                 help: "remove `durable` and `settled`, or remove `sink_durability`");
@@ -95,7 +95,7 @@ impl Adapter for Amqp10Broker {
             fixed_destination: !address.contains(SUBJECT) && !address.starts_with("/exchange/"),
             ack_only: sink.reply == Some(ReplyVia::None),
             losses: Vec::from_iter((!sink.durable).then(broker::transient_loss)),
-            ..broker::sink_caps(&cx.instance().name, sink.stores())
+            ..broker::sink_caps(&cx.instance().name, sink.is_durable())
         };
         if sink.settled {
             let reason = "with `settled = true`, the broker confirms nothing";
@@ -201,7 +201,7 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
             table: end.config.clone(),
             stops_at_oversize: end.spec.dead_letter == DeadLetterTarget::Stop,
             default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(address)),
-            drop_meta: removed_headers(&end.spec),
+            removed_headers: removed_headers(&end.spec),
         }
     });
     let sinks = spec.sinks.iter().map(|end| NodeSink {

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::config::{Count, HOUR, KIB, MIB, SECOND, Size, Time};
-use weida_bridge::{MetaNames, Route};
+use weida_bridge::{HeaderNames, Route};
 
 use crate::Durability;
 use crate::amqp10::config::{Body, SettleMode};
@@ -77,7 +77,7 @@ pub struct SourceConfig {
     /// An existing queue, instead of `address`. Its address is `/queues/NAME` at RabbitMQ 4, and
     /// the name itself at other brokers.
     pub queue: Option<String>,
-    /// The address to receive from, as the broker spells it.
+    /// The address to receive from, in the broker's syntax.
     pub address: Option<String>,
     /// The most unsettled deliveries.
     #[default(Count::new(128))]
@@ -95,7 +95,7 @@ pub struct SinkConfig {
     /// An existing queue, instead of `address`. Its address is `/queues/NAME` at RabbitMQ 4, and
     /// the name itself at other brokers.
     pub queue: Option<String>,
-    /// The address to send to, as the broker spells it. `{subject}` in it stands for each
+    /// The address to send to, in the broker's syntax. `{subject}` in it is replaced by each
     /// message's subject, as in `"/exchanges/events/{subject}"`.
     pub address: Option<String>,
     /// The template for the subject. The default is `"{topic}"`.
@@ -105,7 +105,7 @@ pub struct SinkConfig {
     pub durable: bool,
     /// Sends messages settled, so that the broker confirms nothing and they may be lost.
     pub settled: bool,
-    /// What the broker's `accepted` outcome means. The default is `accepted`.
+    /// The guarantee of the broker's `accepted` outcome. The default is `accepted`.
     pub sink_durability: Option<Durability>,
     /// Makes the route carry requests, and selects how replies return. The default is `dynamic`.
     pub reply: Option<ReplyVia>,
@@ -136,7 +136,7 @@ pub struct NodeSource {
     /// The topic of a message without a subject.
     pub default_topic: Box<str>,
     /// The headers that the route removes, which do not count against the size limit.
-    pub drop_meta: MetaNames,
+    pub removed_headers: HeaderNames,
 }
 
 impl NodeSource {
@@ -149,7 +149,7 @@ impl NodeSource {
             table: SourceConfig::default(),
             stops_at_oversize: false,
             default_topic: Box::default(),
-            drop_meta: MetaNames::default(),
+            removed_headers: HeaderNames::default(),
         }
     }
 }
@@ -179,7 +179,7 @@ impl NodeSink {
 
 impl SinkConfig {
     /// Returns whether an accepted durable message is on stable storage.
-    pub(crate) fn stores(&self) -> bool {
+    pub(crate) fn is_durable(&self) -> bool {
         self.sink_durability == Some(Durability::Stored)
     }
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span};
-use weida_bridge::{ComponentContext, ConnectionState, FabricError, Scope};
+use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, TaskScope};
 use weida_net::{Disconnect, keep_connected};
 
 use super::config::{Broker, NodeSink, NodeSource};
-use super::dialler::{Dialler, User};
+use super::dialer::{Dialer, RouteEndpoint};
 use crate::bridge::{NodeReader, NodeWriter};
 use crate::broker::NOT_CONNECTED;
 use crate::error::RunError;
@@ -34,7 +34,7 @@ pub struct ConnectorConfig {
 /// The client of one AMQP 1.0 broker.
 pub struct Connector {
     broker: Arc<Broker>,
-    users: Vec<User>,
+    endpoints: Vec<RouteEndpoint>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
@@ -45,25 +45,25 @@ impl Connector {
     /// # Errors
     ///
     /// Fails if `cx` lacks one of the route ends.
-    pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, FabricError> {
+    pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, RouteTableError> {
         let broker = Arc::new(config.broker);
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let (container_id, origin) = (broker.container_id(), broker.session());
-        let mut users = Vec::new();
+        let mut endpoints = Vec::new();
         for source in config.sources {
-            let reader = NodeReader::new(source, container_id, cx, &metrics, &origin)?;
-            users.push(User::Reader(Box::new(reader)));
+            let receiver = NodeReader::new(source, container_id, cx, &metrics, &origin)?;
+            endpoints.push(RouteEndpoint::Source(Box::new(receiver)));
         }
         for sink in config.sinks {
-            let writer = NodeWriter::new(sink, container_id, cx, &metrics)?;
-            users.push(User::Writer(Box::new(writer)));
+            let sender = NodeWriter::new(sink, container_id, cx, &metrics)?;
+            endpoints.push(RouteEndpoint::Sink(Box::new(sender)));
         }
-        if users.is_empty() {
-            users.push(User::Unused);
+        if endpoints.is_empty() {
+            endpoints.push(RouteEndpoint::Unused);
         }
         Ok(Self {
             broker,
-            users,
+            endpoints,
             metrics,
             drain: config.drain_timeout,
         })
@@ -87,27 +87,33 @@ impl Connector {
     pub async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
         let Self {
             broker,
-            users,
+            endpoints,
             metrics,
             drain,
         } = self;
         metrics.reset_gauges();
-        let mut routes = Scope::new(&stop, drain + CLOSE_TIMEOUT);
-        let statuses: Vec<_> = users.iter().map(|_| metrics.status.connection()).collect();
-        for (number, (user, status)) in users.into_iter().zip(statuses).enumerate() {
+        let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
+        let statuses: Vec<_> = endpoints
+            .iter()
+            .map(|_| metrics.status.connection())
+            .collect();
+        for (number, (endpoint, status)) in endpoints.into_iter().zip(statuses).enumerate() {
             let span = error_span!("broker", broker = %broker.name, number);
-            // A broker's connection limit refuses one route, which must not delay the others.
+            // A broker's connection limit may reject one route, which must not delay the others.
             let (broker, pool, stop) = (Arc::clone(&broker), broker.pool(), routes.token().clone());
-            let mut dialler = Dialler {
+            let mut dialer = Dialer {
                 broker,
-                user,
+                endpoint,
                 drain,
             };
             let task = async move {
-                let waiting = |reason: &'static str| ConnectionState::Reconnecting(reason.into());
-                dialler.user.set_state(waiting(NOT_CONNECTED));
-                keep_connected(&mut dialler, &pool, status, &stop).await;
-                dialler.user.set_state(waiting(Disconnect::SHUTDOWN.reason));
+                let reconnecting =
+                    |reason: &'static str| ConnectionState::Reconnecting(reason.into());
+                dialer.endpoint.set_state(reconnecting(NOT_CONNECTED));
+                keep_connected(&mut dialer, &pool, status, &stop).await;
+                dialer
+                    .endpoint
+                    .set_state(reconnecting(Disconnect::SHUTDOWN.reason));
             };
             routes.spawn(task.instrument(span));
         }

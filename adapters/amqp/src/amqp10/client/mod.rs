@@ -1,20 +1,20 @@
-//! The client of AMQP 1.0 brokers. Each route has its own connection with one link;
+//! The client for AMQP 1.0 brokers. Each route has its own connection with one link;
 //! `docs/decisions/0043-amqp10-client.md` explains why.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! | --- | --- |
 //! | `config` | the configuration tables |
 //! | `adapter`, `probe` | validation, and the interface to the gateway |
 //! | `connector` | starts and stops the routes |
-//! | `dialler` | keeps one route connected |
-//! | `wire` | the socket and protocol state of one connection |
+//! | `dialer` | keeps one route connected |
+//! | `connection` | the socket and protocol state of one connection |
 
 mod adapter;
 mod config;
+mod connection;
 mod connector;
-mod dialler;
+mod dialer;
 mod probe;
-mod wire;
 
 pub use adapter::Amqp10Broker;
 pub use config::{
@@ -23,4 +23,4 @@ pub use config::{
 };
 pub use connector::{Connector, ConnectorConfig};
 
-pub(crate) use wire::{Fault, Wire};
+pub(crate) use connection::{BrokerConnection, ClientError};

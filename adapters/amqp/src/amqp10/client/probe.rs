@@ -4,8 +4,8 @@ use tokio::sync::watch;
 use weida_bridge::adapter::{ComponentError, ProbeResult};
 
 use super::config::{Broker, SUBJECT};
+use super::connection::BrokerConnection;
 use super::connector::ConnectorConfig;
-use super::wire::Wire;
 use crate::amqp10::codec::{Attach, Condition, Role, Source, Target};
 
 impl ConnectorConfig {
@@ -13,7 +13,7 @@ impl ConnectorConfig {
     pub async fn probe(&self) -> Vec<ProbeResult> {
         let mut results = Vec::new();
         match connect(&self.broker).await {
-            Ok(wire) => wire.close().await,
+            Ok(connection) => connection.close().await,
             Err(error) => {
                 let result = Err(error);
                 return vec![ProbeResult {
@@ -27,9 +27,9 @@ impl ConnectorConfig {
             route: None,
             result,
         });
-        let mut ends = Vec::new();
+        let mut endpoints = Vec::new();
         for source in &self.sources {
-            ends.push((
+            endpoints.push((
                 &source.route.id,
                 &source.address,
                 &source.table.queue,
@@ -37,14 +37,14 @@ impl ConnectorConfig {
             ));
         }
         for sink in &self.sinks {
-            ends.push((
+            endpoints.push((
                 &sink.route.id,
                 &sink.address,
                 &sink.table.queue,
                 Role::Sender,
             ));
         }
-        for (id, address, queue, role) in ends {
+        for (id, address, queue, role) in endpoints {
             results.push(ProbeResult {
                 route: Some(id.clone()),
                 result: verify(&self.broker, address, queue.as_deref(), role).await,
@@ -54,13 +54,14 @@ impl ConnectorConfig {
     }
 }
 
-async fn connect(broker: &Broker) -> Result<Wire, ComponentError> {
+async fn connect(broker: &Broker) -> Result<BrokerConnection, ComponentError> {
     broker
-        .connect_any(|url| Wire::open(broker, url, watch::channel(()).1))
+        .connect_any(|url| BrokerConnection::open(broker, url, watch::channel(()).1))
         .await
 }
 
-/// Uses a connection of its own, because some brokers end the session over a rejected link.
+/// Attaches a link to `address`. This uses a separate connection, because some brokers end the
+/// session when they reject a link.
 async fn verify(
     broker: &Broker,
     address: &str,
@@ -72,8 +73,8 @@ async fn verify(
             "address `{address}` depends on the message and was not checked"
         ));
     }
-    let mut wire = connect(broker).await?;
-    let address = queue.map_or_else(|| address.into(), |queue| wire.queue_address(queue));
+    let mut connection = connect(broker).await?;
+    let address = queue.map_or_else(|| address.into(), |queue| connection.queue_address(queue));
     let (source, target) = match role {
         Role::Receiver => (&*address, "check"),
         Role::Sender => ("check", &*address),
@@ -86,15 +87,15 @@ async fn verify(
         target: Some(Target::node(Some(target))),
         ..Attach::new("check", 0, role)
     };
-    let (attached, is_rabbitmq) = (wire.attach(attach, 0).await, wire.is_rabbitmq());
-    wire.leave().await;
-    wire.close().await;
-    let Err(fault) = attached else {
+    let (attached, is_rabbitmq) = (connection.attach(attach, 0).await, connection.is_rabbitmq());
+    connection.end_sessions().await;
+    connection.close().await;
+    let Err(error) = attached else {
         return Ok(format!("address `{address}` exists"));
     };
-    let help = if fault.is(Condition::UnauthorizedAccess) {
+    let help = if error.is(Condition::UnauthorizedAccess) {
         "grant the user access to this address at the broker"
-    } else if is_rabbitmq && fault.is(Condition::NotFound) {
+    } else if is_rabbitmq && error.is(Condition::NotFound) {
         "create it at the broker; with `protocol = \"amqp091\"`, `queue` declares a missing queue"
     } else if is_rabbitmq {
         "RabbitMQ 4 has the addresses `/queues/NAME` and `/exchanges/NAME/KEY`; RabbitMQ 3 has \
@@ -102,5 +103,5 @@ async fn verify(
     } else {
         "create it at the broker, or correct the address"
     };
-    Err(ComponentError::new(format!("address `{address}`: {fault}")).with_help(help))
+    Err(ComponentError::new(format!("address `{address}`: {error}")).with_help(help))
 }

@@ -1,20 +1,20 @@
-//! Error conditions of the standard, and what can be wrong with bytes. [AMQP10 2.8.15]
+//! The standard error conditions, and decode errors. [AMQP10 2.8.15]
 
 use super::reader::{Fields, Reader};
 use super::writer::Writer;
 
-/// Declares the conditions that we send and know.
+/// Defines [`Condition`] and its symbols.
 macro_rules! conditions {
     ($($(#[$doc:meta])* $variant:ident = $text:literal),+ $(,)?) => {
-        /// Why something was refused or ended.
+        /// A standard error condition.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Condition { $($(#[$doc])* $variant),+ }
 
         impl Condition {
-            /// Every condition.
+            /// All conditions.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// The symbol on the wire.
+            /// Returns the condition's symbol.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text),+ }
@@ -24,142 +24,142 @@ macro_rules! conditions {
 }
 
 conditions! {
-    /// A fault of ours.
+    /// An internal error occurred.
     InternalError = "amqp:internal-error",
-    /// No such address.
+    /// The address does not exist.
     NotFound = "amqp:not-found",
-    /// The peer may not do that.
+    /// The peer is not authorized.
     UnauthorizedAccess = "amqp:unauthorized-access",
-    /// Bytes that are no AMQP.
+    /// The data could not be decoded.
     DecodeError = "amqp:decode-error",
-    /// A bound is reached.
+    /// A resource limit was exceeded.
     ResourceLimitExceeded = "amqp:resource-limit-exceeded",
-    /// The peer did what was not allowed here.
+    /// The peer used a frame in a way that the specification does not allow.
     NotAllowed = "amqp:not-allowed",
-    /// A field with an impossible value.
+    /// A field has an invalid value.
     InvalidField = "amqp:invalid-field",
-    /// Something that this version does not have.
+    /// The feature is not implemented.
     NotImplemented = "amqp:not-implemented",
-    /// Somebody else has it.
+    /// Another client is using the resource.
     ResourceLocked = "amqp:resource-locked",
-    /// What the peer relies on does not hold.
+    /// A precondition of the request failed.
     PreconditionFailed = "amqp:precondition-failed",
-    /// It was there and is gone.
+    /// The resource was deleted.
     ResourceDeleted = "amqp:resource-deleted",
-    /// Not now.
+    /// The frame is not permitted in the current state.
     IllegalState = "amqp:illegal-state",
-    /// A frame has no room for what must be in it.
+    /// The smallest encoding of a performative does not fit into a frame.
     FrameSizeTooSmall = "amqp:frame-size-too-small",
-    /// An operator, or our end.
+    /// An operator or a shutdown closed the connection.
     ConnectionForced = "amqp:connection:forced",
-    /// A frame that is none.
+    /// A frame header is invalid.
     FramingError = "amqp:connection:framing-error",
     /// More transfers than the session window allows.
     WindowViolation = "amqp:session:window-violation",
-    /// The peer uses a link that is gone.
+    /// The peer used a link that was detached with an error.
     ErrantLink = "amqp:session:errant-link",
     /// An attach on a handle that is attached.
     HandleInUse = "amqp:session:handle-in-use",
     /// A frame for a handle that is not attached.
     UnattachedHandle = "amqp:session:unattached-handle",
-    /// An operator, or a rule about idle links.
+    /// An operator or the idle timeout detached the link.
     DetachForced = "amqp:link:detach-forced",
     /// A transfer without credit.
     TransferLimitExceeded = "amqp:link:transfer-limit-exceeded",
-    /// A message over the link's bound.
+    /// A message exceeds the link's `max-message-size`.
     MessageSizeExceeded = "amqp:link:message-size-exceeded",
     /// Another attach took the link over.
     Stolen = "amqp:link:stolen",
 }
 
-/// Why bytes are not what they should be.
+/// An error in the encoding of a performative or a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// They end too early.
-    #[error("unexpected end of data while reading {what}")]
-    Short {
-        /// What was read.
-        what: &'static str,
+    /// The data is truncated.
+    #[error("unexpected end of data while reading {item}")]
+    Truncated {
+        /// The item that was being read.
+        item: &'static str,
     },
-    /// A type that does not fit here.
-    #[error("unexpected constructor {got:#04x}, expected {wanted}")]
+    /// A value has an unexpected type.
+    #[error("unexpected constructor {got:#04x}, expected {expected}")]
     Constructor {
         /// The format code.
         got: u8,
-        /// What should be there.
-        wanted: &'static str,
+        /// The expected type.
+        expected: &'static str,
     },
-    /// A string or symbol that is no text.
-    #[error("invalid text encoding in {what}")]
+    /// A string or symbol is not valid text.
+    #[error("invalid text encoding in {item}")]
     Text {
-        /// Which kind.
-        what: &'static str,
+        /// The type of the value.
+        item: &'static str,
     },
-    /// Values inside each other beyond the bound.
+    /// Values are nested too deeply.
     #[error("values are nested more than {max} levels deep")]
     TooDeep {
-        /// The bound.
+        /// The maximum depth.
         max: usize,
     },
-    /// More values than there can be.
+    /// A compound value declares more elements than its bytes can hold.
     #[error("{got} values cannot fit in {bytes} bytes")]
     Count {
-        /// How many it claims.
+        /// The declared element count.
         got: usize,
-        /// The bytes that should hold them.
+        /// The size of the value in bytes.
         bytes: usize,
     },
-    /// More than anybody reads beside a body.
+    /// A section other than the body is too large.
     #[error("section of {got} bytes exceeds the limit of {max} bytes")]
-    TooLong {
-        /// Its size.
+    SectionTooLarge {
+        /// The size of the section in bytes.
         got: usize,
-        /// The bound.
+        /// The limit in bytes.
         max: usize,
     },
-    /// More sections than a body can have here.
+    /// The body has too many sections.
     #[error("body has {got} sections, the limit is {max}")]
-    TooMany {
-        /// How many came.
+    TooManySections {
+        /// The number of sections.
         got: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// More entries of lists, maps and arrays than a section may have.
+    /// The lists, maps and arrays of a section have too many entries in total.
     #[error("section has too many entries")]
-    Crowded,
-    /// A field that has to be there.
+    TooManyEntries,
+    /// A mandatory field is absent.
     #[error("required field {name} is missing")]
     Missing {
-        /// Its name.
+        /// The name of the field.
         name: &'static str,
     },
-    /// A field with a value that it cannot have.
+    /// A field has an invalid value.
     #[error("field {name} has an invalid value")]
     Invalid {
-        /// Its name.
+        /// The name of the field.
         name: &'static str,
     },
-    /// A described type that does not belong here.
+    /// A described type is not valid in this position.
     #[error("unexpected descriptor {code:#x}")]
     Descriptor {
-        /// Its number; `u64::MAX` for a name that nobody knows.
+        /// The descriptor code, or `u64::MAX` for an unknown symbolic descriptor.
         code: u64,
     },
 }
 
-/// The `error` type: a condition with a sentence for people.
+/// The `error` type: a condition and a human-readable description. [AMQP10 2.8.14]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorBody {
-    /// The symbol; a peer may send one that we do not know.
+    /// The condition symbol. Peers may send non-standard ones.
     pub condition: Box<str>,
-    /// For people.
+    /// A human-readable description.
     pub description: Option<Box<str>>,
 }
 
 impl ErrorBody {
-    /// A condition of ours with its reason.
+    /// Creates an error with a standard condition.
     #[must_use]
     pub fn new(condition: Condition, description: &str) -> Self {
         Self {
@@ -168,7 +168,7 @@ impl ErrorBody {
         }
     }
 
-    /// Whether it is this condition.
+    /// Returns whether the error has this condition.
     #[must_use]
     pub fn is(&self, condition: Condition) -> bool {
         *self.condition == *condition.as_str()
@@ -176,18 +176,18 @@ impl ErrorBody {
 
     pub(super) const CODE: u64 = 0x1d;
 
-    /// Reads one, or nothing at all.
+    /// Reads an optional `error` field.
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
         fields.described(|code, reader| match code {
-            Self::CODE => Self::body(reader),
+            Self::CODE => Self::read_fields(reader),
             code => Err(DecodeError::Descriptor { code }),
         })
     }
 
-    fn body(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn read_fields(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
         Ok(Self {
-            condition: fields.must_symbol("condition")?,
+            condition: fields.required_symbol("condition")?,
             description: fields.string()?,
         })
     }

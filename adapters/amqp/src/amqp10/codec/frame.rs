@@ -4,28 +4,28 @@
 //!  +---------+------+------+---------+------------------------+
 //!  | size 4  | doff | type | channel | extended header, body  |
 //!  +---------+------+------+---------+------------------------+
-//!   whole frame, in bytes    0 AMQP, 1 SASL
+//!  size: the whole frame in bytes; type: 0 AMQP, 1 SASL
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes in front of the body of a frame without an extended header.
-pub(crate) const HEAD_BYTES: usize = 8;
+/// The size of the fixed frame header.
+pub(crate) const FRAME_HEADER_BYTES: usize = 8;
 
-/// The eight bytes that open each layer.
+/// The eight-byte protocol header that starts each layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Header {
-    /// AMQP itself.
+pub enum ProtocolHeader {
+    /// The AMQP layer.
     Amqp,
-    /// A login first.
+    /// The SASL security layer.
     Sasl,
 }
 
-impl Header {
-    /// Its length.
+impl ProtocolHeader {
+    /// The size of a protocol header.
     pub const BYTES: usize = 8;
 
-    /// The bytes.
+    /// Returns the encoded header.
     #[must_use]
     pub const fn as_bytes(self) -> &'static [u8; 8] {
         match self {
@@ -34,10 +34,12 @@ impl Header {
         }
     }
 
-    /// Takes a header off the front. `None` until there are enough bytes, or until those that are there are none.
+    /// Removes a protocol header from the front of `input`. Returns `None` if more bytes are
+    /// needed.
     ///
     /// # Errors
-    /// [`FrameError::Header`] for anything else, with the first byte that differs.
+    ///
+    /// Returns [`FrameError::Header`] as soon as the input is not a prefix of a supported header.
     pub fn take(input: &mut BytesMut) -> Result<Option<Self>, FrameError> {
         let found = [Self::Amqp, Self::Sasl].into_iter().find(|header| {
             header.as_bytes().starts_with(input.as_ref()) || input.starts_with(header.as_bytes())
@@ -53,103 +55,109 @@ impl Header {
     }
 }
 
-/// Which layer a frame belongs to.
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
-    /// AMQP.
+    /// An AMQP frame.
     Amqp,
-    /// The login.
+    /// A SASL frame.
     Sasl,
 }
 
-/// A whole frame.
+/// A complete frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Its layer.
+    /// The frame type.
     pub kind: FrameKind,
-    /// Its channel; of no meaning in the login.
+    /// The channel. It is ignored in SASL frames.
     pub channel: u16,
-    /// What is in it; empty for one that only says that somebody is there.
+    /// The frame body. It is empty in a heartbeat.
     pub body: Bytes,
 }
 
-/// What is at the front of a buffer.
+/// The result of [`decode_frame`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decoded {
-    /// So many more bytes, at least.
-    More(usize),
-    /// A frame, taken off.
+    /// At least this many more bytes are needed.
+    Incomplete(usize),
+    /// A frame, which was removed from the buffer.
     Frame(Frame),
 }
 
-/// A frame that is none. The connection cannot go on after it.
+/// A framing error. It is fatal to the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// No protocol header of AMQP 1.0.
+    /// The protocol header is not that of AMQP 1.0.
     #[error("invalid AMQP 1.0 protocol header")]
     Header,
-    /// Shorter than its own head.
+    /// The frame size is smaller than the frame header.
     #[error("frame size of {got_bytes} bytes is smaller than the frame header")]
-    Short {
-        /// What it claims.
+    TooShort {
+        /// The declared size.
         got_bytes: usize,
     },
-    /// Longer than was agreed.
+    /// The frame exceeds the negotiated `max-frame-size`.
     #[error("frame of {got_bytes} bytes exceeds the max-frame-size of {max_bytes} bytes")]
-    Long {
-        /// What it claims.
+    TooLong {
+        /// The declared size.
         got_bytes: usize,
-        /// The bound.
+        /// The limit.
         max_bytes: usize,
     },
-    /// Its body begins before the head ends, or after the frame does.
-    #[error("invalid frame data offset {at}")]
+    /// The data offset points into the frame header or past the end of the frame.
+    #[error("invalid frame data offset {offset}")]
     Offset {
-        /// Where.
-        at: usize,
+        /// The offset in bytes.
+        offset: usize,
     },
-    /// A layer that nobody knows.
+    /// The frame type is unknown.
     #[error("unknown frame type {got}")]
     Kind {
-        /// Its number.
+        /// The type code.
         got: u8,
     },
 }
 
-/// Takes a frame off the front of a buffer. Nothing is kept or made before the size was compared with the bound.
+/// Removes a frame from the front of `input`. The size is checked against `max_bytes` as soon as
+/// the frame header is available.
 ///
 /// # Errors
-/// [`FrameError`] for bytes that are no frame.
+///
+/// Returns a [`FrameError`] if the frame header is invalid.
 pub fn decode_frame(input: &mut BytesMut, max_bytes: usize) -> Result<Decoded, FrameError> {
-    let head: Option<[u8; HEAD_BYTES]> = input.get(..HEAD_BYTES).and_then(|it| it.try_into().ok());
+    let head: Option<[u8; FRAME_HEADER_BYTES]> = input
+        .get(..FRAME_HEADER_BYTES)
+        .and_then(|bytes| bytes.try_into().ok());
     let Some([a, b, c, d, offset, kind, high, low]) = head else {
-        return Ok(Decoded::More(HEAD_BYTES.saturating_sub(input.len())));
+        return Ok(Decoded::Incomplete(
+            FRAME_HEADER_BYTES.saturating_sub(input.len()),
+        ));
     };
     let size = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-    if size < HEAD_BYTES {
-        return Err(FrameError::Short { got_bytes: size });
+    if size < FRAME_HEADER_BYTES {
+        return Err(FrameError::TooShort { got_bytes: size });
     }
     if size > max_bytes {
-        return Err(FrameError::Long {
+        return Err(FrameError::TooLong {
             got_bytes: size,
             max_bytes,
         });
     }
-    let at = usize::from(offset).saturating_mul(4);
-    if at < HEAD_BYTES || at > size {
-        return Err(FrameError::Offset { at });
+    let body_start = usize::from(offset).saturating_mul(4);
+    if body_start < FRAME_HEADER_BYTES || body_start > size {
+        return Err(FrameError::Offset { offset: body_start });
     }
     let kind = match kind {
         0 => FrameKind::Amqp,
         1 => FrameKind::Sasl,
         got => return Err(FrameError::Kind { got }),
     };
-    if let Some(missing) = size.checked_sub(input.len()).filter(|it| *it > 0) {
-        return Ok(Decoded::More(missing));
+    if let Some(missing) = size.checked_sub(input.len()).filter(|missing| *missing > 0) {
+        return Ok(Decoded::Incomplete(missing));
     }
     let mut frame = input.split_to(size);
-    frame.advance(at);
+    frame.advance(body_start);
     Ok(Decoded::Frame(Frame {
         kind,
         channel: u16::from_be_bytes([high, low]),
@@ -157,7 +165,7 @@ pub fn decode_frame(input: &mut BytesMut, max_bytes: usize) -> Result<Decoded, F
     }))
 }
 
-/// Appends a frame whose body `write` makes.
+/// Appends a frame whose body is produced by `write`.
 pub(crate) fn encode_frame(
     out: &mut BytesMut,
     kind: FrameKind,
@@ -175,7 +183,7 @@ pub(crate) fn encode_frame(
     }
 }
 
-/// Appends the frame that only says that we are there.
+/// Appends an empty frame, which serves as a heartbeat.
 pub fn encode_empty(out: &mut BytesMut) {
     encode_frame(out, FrameKind::Amqp, 0, |_| {});
 }
@@ -188,21 +196,24 @@ mod tests {
         decode_frame(&mut BytesMut::from(bytes), 1024)
     }
 
-    /// The first rows of the table: answered by what the head says alone. [amqp 17]
+    /// These errors are detected from the frame header alone.
     #[test]
-    fn amqp_17_frames_that_are_none() {
+    fn invalid_frame_headers_are_rejected() {
         let head = |size: u32, offset, kind| {
             let mut head = size.to_be_bytes().to_vec();
             head.extend([offset, kind, 0, 0]);
             decode(&head)
         };
-        assert_eq!(head(7, 2, 0), Err(FrameError::Short { got_bytes: 7 }));
-        assert!(matches!(head(1 << 31, 2, 0), Err(FrameError::Long { .. })));
-        assert_eq!(head(8, 1, 0), Err(FrameError::Offset { at: 4 }));
-        assert_eq!(head(8, 3, 0), Err(FrameError::Offset { at: 12 }));
+        assert_eq!(head(7, 2, 0), Err(FrameError::TooShort { got_bytes: 7 }));
+        assert!(matches!(
+            head(1 << 31, 2, 0),
+            Err(FrameError::TooLong { .. })
+        ));
+        assert_eq!(head(8, 1, 0), Err(FrameError::Offset { offset: 4 }));
+        assert_eq!(head(8, 3, 0), Err(FrameError::Offset { offset: 12 }));
         assert_eq!(head(8, 2, 2), Err(FrameError::Kind { got: 2 }));
-        assert_eq!(head(20, 2, 1), Ok(Decoded::More(12)));
-        assert_eq!(decode(b"\0\0"), Ok(Decoded::More(6)));
+        assert_eq!(head(20, 2, 1), Ok(Decoded::Incomplete(12)));
+        assert_eq!(decode(b"\0\0"), Ok(Decoded::Incomplete(6)));
     }
 
     #[test]
@@ -213,12 +224,11 @@ mod tests {
         assert_eq!((frame.channel, &*frame.body), (7, &b"hi"[..]));
     }
 
-    /// Whoever speaks something else is told apart by the first byte that differs.
     #[test]
-    fn amqp_17_other_protocols_are_known_by_their_first_bytes() {
-        let take = |bytes: &[u8]| Header::take(&mut BytesMut::from(bytes));
-        assert_eq!(take(b"AMQP\0\x01\0\0rest"), Ok(Some(Header::Amqp)));
-        assert_eq!(take(b"AMQP\x03\x01\0\0"), Ok(Some(Header::Sasl)));
+    fn other_protocols_are_rejected_by_their_first_bytes() {
+        let take = |bytes: &[u8]| ProtocolHeader::take(&mut BytesMut::from(bytes));
+        assert_eq!(take(b"AMQP\0\x01\0\0rest"), Ok(Some(ProtocolHeader::Amqp)));
+        assert_eq!(take(b"AMQP\x03\x01\0\0"), Ok(Some(ProtocolHeader::Sasl)));
         assert_eq!(take(b"AMQ"), Ok(None));
         for other in [
             &b"GET / HTTP"[..],

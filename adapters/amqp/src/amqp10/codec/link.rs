@@ -6,12 +6,12 @@ use super::terminus::{Source, Target};
 use super::value::Value;
 use super::writer::Writer;
 
-/// Which end of a link its sender is.
+/// The role of a link endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Role {
-    /// It sends messages.
+    /// The endpoint sends messages.
     Sender,
-    /// It receives them.
+    /// The endpoint receives messages.
     Receiver,
 }
 
@@ -29,59 +29,60 @@ impl Role {
     }
 }
 
-/// Whether a sender waits for the outcome of its deliveries.
+/// The settlement policy of a sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SenderSettleMode {
-    /// Always.
+    /// All deliveries are sent unsettled.
     Unsettled,
-    /// Never.
+    /// All deliveries are sent settled.
     Settled,
-    /// As it says with each.
+    /// The sender chooses for each delivery.
     #[default]
     Mixed,
 }
 
-/// Who settles first.
+/// The settlement policy of a receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReceiverSettleMode {
-    /// The receiver, with its outcome.
+    /// The receiver settles when it sends the outcome.
     #[default]
     First,
-    /// The sender, after it heard the outcome.
+    /// The receiver settles only after the sender has settled.
     Second,
 }
 
-/// Attaches one end of a link.
+/// The `attach` performative, which attaches a link to a session.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Attach {
-    /// Names the link together with its direction.
+    /// The link name. It identifies the link together with its direction.
     pub name: Box<str>,
-    /// Its number in the session.
+    /// The link's handle within the session.
     pub handle: u32,
-    /// Which end the writer of this is.
+    /// The role of the endpoint that sends this frame.
     pub role: Role,
-    /// How the sender settles.
+    /// The sender's settlement policy.
     pub snd_settle_mode: SenderSettleMode,
-    /// How the receiver settles.
+    /// The receiver's settlement policy.
     pub rcv_settle_mode: ReceiverSettleMode,
-    /// Nothing: refused.
+    /// The source terminus. `None` in a response rejects the link.
     pub source: Option<Source>,
-    /// Nothing: refused.
+    /// The target terminus. `None` in a response rejects the link.
     pub target: Option<Target>,
-    /// Deliveries of an earlier life of the link; even an empty map asks for that life.
+    /// The unsettled deliveries of an earlier attachment. Any map, even an empty one, requests
+    /// resumption.
     pub unsettled: Option<Value>,
-    /// The map above has more than fits.
+    /// Whether `unsettled` was truncated to fit into the frame.
     pub incomplete_unsettled: bool,
-    /// Where a sender's count begins.
+    /// The sender's initial `delivery-count`.
     pub initial_delivery_count: Option<u32>,
-    /// Largest message; nothing and 0 are no bound.
+    /// The maximum message size. `None` and 0 mean unlimited.
     pub max_message_size: Option<u64>,
 }
 
 impl Attach {
     pub(super) const CODE: u64 = 0x12;
 
-    /// A link with the defaults of the standard.
+    /// Creates an `attach` with the specification's defaults.
     #[must_use]
     pub fn new(name: &str, handle: u32, role: Role) -> Self {
         Self {
@@ -101,8 +102,8 @@ impl Attach {
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
-        let name = fields.must_string("name")?;
-        let handle = fields.must_number("handle")?;
+        let name = fields.required_string("name")?;
+        let handle = fields.required_number("handle")?;
         let role = Role::from_flag(fields.boolean()?);
         let mode = "snd-settle-mode";
         let snd_settle_mode = match fields.number::<u8>(mode)? {
@@ -119,7 +120,7 @@ impl Attach {
         };
         let source = Source::read(&mut fields)?;
         let target = Target::read(&mut fields)?;
-        let unsettled = Some(fields.value()?).filter(|it| *it != Value::Null);
+        let unsettled = Some(fields.value()?).filter(|value| *value != Value::Null);
         Ok(Self {
             name,
             handle,
@@ -149,8 +150,8 @@ impl Attach {
                 ReceiverSettleMode::First => None,
                 ReceiverSettleMode::Second => Some(1),
             });
-            list.field(self.source.as_ref(), |writer, it| it.write(writer));
-            list.field(self.target.as_ref(), |writer, it| it.write(writer));
+            list.field(self.source.as_ref(), |writer, source| source.write(writer));
+            list.field(self.target.as_ref(), |writer, target| target.write(writer));
             list.value(self.unsettled.as_ref().unwrap_or(&Value::Null));
             list.flag(self.incomplete_unsettled);
             list.uint(self.initial_delivery_count);
@@ -159,14 +160,14 @@ impl Attach {
     }
 }
 
-/// Detaches one end of a link.
+/// The `detach` performative, which detaches a link from its session.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Detach {
-    /// Its number in the session.
+    /// The link's handle within the session.
     pub handle: u32,
-    /// The link ends, and not only this attachment of it.
+    /// Whether the link is closed permanently, instead of only detached.
     pub closed: bool,
-    /// Why, when something went wrong.
+    /// The error that caused the detach.
     pub error: Option<ErrorBody>,
 }
 
@@ -176,7 +177,7 @@ impl Detach {
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
         Ok(Self {
-            handle: fields.must_number("handle")?,
+            handle: fields.required_number("handle")?,
             closed: fields.boolean()?,
             error: ErrorBody::read(&mut fields)?,
         })

@@ -7,99 +7,101 @@ use super::reader::Reader;
 use super::value::Value;
 use super::writer::Writer;
 
-/// A message, section by section; what is empty was not there.
+/// A decoded message. Absent sections have their default value.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Message {
-    /// How it is to be handled.
+    /// The `header` section.
     pub header: MessageHeader,
-    /// For the next hop only.
+    /// The `delivery-annotations` section, which is meant for the next hop.
     pub delivery_annotations: Value,
-    /// For the infrastructure.
+    /// The `message-annotations` section, which is meant for the infrastructure.
     pub message_annotations: Value,
-    /// What the standard knows of it.
+    /// The `properties` section.
     pub properties: MessageProperties,
-    /// What its application wrote beside it.
+    /// The `application-properties` section.
     pub application_properties: Value,
-    /// Its body.
+    /// The body sections.
     pub body: Vec<Section>,
-    /// Written after the body.
+    /// The `footer` section.
     pub footer: Value,
 }
 
 /// One section of a body.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Section {
-    /// Octets.
+    /// A `data` section.
     Data(Bytes),
-    /// One value, with the bytes that it came in. Of a large one that is no text, and of one with too much inside, only the bytes are known.
+    /// An `amqp-value` section: the decoded value and its encoding. The value is `Null` if it has
+    /// too many entries, or if it is large and neither a string nor a binary.
     Value(Value, Bytes),
-    /// A list of values, with the bytes that it came in.
+    /// An `amqp-sequence` section, still encoded.
     Sequence(Bytes),
 }
 
-/// How a message is to be handled.
+/// The `header` section, which controls delivery. [AMQP10 3.2.1]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MessageHeader {
-    /// It has to survive a power loss.
+    /// Whether the message must survive the restart of an intermediary.
     pub durable: bool,
-    /// 4 where nobody says anything else.
+    /// The priority. The default is 4.
     pub priority: Option<u8>,
-    /// Its life, in milliseconds.
+    /// The time to live in milliseconds.
     pub ttl_millis: Option<u32>,
-    /// Nobody had it before.
+    /// Whether no other link has acquired the message.
     pub first_acquirer: bool,
-    /// Attempts that failed.
+    /// The number of failed delivery attempts.
     pub delivery_count: u32,
 }
 
-/// What the standard knows of a message.
+/// The `properties` section. [AMQP10 3.2.4]
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct MessageProperties {
-    /// A number, a uuid, octets or text.
+    /// The message ID: a `ulong`, a UUID, a binary or a string.
     pub message_id: Value,
-    /// Who its writer says that it is.
+    /// The identity that the producer claims.
     pub user_id: Option<Bytes>,
-    /// Where it is to go.
+    /// The destination address.
     pub to: Option<Box<str>>,
-    /// What it is about.
+    /// The subject.
     pub subject: Option<Box<str>>,
-    /// Where an answer is to go.
+    /// The address for replies.
     pub reply_to: Option<Box<str>>,
-    /// What it answers.
+    /// The correlation ID.
     pub correlation_id: Value,
-    /// Its media type.
+    /// The MIME type of the body.
     pub content_type: Option<Box<str>>,
-    /// Its encoding.
+    /// The content encoding of the body.
     pub content_encoding: Option<Box<str>>,
-    /// When it ends, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub absolute_expiry_time: Option<i64>,
-    /// When it was made, in milliseconds since 1970.
+    /// The creation time, in milliseconds since the Unix epoch.
     pub creation_time: Option<i64>,
-    /// Its group.
+    /// The group that the message belongs to.
     pub group_id: Option<Box<str>>,
-    /// Its place there.
+    /// The position of the message in its group.
     pub group_sequence: Option<u32>,
 }
 
 impl Message {
-    /// Reads a whole message.
+    /// Decodes a complete message.
     ///
     /// # Errors
-    /// [`DecodeError`] for bytes that are none.
+    ///
+    /// Returns a [`DecodeError`] if the message is malformed or exceeds a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let mut message = Self::default();
         while !reader.is_empty() {
             let code = reader.descriptor()?;
-            let from = bytes.len().saturating_sub(reader.left());
+            let start = bytes.len().saturating_sub(reader.remaining());
             if !matches!(code, 0x75..=0x77) {
-                bounded(&reader)?;
+                check_section_size(&reader)?;
             } else if message.body.len() >= MAX_BODY_SECTIONS {
                 let got = message.body.len().saturating_add(1);
                 let max = MAX_BODY_SECTIONS;
-                return Err(DecodeError::TooMany { got, max });
+                return Err(DecodeError::TooManySections { got, max });
             }
-            reader.allow(match code {
+            reader.set_entry_budget(match code {
                 0x74 => MAX_PROPERTY_ENTRIES,
                 _ => MAX_ENTRIES,
             });
@@ -115,12 +117,13 @@ impl Message {
                     message.body.push(Section::Data(reader.binary(format)?));
                 }
                 0x76 | 0x77 => {
-                    // Handed on as it came: a body of small values would take many times its bytes.
+                    // Keep the encoding, because many small decoded values would use far more
+                    // memory.
                     reader.skip()?;
-                    let bytes = bytes.slice(from..bytes.len().saturating_sub(reader.left()));
+                    let bytes = bytes.slice(start..bytes.len().saturating_sub(reader.remaining()));
                     message.body.push(match code {
                         0x76 => Section::Sequence(bytes),
-                        _ => Section::Value(short_value(&bytes), bytes),
+                        _ => Section::Value(decode_body_value(&bytes), bytes),
                     });
                 }
                 0x78 => message.footer = value()?,
@@ -130,7 +133,7 @@ impl Message {
         Ok(message)
     }
 
-    /// Bytes of the body, without what tells its sections apart.
+    /// Returns the size of the body in bytes, excluding section descriptors.
     #[must_use]
     pub fn body_bytes(&self) -> usize {
         let sections = self.body.iter().map(|section| match section {
@@ -141,7 +144,7 @@ impl Message {
         sections.sum()
     }
 
-    /// Appends the message.
+    /// Appends the encoded message.
     pub fn encode(&self, out: &mut BytesMut) {
         let mut writer = Writer::new(out);
         if self.header != MessageHeader::default() {
@@ -173,40 +176,40 @@ impl Message {
     }
 }
 
-/// Sections of a body.
+/// The maximum number of body sections.
 const MAX_BODY_SECTIONS: usize = 1024;
-/// Largest section beside a body. [amqp 10]
+/// The maximum size of a section other than the body.
 const MAX_SECTION_BYTES: usize = 64 << 10;
-/// Entries of its lists, maps and arrays, with those inside of others. [amqp 10]
+/// The maximum number of list, map and array entries in a section, including nested ones.
 const MAX_ENTRIES: usize = 256;
-/// Entries in the application properties. A property takes at least four bytes, so only the size
-/// of the section limits their number.
+/// The maximum number of entries in the application properties. A property uses at least four
+/// bytes, so in effect only the section size limits them.
 const MAX_PROPERTY_ENTRIES: usize = MAX_SECTION_BYTES / 4;
-/// Largest body of which more is known than its bytes, unless it is one text.
+/// The largest `amqp-value` body that is decoded, unless it is a string or a binary.
 const MAX_VALUE_BYTES: usize = 4 << 10;
 
-/// Refuses a section of which too much would have to be made.
-fn bounded(reader: &Reader<'_>) -> Result<(), DecodeError> {
-    if reader.left() <= MAX_SECTION_BYTES {
+/// Rejects the next section if it exceeds [`MAX_SECTION_BYTES`].
+fn check_section_size(reader: &Reader<'_>) -> Result<(), DecodeError> {
+    if reader.remaining() <= MAX_SECTION_BYTES {
         return Ok(());
     }
-    let mut behind = reader.clone();
-    behind.skip()?;
+    let mut after = reader.clone();
+    after.skip()?;
     let (got, max) = (
-        reader.left().saturating_sub(behind.left()),
+        reader.remaining().saturating_sub(after.remaining()),
         MAX_SECTION_BYTES,
     );
     match got > max {
-        true => Err(DecodeError::TooLong { got, max }),
+        true => Err(DecodeError::SectionTooLarge { got, max }),
         false => Ok(()),
     }
 }
 
-/// What a body says, if it is one text, octets, or small.
-fn short_value(bytes: &Bytes) -> Value {
+/// Decodes an `amqp-value` body if it is a string, a binary or small. Otherwise returns `Null`.
+fn decode_body_value(bytes: &Bytes) -> Value {
     let is_text = matches!(bytes.first(), Some(0xa0 | 0xa1 | 0xb0 | 0xb1));
     let mut reader = Reader::new(bytes);
-    reader.allow(MAX_ENTRIES);
+    reader.set_entry_budget(MAX_ENTRIES);
     match is_text || bytes.len() <= MAX_VALUE_BYTES {
         true => Value::read(&mut reader, 0).unwrap_or_default(),
         false => Value::Null,
@@ -238,7 +241,7 @@ impl MessageHeader {
             list.ubyte(self.priority);
             list.uint(self.ttl_millis);
             list.flag(self.first_acquirer);
-            list.uint(Some(self.delivery_count).filter(|it| *it > 0));
+            list.uint(Some(self.delivery_count).filter(|count| *count > 0));
         });
     }
 }

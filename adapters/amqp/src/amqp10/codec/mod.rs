@@ -1,23 +1,24 @@
-//! AMQP 1.0 frames and types, both ways. No I/O, no clock, and no more memory than a frame has bytes. Floor 1.
+//! Encodes and decodes AMQP 1.0 frames and types. The codec performs no I/O, and its allocations
+//! are bounded by the size of its input.
 //!
 //! ```text
-//!  bytes ──frame──> type, channel, body ──performative──> what is said, and the payload behind it ──message──> sections
+//!  bytes --frame--> type, channel, body --performative--> performative, payload --message--> sections
 //! ```
 //!
-//! | File | Holds |
+//! | Module | Contents |
 //! | --- | --- |
-//! | `frame` | protocol headers, frames |
-//! | `reader`, `writer` | primitive types, lists of fields |
-//! | `value` | any value at all, for maps that we only hand on |
+//! | `frame` | protocol headers and frames |
+//! | `reader`, `writer` | primitive types and composite field lists |
+//! | `value` | dynamically typed values, for maps that are forwarded |
 //! | `open`, `session`, `link`, `transfer` | the nine performatives |
 //! | `terminus` | sources and targets |
-//! | `outcome` | what became of a delivery |
-//! | `sasl` | the frames before a connection |
-//! | `message` | sections of a message |
-//! | `unpack` | the body of a message that is still coming |
-//! | `error` | conditions, and what was wrong with bytes |
+//! | `outcome` | delivery states |
+//! | `sasl` | SASL frames |
+//! | `message` | message sections |
+//! | `body_decoder` | incremental decoding of a streamed body |
+//! | `error` | error conditions and decode errors |
 //!
-//! Why it is our own and not a library's is told in `docs/decisions/0042-amqp10-engine.md`.
+//! `docs/decisions/0042-amqp10-engine.md` explains why this is not a third-party library.
 
 #![warn(
     clippy::indexing_slicing,
@@ -25,6 +26,7 @@
     clippy::cast_possible_truncation
 )]
 
+mod body_decoder;
 mod error;
 mod frame;
 #[doc(hidden)]
@@ -39,12 +41,14 @@ mod sasl;
 mod session;
 mod terminus;
 mod transfer;
-mod unpack;
 mod value;
 mod writer;
 
+pub use body_decoder::{BodyDecoder, encode_data_head};
 pub use error::{Condition, DecodeError, ErrorBody};
-pub use frame::{Decoded, Frame, FrameError, FrameKind, Header, decode_frame, encode_empty};
+pub use frame::{
+    Decoded, Frame, FrameError, FrameKind, ProtocolHeader, decode_frame, encode_empty,
+};
 pub use link::{Attach, Detach, ReceiverSettleMode, Role, SenderSettleMode};
 pub use message::{Message, MessageHeader, MessageProperties, Section};
 pub use open::{Close, Open};
@@ -52,7 +56,6 @@ pub use outcome::DeliveryState;
 pub use performative::Performative;
 pub use sasl::{SaslCode, SaslFrame};
 pub use session::{Begin, End, Flow};
-pub use terminus::{Expiry, Source, Target};
+pub use terminus::{ExpiryPolicy, Source, Target};
 pub use transfer::{Disposition, Transfer};
-pub use unpack::{Unpacker, encode_data_head};
 pub use value::Value;

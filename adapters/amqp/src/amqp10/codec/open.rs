@@ -4,18 +4,18 @@ use super::error::{DecodeError, ErrorBody};
 use super::reader::{Fields, Reader};
 use super::writer::Writer;
 
-/// The first thing that each side says.
+/// The `open` performative, which negotiates the connection's parameters.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Open {
-    /// What the other side calls itself: a claim.
+    /// The container ID. It is chosen by the peer and not authenticated.
     pub container_id: Box<str>,
-    /// Whom it wants to talk to.
+    /// The name of the target host.
     pub hostname: Option<Box<str>>,
-    /// Largest frame it takes.
+    /// The largest frame that the sender of this frame accepts.
     pub max_frame_size: u32,
-    /// Highest channel it takes.
+    /// The highest channel number that the sender of this frame accepts.
     pub channel_max: u16,
-    /// Milliseconds of silence after which it gives us up.
+    /// The idle time in milliseconds after which the sender of this frame closes the connection.
     pub idle_timeout_millis: Option<u32>,
     /// The `product` connection property of the peer. It is never written.
     pub product: Option<Box<str>>,
@@ -24,7 +24,7 @@ pub struct Open {
 impl Open {
     pub(super) const CODE: u64 = 0x10;
 
-    /// With the defaults of the standard.
+    /// Creates an `open` with the specification's defaults.
     #[must_use]
     pub fn new(container_id: &str) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl Open {
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
         Ok(Self {
-            container_id: fields.must_string("container-id")?,
+            container_id: fields.required_string("container-id")?,
             hostname: fields.string()?,
             max_frame_size: fields.number("max-frame-size")?.unwrap_or(u32::MAX),
             channel_max: fields.number("channel-max")?.unwrap_or(u16::MAX),
@@ -68,10 +68,10 @@ fn product(fields: &mut Fields<'_>) -> Option<Box<str>> {
     Some(fields.value().ok()?.get("product")?.as_text()?.into())
 }
 
-/// The last thing that each side says.
+/// The `close` performative, which closes the connection.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Close {
-    /// Why, when something went wrong.
+    /// The error that caused the close.
     pub error: Option<ErrorBody>,
 }
 

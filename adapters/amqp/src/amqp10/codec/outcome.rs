@@ -1,47 +1,48 @@
-//! What became of a delivery. [AMQP10 3.4]
+//! Delivery states and outcomes. [AMQP10 3.4]
 
 use super::error::{DecodeError, ErrorBody};
 use super::reader::{Fields, Reader};
-use super::writer::{List, Writer};
+use super::writer::{FieldList, Writer};
 
-/// The state of a delivery; all but the first and the last end it.
+/// The state of a delivery. All variants except `Received` and `Transactional` are terminal
+/// outcomes.
 #[derive(Debug, Clone, PartialEq)]
 pub enum DeliveryState {
-    /// The receiver has it up to here.
+    /// The receiver has the message up to this position.
     Received {
-        /// Number of the section.
+        /// The section number.
         section: u32,
-        /// Bytes of it.
+        /// The byte offset within the section.
         offset: u64,
     },
-    /// It has done its work.
+    /// The message was processed successfully.
     Accepted,
-    /// It can never be taken.
+    /// The message is invalid and cannot be processed.
     Rejected(Option<ErrorBody>),
-    /// It was not touched, and is the sender's again.
+    /// The message was not processed, and is available for redelivery.
     Released,
-    /// It is the sender's again, and has changed.
+    /// Like `Released`, but the message is modified.
     Modified {
-        /// It was tried, and that counts.
+        /// Whether the attempt counts as a failed delivery.
         delivery_failed: bool,
-        /// Not to this receiver again.
+        /// Whether the message must not be redelivered on this link.
         undeliverable_here: bool,
     },
-    /// Something of a transaction.
+    /// A transactional state, which is not supported.
     Transactional,
 }
 
 impl DeliveryState {
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
-        fields.described(Self::body)
+        fields.described(Self::read_fields)
     }
 
-    fn body(code: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn read_fields(code: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
         Ok(match code {
             0x23 => Self::Received {
-                section: fields.must_number("section-number")?,
-                offset: fields.must_number("section-offset")?,
+                section: fields.required_number("section-number")?,
+                offset: fields.required_number("section-offset")?,
             },
             0x24 => Self::Accepted,
             0x25 => Self::Rejected(ErrorBody::read(&mut fields)?),
@@ -55,7 +56,7 @@ impl DeliveryState {
         })
     }
 
-    pub(super) fn write(&self, list: &mut List) {
+    pub(super) fn write(&self, list: &mut FieldList) {
         list.field(Some(self), |writer: &mut Writer<'_>, state| match state {
             Self::Received { section, offset } => writer.described(0x23, |list| {
                 list.uint(Some(*section));

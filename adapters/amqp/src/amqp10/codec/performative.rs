@@ -1,4 +1,4 @@
-//! What the body of an AMQP frame says. [AMQP10 2.7]
+//! The body of an AMQP frame. [AMQP10 2.7]
 
 use bytes::{Bytes, BytesMut};
 
@@ -11,34 +11,36 @@ use super::session::{Begin, End, Flow};
 use super::transfer::{Disposition, Transfer};
 use super::writer::Writer;
 
-/// One of the nine.
+/// One of the nine AMQP performatives.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Performative {
-    /// The connection opens.
+    /// Opens the connection.
     Open(Open),
-    /// A session begins.
+    /// Begins a session.
     Begin(Begin),
-    /// A link attaches.
+    /// Attaches a link.
     Attach(Box<Attach>),
-    /// Windows and credit.
+    /// Updates session windows and link credit.
     Flow(Flow),
-    /// A part of a message.
+    /// Transfers a message or a part of one.
     Transfer(Transfer),
-    /// Outcomes.
+    /// Updates the state of deliveries.
     Disposition(Disposition),
-    /// A link detaches.
+    /// Detaches a link.
     Detach(Detach),
-    /// A session ends.
+    /// Ends a session.
     End(End),
-    /// The connection closes.
+    /// Closes the connection.
     Close(Close),
 }
 
 impl Performative {
-    /// Reads the body of a frame, and gives what stands behind it: a part of a message after a transfer, else nothing.
+    /// Decodes a frame body. Returns the performative and the payload after it, which only a
+    /// `transfer` has.
     ///
     /// # Errors
-    /// [`DecodeError`] for anything that the standard does not know.
+    ///
+    /// Returns a [`DecodeError`] if the performative is malformed or unknown.
     pub fn decode(body: &Bytes) -> Result<(Self, Bytes), DecodeError> {
         let mut reader = Reader::new(body);
         let performative = match reader.descriptor()? {
@@ -56,20 +58,20 @@ impl Performative {
         Ok((performative, reader.remainder()))
     }
 
-    /// Appends a frame with this and, after a transfer, a part of a message.
+    /// Appends a frame with this performative, followed by `payload`.
     pub fn encode(&self, channel: u16, payload: &[u8], out: &mut BytesMut) {
         encode_frame(out, FrameKind::Amqp, channel, |out| {
             let mut writer = Writer::new(out);
             match self {
-                Self::Open(it) => it.write(&mut writer),
-                Self::Begin(it) => it.write(&mut writer),
-                Self::Attach(it) => it.write(&mut writer),
-                Self::Flow(it) => it.write(&mut writer),
-                Self::Transfer(it) => it.write(&mut writer),
-                Self::Disposition(it) => it.write(&mut writer),
-                Self::Detach(it) => it.write(&mut writer),
-                Self::End(it) => it.write(&mut writer),
-                Self::Close(it) => it.write(&mut writer),
+                Self::Open(body) => body.write(&mut writer),
+                Self::Begin(body) => body.write(&mut writer),
+                Self::Attach(body) => body.write(&mut writer),
+                Self::Flow(body) => body.write(&mut writer),
+                Self::Transfer(body) => body.write(&mut writer),
+                Self::Disposition(body) => body.write(&mut writer),
+                Self::Detach(body) => body.write(&mut writer),
+                Self::End(body) => body.write(&mut writer),
+                Self::Close(body) => body.write(&mut writer),
             }
             writer.octets(payload);
         });

@@ -1,111 +1,115 @@
-//! Primitive types and lists of fields, from front to back. [AMQP10 1.6]
+//! Decodes primitive types and composite field lists. [AMQP10 1.6]
 //!
-//! Nothing here allocates by what bytes claim: a length is compared with the bytes that are there before anything is made.
+//! Every declared length is checked against the available bytes before anything is allocated.
 
 use bytes::Bytes;
 
 use super::error::DecodeError;
 use super::value::Value;
 
-/// Values inside each other. [amqp 10]
+/// The maximum nesting depth of values.
 pub(super) const MAX_DEPTH: usize = 8;
 
-/// The bytes of one frame or message.
+/// A cursor over the bytes of one frame or message.
 #[derive(Debug, Clone)]
 pub(super) struct Reader<'a> {
-    /// What binary values are cut out of, without a copy.
-    whole: &'a Bytes,
+    /// The underlying buffer, from which binary values are sliced without copying.
+    buffer: &'a Bytes,
     rest: &'a [u8],
-    /// Entries of lists, maps and arrays that may still be made of it. Each takes many times its bytes.
-    entries: usize,
+    /// The remaining budget of list, map and array entries. A decoded entry uses far more memory
+    /// than its encoding.
+    entry_budget: usize,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(whole: &'a Bytes) -> Self {
+    pub(super) fn new(buffer: &'a Bytes) -> Self {
         Self {
-            whole,
-            rest: whole,
-            entries: usize::MAX,
+            buffer,
+            rest: buffer,
+            entry_budget: usize::MAX,
         }
     }
 
-    /// Makes no more entries than that of what comes next, however they nest.
-    pub(super) const fn allow(&mut self, entries: usize) {
-        self.entries = entries;
+    /// Sets the entry budget for the following values, including nested entries.
+    pub(super) const fn set_entry_budget(&mut self, entries: usize) {
+        self.entry_budget = entries;
     }
 
-    /// So many entries come now.
-    pub(super) fn spend(&mut self, entries: usize) -> Result<(), DecodeError> {
-        let left = self.entries.checked_sub(entries);
-        self.entries = left.ok_or(DecodeError::Crowded)?;
+    /// Deducts `entries` from the budget.
+    pub(super) fn consume_entries(&mut self, entries: usize) -> Result<(), DecodeError> {
+        let remaining = self.entry_budget.checked_sub(entries);
+        self.entry_budget = remaining.ok_or(DecodeError::TooManyEntries)?;
         Ok(())
     }
 
-    /// What was made of a [part](Self::part) was made of the whole.
-    pub(super) const fn spent_by(&mut self, part: &Self) {
-        self.entries = part.entries;
+    /// Adopts the remaining budget of a [sub-reader](Self::sub_reader).
+    pub(super) const fn adopt_budget(&mut self, sub_reader: &Self) {
+        self.entry_budget = sub_reader.entry_budget;
     }
 
     pub(super) const fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    pub(super) const fn left(&self) -> usize {
+    pub(super) const fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// Everything that is left.
+    /// Returns the unread bytes.
     pub(super) fn remainder(&self) -> Bytes {
-        self.whole.slice_ref(self.rest)
+        self.buffer.slice_ref(self.rest)
     }
 
     pub(super) fn take(
         &mut self,
         size: usize,
-        what: &'static str,
+        item: &'static str,
     ) -> Result<&'a [u8], DecodeError> {
-        let short = DecodeError::Short { what };
-        let (taken, rest) = self.rest.split_at_checked(size).ok_or(short)?;
+        let truncated = DecodeError::Truncated { item };
+        let (taken, rest) = self.rest.split_at_checked(size).ok_or(truncated)?;
         self.rest = rest;
         Ok(taken)
     }
 
-    fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
-        let taken = self.take(N, what)?;
-        taken.try_into().map_err(|_| DecodeError::Short { what })
+    fn array<const N: usize>(&mut self, item: &'static str) -> Result<[u8; N], DecodeError> {
+        let taken = self.take(N, item)?;
+        taken
+            .try_into()
+            .map_err(|_| DecodeError::Truncated { item })
     }
 
-    pub(super) fn octet(&mut self, what: &'static str) -> Result<u8, DecodeError> {
-        self.array::<1>(what).map(|[octet]| octet)
+    pub(super) fn octet(&mut self, item: &'static str) -> Result<u8, DecodeError> {
+        self.array::<1>(item).map(|[octet]| octet)
     }
 
     pub(super) fn peek(&self) -> Option<u8> {
         self.rest.first().copied()
     }
 
-    /// Passes over one value without making anything of it, however much is in it.
+    /// Skips one value of any size without decoding it.
     pub(super) fn skip(&mut self) -> Result<(), DecodeError> {
-        let what = "a value";
-        let mut left = 1_usize;
-        while left > 0 {
-            let got = self.octet(what)?;
+        let item = "a value";
+        let mut remaining = 1_usize;
+        while remaining > 0 {
+            let got = self.octet(item)?;
             let size = match got {
-                // A descriptor, and behind it what it describes.
+                // A described type is two values: the descriptor and the value itself.
                 0x00 => {
-                    left = left.saturating_add(1);
+                    remaining = remaining.saturating_add(1);
                     continue;
                 }
                 _ => self.width(got)?,
             };
-            self.take(size, what)?;
-            left = left.saturating_sub(1);
+            self.take(size, item)?;
+            remaining = remaining.saturating_sub(1);
         }
         Ok(())
     }
 
-    /// How many bytes a value of this format has, behind its size if it has one.
+    /// Returns the data width for a format code. Consumes the size prefix of variable-width
+    /// formats.
     pub(super) fn width(&mut self, got: u8) -> Result<usize, DecodeError> {
-        let what = "a value";
+        let item = "a value";
         Ok(match got {
             0x40..=0x4f => 0,
             0x50..=0x5f => 1,
@@ -113,33 +117,33 @@ impl<'a> Reader<'a> {
             0x70..=0x7f => 4,
             0x80..=0x8f => 8,
             0x90..=0x9f => 16,
-            0xa0..=0xaf | 0xc0..=0xcf | 0xe0..=0xef => self.size(false, what)?,
-            0xb0..=0xbf | 0xd0..=0xdf | 0xf0..=0xff => self.size(true, what)?,
+            0xa0..=0xaf | 0xc0..=0xcf | 0xe0..=0xef => self.size(false, item)?,
+            0xb0..=0xbf | 0xd0..=0xdf | 0xf0..=0xff => self.size(true, item)?,
             _ => {
-                let wanted = "value";
-                return Err(DecodeError::Constructor { got, wanted });
+                let expected = "value";
+                return Err(DecodeError::Constructor { got, expected });
             }
         })
     }
 
-    /// A size in one or four bytes, as the format code says.
-    pub(super) fn size(&mut self, wide: bool, what: &'static str) -> Result<usize, DecodeError> {
+    /// Reads a size of four bytes if `wide`, and otherwise of one byte.
+    pub(super) fn size(&mut self, wide: bool, item: &'static str) -> Result<usize, DecodeError> {
         if wide {
-            let size = u32::from_be_bytes(self.array(what)?);
-            usize::try_from(size).map_err(|_| DecodeError::Short { what })
+            let size = u32::from_be_bytes(self.array(item)?);
+            usize::try_from(size).map_err(|_| DecodeError::Truncated { item })
         } else {
-            self.octet(what).map(usize::from)
+            self.octet(item).map(usize::from)
         }
     }
 
-    /// The number of a described type, when one comes next.
+    /// Reads the constructor of a described type, and returns its descriptor code.
     pub(super) fn descriptor(&mut self) -> Result<u64, DecodeError> {
         match self.octet("a descriptor")? {
             0x00 => {}
             got => {
                 return Err(DecodeError::Constructor {
                     got,
-                    wanted: "described type",
+                    expected: "described type",
                 });
             }
         }
@@ -148,66 +152,70 @@ impl<'a> Reader<'a> {
             code @ (0xa3 | 0xb3) => {
                 let size = self.size(code == 0xb3, "a descriptor")?;
                 let name = self.take(size, "a descriptor")?;
-                Ok(number_of(name))
+                Ok(descriptor_code(name))
             }
             got => Err(DecodeError::Constructor {
                 got,
-                wanted: "descriptor",
+                expected: "descriptor",
             }),
         }
     }
 
-    /// The fields of a list that comes next.
+    /// Reads a list header, and returns a cursor over its fields.
     pub(super) fn list(&mut self) -> Result<Fields<'a>, DecodeError> {
-        let what = "a list";
-        let (size, count) = match self.octet(what)? {
+        let item = "a list";
+        let (size, count) = match self.octet(item)? {
             0x45 => (0, 0),
             code @ (0xc0 | 0xd0) => {
                 let wide = code == 0xd0;
-                let size = self.size(wide, what)?;
-                let mut counted = self.part(size, what)?;
-                let count = counted.size(wide, what)?;
-                return Fields::new(counted, count);
+                let size = self.size(wide, item)?;
+                let mut elements = self.sub_reader(size, item)?;
+                let count = elements.size(wide, item)?;
+                return Fields::new(elements, count);
             }
             got => {
                 return Err(DecodeError::Constructor {
                     got,
-                    wanted: "list",
+                    expected: "list",
                 });
             }
         };
-        Fields::new(self.part(size, what)?, count)
+        Fields::new(self.sub_reader(size, item)?, count)
     }
 
-    /// A part of these bytes with its own end.
-    pub(super) fn part(&mut self, size: usize, what: &'static str) -> Result<Self, DecodeError> {
+    /// Splits off the next `size` bytes as a separate reader.
+    pub(super) fn sub_reader(
+        &mut self,
+        size: usize,
+        item: &'static str,
+    ) -> Result<Self, DecodeError> {
         Ok(Self {
-            whole: self.whole,
-            rest: self.take(size, what)?,
-            entries: self.entries,
+            buffer: self.buffer,
+            rest: self.take(size, item)?,
+            entry_budget: self.entry_budget,
         })
     }
 
     pub(super) fn ulong(&mut self, code: u8) -> Result<u64, DecodeError> {
-        let wanted = "unsigned number";
+        let expected = "unsigned number";
         match code {
             0x43 | 0x44 => Ok(0),
-            0x50 | 0x52 | 0x53 => self.octet(wanted).map(u64::from),
-            0x60 => self.array(wanted).map(u16::from_be_bytes).map(u64::from),
-            0x70 => self.array(wanted).map(u32::from_be_bytes).map(u64::from),
-            0x80 => self.array(wanted).map(u64::from_be_bytes),
-            got => Err(DecodeError::Constructor { got, wanted }),
+            0x50 | 0x52 | 0x53 => self.octet(expected).map(u64::from),
+            0x60 => self.array(expected).map(u16::from_be_bytes).map(u64::from),
+            0x70 => self.array(expected).map(u32::from_be_bytes).map(u64::from),
+            0x80 => self.array(expected).map(u64::from_be_bytes),
+            got => Err(DecodeError::Constructor { got, expected }),
         }
     }
 
     pub(super) fn long(&mut self, code: u8) -> Result<i64, DecodeError> {
-        let wanted = "signed number";
+        let expected = "signed number";
         match code {
-            0x51 | 0x54 | 0x55 => self.array(wanted).map(i8::from_be_bytes).map(i64::from),
-            0x61 => self.array(wanted).map(i16::from_be_bytes).map(i64::from),
-            0x71 => self.array(wanted).map(i32::from_be_bytes).map(i64::from),
-            0x81 | 0x83 => self.array(wanted).map(i64::from_be_bytes),
-            got => Err(DecodeError::Constructor { got, wanted }),
+            0x51 | 0x54 | 0x55 => self.array(expected).map(i8::from_be_bytes).map(i64::from),
+            0x61 => self.array(expected).map(i16::from_be_bytes).map(i64::from),
+            0x71 => self.array(expected).map(i32::from_be_bytes).map(i64::from),
+            0x81 | 0x83 => self.array(expected).map(i64::from_be_bytes),
+            got => Err(DecodeError::Constructor { got, expected }),
         }
     }
 
@@ -215,76 +223,76 @@ impl<'a> Reader<'a> {
         match code {
             0x41 => Ok(true),
             0x42 => Ok(false),
-            0x56 => self.octet("a boolean").map(|it| it != 0),
+            0x56 => self.octet("a boolean").map(|octet| octet != 0),
             got => Err(DecodeError::Constructor {
                 got,
-                wanted: "boolean",
+                expected: "boolean",
             }),
         }
     }
 
     pub(super) fn binary(&mut self, code: u8) -> Result<Bytes, DecodeError> {
-        let what = "a binary";
+        let item = "a binary";
         match code {
             0xa0 | 0xb0 => {
-                let size = self.size(code == 0xb0, what)?;
-                let taken = self.take(size, what)?;
-                Ok(self.whole.slice_ref(taken))
+                let size = self.size(code == 0xb0, item)?;
+                let taken = self.take(size, item)?;
+                Ok(self.buffer.slice_ref(taken))
             }
             got => Err(DecodeError::Constructor {
                 got,
-                wanted: "binary",
+                expected: "binary",
             }),
         }
     }
 
     pub(super) fn text(&mut self, code: u8, symbol: bool) -> Result<&'a str, DecodeError> {
-        let (what, wide) = match (symbol, code) {
+        let (item, wide) = match (symbol, code) {
             (false, 0xa1 | 0xb1) => ("string", code == 0xb1),
             (true, 0xa3 | 0xb3) => ("symbol", code == 0xb3),
             (_, got) => {
-                let wanted = if symbol { "symbol" } else { "string" };
-                return Err(DecodeError::Constructor { got, wanted });
+                let expected = if symbol { "symbol" } else { "string" };
+                return Err(DecodeError::Constructor { got, expected });
             }
         };
-        let size = self.size(wide, what)?;
-        let text = std::str::from_utf8(self.take(size, what)?);
-        text.map_err(|_| DecodeError::Text { what })
+        let size = self.size(wide, item)?;
+        let text = std::str::from_utf8(self.take(size, item)?);
+        text.map_err(|_| DecodeError::Text { item })
     }
 
     pub(super) fn fixed<const N: usize>(
         &mut self,
-        what: &'static str,
+        item: &'static str,
     ) -> Result<[u8; N], DecodeError> {
-        self.array(what)
+        self.array(item)
     }
 }
 
-/// The fields of one composite type; those that were left out at its end read as nothing.
+/// A cursor over the fields of a composite type. Omitted trailing fields read as null.
 #[derive(Debug)]
 pub(super) struct Fields<'a> {
     reader: Reader<'a>,
-    left: usize,
+    remaining: usize,
 }
 
 impl<'a> Fields<'a> {
-    fn new(reader: Reader<'a>, left: usize) -> Result<Self, DecodeError> {
-        // Each field has a byte at least.
-        if left > reader.left() {
+    fn new(reader: Reader<'a>, remaining: usize) -> Result<Self, DecodeError> {
+        // Each field occupies at least one byte.
+        if remaining > reader.remaining() {
             return Err(DecodeError::Count {
-                got: left,
-                bytes: reader.left(),
+                got: remaining,
+                bytes: reader.remaining(),
             });
         }
-        Ok(Self { reader, left })
+        Ok(Self { reader, remaining })
     }
 
-    /// The format code of the next field, unless it is nothing.
+    /// Returns the format code of the next field, or `None` if it is null or omitted.
     fn code(&mut self) -> Result<Option<u8>, DecodeError> {
-        let Some(left) = self.left.checked_sub(1) else {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
-        self.left = left;
+        self.remaining = remaining;
         let code = self.reader.octet("a field")?;
         Ok(Some(code).filter(|code| *code != 0x40))
     }
@@ -305,7 +313,7 @@ impl<'a> Fields<'a> {
         number.map(Some).map_err(|_| DecodeError::Invalid { name })
     }
 
-    pub(super) fn must_number<T: TryFrom<u64>>(
+    pub(super) fn required_number<T: TryFrom<u64>>(
         &mut self,
         name: &'static str,
     ) -> Result<T, DecodeError> {
@@ -326,7 +334,7 @@ impl<'a> Fields<'a> {
         self.reader.text(code, false).map(|text| Some(text.into()))
     }
 
-    pub(super) fn must_string(&mut self, name: &'static str) -> Result<Box<str>, DecodeError> {
+    pub(super) fn required_string(&mut self, name: &'static str) -> Result<Box<str>, DecodeError> {
         self.string()?.ok_or(DecodeError::Missing { name })
     }
 
@@ -337,7 +345,7 @@ impl<'a> Fields<'a> {
         self.reader.text(code, true).map(|text| Some(text.into()))
     }
 
-    pub(super) fn must_symbol(&mut self, name: &'static str) -> Result<Box<str>, DecodeError> {
+    pub(super) fn required_symbol(&mut self, name: &'static str) -> Result<Box<str>, DecodeError> {
         self.symbol()?.ok_or(DecodeError::Missing { name })
     }
 
@@ -348,9 +356,9 @@ impl<'a> Fields<'a> {
         self.reader.binary(code).map(Some)
     }
 
-    /// One symbol, or an array of them.
+    /// Reads one symbol or an array of symbols.
     pub(super) fn symbols(&mut self) -> Result<Vec<Box<str>>, DecodeError> {
-        let wanted = "symbol";
+        let expected = "symbol";
         match self.value()? {
             Value::Null => Ok(Vec::new()),
             Value::Symbol(symbol) => Ok(vec![symbol]),
@@ -358,39 +366,39 @@ impl<'a> Fields<'a> {
                 .into_iter()
                 .map(|item| match item {
                     Value::Symbol(symbol) => Ok(symbol),
-                    _ => Err(DecodeError::Text { what: wanted }),
+                    _ => Err(DecodeError::Text { item: expected }),
                 })
                 .collect(),
-            _ => Err(DecodeError::Text { what: wanted }),
+            _ => Err(DecodeError::Text { item: expected }),
         }
     }
 
-    /// Whatever it is.
+    /// Reads a field of any type.
     pub(super) fn value(&mut self) -> Result<Value, DecodeError> {
-        let Some(left) = self.left.checked_sub(1) else {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(Value::Null);
         };
-        self.left = left;
+        self.remaining = remaining;
         Value::read(&mut self.reader, 0)
     }
 
-    /// A described field; what it is depends on its number.
+    /// Reads a field of a described type. `read` receives the descriptor code.
     pub(super) fn described<T>(
         &mut self,
         read: impl FnOnce(u64, &mut Reader<'a>) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
-        if self.left == 0 || self.reader.peek() == Some(0x40) {
+        if self.remaining == 0 || self.reader.peek() == Some(0x40) {
             self.code()?;
             return Ok(None);
         }
-        self.left = self.left.saturating_sub(1);
+        self.remaining = self.remaining.saturating_sub(1);
         let code = self.reader.descriptor()?;
         read(code, &mut self.reader).map(Some)
     }
 }
 
-/// The numbers of described types by name, for peers that spell them out.
-fn number_of(name: &[u8]) -> u64 {
+/// Returns the code of a symbolic descriptor, or `u64::MAX` if it is unknown.
+fn descriptor_code(name: &[u8]) -> u64 {
     const NAMES: [(&[u8], u64); 39] = [
         (b"amqp:open:list", 0x10),
         (b"amqp:begin:list", 0x11),

@@ -1,4 +1,4 @@
-//! The frames of the login. [AMQP10 5.3.3]
+//! SASL frames. [AMQP10 5.3.3]
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,45 +7,46 @@ use super::frame::{FrameKind, encode_frame};
 use super::reader::Reader;
 use super::writer::Writer;
 
-/// What is said before the connection.
+/// A frame of the SASL negotiation, which precedes `open`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SaslFrame {
-    /// The ways to log in, best first.
+    /// `sasl-mechanisms`: the server's mechanisms, in order of preference.
     Mechanisms(Vec<Box<str>>),
-    /// One of them, with what it says at once.
+    /// `sasl-init`: the client's choice of mechanism.
     Init {
-        /// Its name.
+        /// The name of the mechanism.
         mechanism: Box<str>,
-        /// What it says.
+        /// The initial response.
         response: Option<Bytes>,
     },
-    /// More of it.
+    /// `sasl-response`: the response to a challenge.
     Response(Bytes),
-    /// How it went.
+    /// `sasl-outcome`: the result of the negotiation.
     Outcome(SaslCode),
 }
 
-/// How a login went.
+/// The result of a SASL negotiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SaslCode {
-    /// Welcome.
+    /// Authentication succeeded.
     Ok,
-    /// Nobody we know, or not with this proof.
+    /// The credentials were rejected.
     Auth,
-    /// We cannot tell.
+    /// A system error occurred.
     Sys,
-    /// We cannot tell now.
+    /// A transient system error occurred.
     SysTemp,
 }
 
 impl SaslFrame {
-    /// Largest frame before the connection. [AMQP10 5.3.2]
+    /// The maximum size of a SASL frame. [AMQP10 5.3.2]
     pub const MAX_BYTES: usize = 512;
 
-    /// Reads the body of a frame.
+    /// Decodes a frame body.
     ///
     /// # Errors
-    /// [`DecodeError`] for anything that the standard does not know.
+    ///
+    /// Returns a [`DecodeError`] if the frame is malformed or unknown.
     pub fn decode(body: &Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(body);
         let code = reader.descriptor()?;
@@ -53,11 +54,11 @@ impl SaslFrame {
         Ok(match code {
             0x40 => Self::Mechanisms(fields.symbols()?),
             0x41 => Self::Init {
-                mechanism: fields.must_symbol("mechanism")?,
+                mechanism: fields.required_symbol("mechanism")?,
                 response: fields.binary()?,
             },
             0x43 => Self::Response(fields.binary()?.unwrap_or_default()),
-            0x44 => Self::Outcome(match fields.must_number::<u8>("code")? {
+            0x44 => Self::Outcome(match fields.required_number::<u8>("code")? {
                 0 => SaslCode::Ok,
                 1 => SaslCode::Auth,
                 4 => SaslCode::SysTemp,
@@ -67,7 +68,7 @@ impl SaslFrame {
         })
     }
 
-    /// Appends a frame with this.
+    /// Appends the encoded frame.
     pub fn encode(&self, out: &mut BytesMut) {
         encode_frame(out, FrameKind::Sasl, 0, |out| {
             let mut writer = Writer::new(out);

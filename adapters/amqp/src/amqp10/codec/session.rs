@@ -4,18 +4,18 @@ use super::error::{DecodeError, ErrorBody};
 use super::reader::Reader;
 use super::writer::Writer;
 
-/// Begins a session on a channel.
+/// The `begin` performative, which begins a session on a channel.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Begin {
-    /// The channel that this answers; nothing when the session is new.
+    /// The channel of the `begin` that this one responds to, or `None` for a new session.
     pub remote_channel: Option<u16>,
-    /// Number of the next transfer.
+    /// The ID of the first transfer that the sender of this frame will send.
     pub next_outgoing_id: u32,
-    /// Transfers that may come.
+    /// The number of transfers that the sender of this frame can receive.
     pub incoming_window: u32,
-    /// Transfers that may go.
+    /// The number of transfers that the sender of this frame can send.
     pub outgoing_window: u32,
-    /// Highest handle of a link.
+    /// The highest link handle that the sender of this frame accepts.
     pub handle_max: u32,
 }
 
@@ -26,9 +26,9 @@ impl Begin {
         let mut fields = reader.list()?;
         Ok(Self {
             remote_channel: fields.number("remote-channel")?,
-            next_outgoing_id: fields.must_number("next-outgoing-id")?,
-            incoming_window: fields.must_number("incoming-window")?,
-            outgoing_window: fields.must_number("outgoing-window")?,
+            next_outgoing_id: fields.required_number("next-outgoing-id")?,
+            incoming_window: fields.required_number("incoming-window")?,
+            outgoing_window: fields.required_number("outgoing-window")?,
             handle_max: fields.number("handle-max")?.unwrap_or(u32::MAX),
         })
     }
@@ -44,28 +44,28 @@ impl Begin {
     }
 }
 
-/// Says how much may come, for a session and for one of its links.
+/// The `flow` performative, which updates the flow state of a session and optionally of one link.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Flow {
-    /// Number of the transfer that the sender of this waits for; nothing before it knows any.
+    /// The ID of the next expected transfer. It is `None` until the peer's `begin` was received.
     pub next_incoming_id: Option<u32>,
-    /// Transfers that may come.
+    /// The number of transfers that the sender of this frame can receive.
     pub incoming_window: u32,
-    /// Number of the next transfer.
+    /// The ID of the next transfer that the sender of this frame will send.
     pub next_outgoing_id: u32,
-    /// Transfers that may go.
+    /// The number of transfers that the sender of this frame can send.
     pub outgoing_window: u32,
-    /// The link that the rest is about.
+    /// The link to which the remaining fields apply.
     pub handle: Option<u32>,
-    /// Deliveries on the link until now.
+    /// The link's `delivery-count`.
     pub delivery_count: Option<u32>,
-    /// Deliveries that may come from there on.
+    /// The number of deliveries that the sender may send beyond `delivery_count`.
     pub link_credit: Option<u32>,
-    /// Deliveries that wait at the sender.
+    /// The number of messages that are waiting for credit at the sender.
     pub available: Option<u32>,
-    /// What cannot be sent now is to be given up.
+    /// Whether the sender must give up credit that it cannot use immediately.
     pub drain: bool,
-    /// An answer is wanted.
+    /// Whether the peer is asked to respond with its own flow state.
     pub echo: bool,
 }
 
@@ -76,9 +76,9 @@ impl Flow {
         let mut fields = reader.list()?;
         Ok(Self {
             next_incoming_id: fields.number("next-incoming-id")?,
-            incoming_window: fields.must_number("incoming-window")?,
-            next_outgoing_id: fields.must_number("next-outgoing-id")?,
-            outgoing_window: fields.must_number("outgoing-window")?,
+            incoming_window: fields.required_number("incoming-window")?,
+            next_outgoing_id: fields.required_number("next-outgoing-id")?,
+            outgoing_window: fields.required_number("outgoing-window")?,
             handle: fields.number("handle")?,
             delivery_count: fields.number("delivery-count")?,
             link_credit: fields.number("link-credit")?,
@@ -104,10 +104,10 @@ impl Flow {
     }
 }
 
-/// Ends a session.
+/// The `end` performative, which ends a session.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct End {
-    /// Why, when something went wrong.
+    /// The error that ended the session.
     pub error: Option<ErrorBody>,
 }
 

@@ -1,70 +1,70 @@
-//! Where messages of a link come from and go to. [AMQP10 3.5]
+//! The termini of a link: its source and its target. [AMQP10 3.5]
 
 use super::error::DecodeError;
 use super::reader::{Fields, Reader};
 use super::value::Value;
-use super::writer::{List, Writer};
+use super::writer::{FieldList, Writer};
 
-/// Where messages come from.
+/// The source terminus of a link. [AMQP10 3.5.3]
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Source {
-    /// Its name; nothing for one that is to be made.
+    /// The address of the node. It is `None` in a request for a dynamic node.
     pub address: Option<Box<str>>,
-    /// How much of its state is kept: 0 none, 1 its configuration, 2 its unsettled deliveries too.
+    /// The terminus durability: 0 for none, 1 for the configuration, 2 for the unsettled state too.
     pub durable: u32,
-    /// When that state goes.
-    pub expiry: Expiry,
-    /// Seconds after that moment.
+    /// The event that starts the expiry timer.
+    pub expiry: ExpiryPolicy,
+    /// The duration of the expiry timer in seconds.
     pub timeout_secs: u32,
-    /// It is to be made, and its name told.
+    /// Whether the peer is asked to create a node and return its address.
     pub dynamic: bool,
-    /// `move` takes messages away from others, `copy` does not.
+    /// The distribution mode: `move` consumes messages, `copy` leaves them for other links.
     pub distribution_mode: Option<Box<str>>,
-    /// Which messages; what is left out in the answer was not applied.
+    /// The filter set. A filter that is absent from the response is not applied.
     pub filter: Value,
-    /// What the peer can do with a delivery.
+    /// The outcomes that the receiver may choose.
     pub outcomes: Vec<Box<str>>,
-    /// What the peer asks for, or what it gets.
+    /// The requested or offered extension capabilities.
     pub capabilities: Vec<Box<str>>,
 }
 
-/// Where messages go.
+/// The target terminus of a link. [AMQP10 3.5.4]
 #[derive(Debug, Clone, PartialEq)]
 pub enum Target {
     /// A node.
     Node {
-        /// Its name; nothing where each message says it, or for one that is to be made.
+        /// The address of the node. It is `None` for the anonymous relay and for a dynamic node.
         address: Option<Box<str>>,
-        /// As in a source.
+        /// See [`Source::durable`].
         durable: u32,
-        /// As in a source.
-        expiry: Expiry,
-        /// As in a source.
+        /// See [`Source::expiry`].
+        expiry: ExpiryPolicy,
+        /// See [`Source::timeout_secs`].
         timeout_secs: u32,
-        /// As in a source.
+        /// See [`Source::dynamic`].
         dynamic: bool,
-        /// As in a source.
+        /// See [`Source::capabilities`].
         capabilities: Vec<Box<str>>,
     },
-    /// Whoever runs transactions.
+    /// A transaction coordinator.
     Coordinator,
 }
 
-/// When the state of a terminus goes. [AMQP10 3.5.6]
+/// The event that starts the expiry timer of a terminus. [AMQP10 3.5.6]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Expiry {
-    /// With its link.
+pub enum ExpiryPolicy {
+    /// The link is detached.
     LinkDetach,
-    /// With its session.
+    /// The session ends.
     #[default]
     SessionEnd,
-    /// With its connection.
+    /// The connection is closed.
     ConnectionClose,
-    /// Not by itself.
+    /// The terminus never expires.
     Never,
 }
 
-impl Expiry {
+impl ExpiryPolicy {
     const ALL: [(Self, &'static str); 4] = [
         (Self::LinkDetach, "link-detach"),
         (Self::SessionEnd, "session-end"),
@@ -83,9 +83,13 @@ impl Expiry {
             .ok_or(DecodeError::Invalid { name })
     }
 
-    fn write(self, list: &mut List) {
+    fn write(self, list: &mut FieldList) {
         let known = Self::ALL.iter().find(|(expiry, _)| *expiry == self);
-        list.symbol(known.filter(|_| self != Self::default()).map(|(_, it)| *it));
+        list.symbol(
+            known
+                .filter(|_| self != Self::default())
+                .map(|(_, symbol)| *symbol),
+        );
     }
 }
 
@@ -94,22 +98,22 @@ impl Source {
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
         fields.described(|code, reader| match code {
-            Self::CODE => Self::body(reader),
+            Self::CODE => Self::read_fields(reader),
             code => Err(DecodeError::Descriptor { code }),
         })
     }
 
-    fn body(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn read_fields(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
         let address = fields.string()?;
         let durable = fields.number("durable")?.unwrap_or(0);
-        let expiry = Expiry::read(&mut fields)?;
+        let expiry = ExpiryPolicy::read(&mut fields)?;
         let timeout_secs = fields.number("timeout")?.unwrap_or(0);
         let dynamic = fields.boolean()?;
-        fields.value()?; // properties of a node that is to be made: it has none
+        fields.value()?; // dynamic-node-properties: unused
         let distribution_mode = fields.symbol()?;
         let filter = fields.value()?;
-        fields.value()?; // default outcome: every delivery gets its own
+        fields.value()?; // default-outcome: unused, because every delivery gets an explicit one
         let outcomes = fields.symbols()?;
         let capabilities = fields.symbols()?;
         Ok(Self {
@@ -128,9 +132,9 @@ impl Source {
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
         writer.described(Self::CODE, |list| {
             list.string(self.address.as_deref());
-            list.uint(Some(self.durable).filter(|it| *it > 0));
+            list.uint(Some(self.durable).filter(|value| *value > 0));
             self.expiry.write(list);
-            list.uint(Some(self.timeout_secs).filter(|it| *it > 0));
+            list.uint(Some(self.timeout_secs).filter(|value| *value > 0));
             list.flag(self.dynamic);
             list.skip();
             list.symbol(self.distribution_mode.as_deref());
@@ -146,20 +150,20 @@ impl Target {
     const CODE: u64 = 0x29;
     const COORDINATOR: u64 = 0x30;
 
-    /// A node of this name that keeps nothing.
+    /// Creates a non-durable target.
     #[must_use]
     pub fn node(address: Option<&str>) -> Self {
         Self::Node {
             address: address.map(Into::into),
             durable: 0,
-            expiry: Expiry::default(),
+            expiry: ExpiryPolicy::default(),
             timeout_secs: 0,
             dynamic: false,
             capabilities: Vec::new(),
         }
     }
 
-    /// Its name, if it is a node that has one.
+    /// Returns the address, if the target is a node that has one.
     #[must_use]
     pub fn address(&self) -> Option<&str> {
         match self {
@@ -170,7 +174,7 @@ impl Target {
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
         fields.described(|code, reader| match code {
-            Self::CODE => Self::body(reader),
+            Self::CODE => Self::read_fields(reader),
             Self::COORDINATOR => {
                 reader.list()?;
                 Ok(Self::Coordinator)
@@ -179,14 +183,14 @@ impl Target {
         })
     }
 
-    fn body(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn read_fields(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
         let address = fields.string()?;
         let durable = fields.number("durable")?.unwrap_or(0);
-        let expiry = Expiry::read(&mut fields)?;
+        let expiry = ExpiryPolicy::read(&mut fields)?;
         let timeout_secs = fields.number("timeout")?.unwrap_or(0);
         let dynamic = fields.boolean()?;
-        fields.value()?; // as in a source
+        fields.value()?; // dynamic-node-properties: unused
         Ok(Self::Node {
             address,
             durable,
@@ -209,9 +213,9 @@ impl Target {
                 capabilities,
             } => writer.described(Self::CODE, |list| {
                 list.string(address.as_deref());
-                list.uint(Some(*durable).filter(|it| *it > 0));
+                list.uint(Some(*durable).filter(|value| *value > 0));
                 expiry.write(list);
-                list.uint(Some(*timeout_secs).filter(|it| *it > 0));
+                list.uint(Some(*timeout_secs).filter(|value| *value > 0));
                 list.flag(*dynamic);
                 list.skip();
                 list.symbols(capabilities);

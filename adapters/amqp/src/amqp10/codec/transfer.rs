@@ -8,35 +8,36 @@ use super::outcome::DeliveryState;
 use super::reader::Reader;
 use super::writer::Writer;
 
-/// One frame of a delivery; its part of the message stands behind it.
+/// The `transfer` performative. A message, or a part of one, follows it in the frame.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Transfer {
-    /// The link.
+    /// The link's handle.
     pub handle: u32,
-    /// Number of the delivery in the session; only the first frame has to say it.
+    /// The delivery's ID within the session. Only the first frame of a delivery must have it.
     pub delivery_id: Option<u32>,
-    /// Its name on the link, at most 32 bytes; only the first frame has to say it.
+    /// The delivery's tag on the link, at most 32 bytes. Only the first frame of a delivery must
+    /// have it.
     pub delivery_tag: Option<Bytes>,
-    /// 0 for a message as the standard knows it.
+    /// The message format. It is 0 for standard AMQP messages.
     pub message_format: Option<u32>,
-    /// Nobody waits for an outcome.
+    /// Whether the sender has settled the delivery, and so expects no outcome.
     pub settled: Option<bool>,
-    /// Another frame follows.
+    /// Whether the delivery continues in another frame.
     pub more: bool,
-    /// It belongs to an earlier life of the link.
+    /// Whether the delivery is resumed from an earlier attachment of the link.
     pub resume: bool,
-    /// It is given up in the middle.
+    /// Whether the sender aborts the delivery.
     pub aborted: bool,
 }
 
 impl Transfer {
     pub(super) const CODE: u64 = 0x14;
-    /// Largest delivery tag.
+    /// The maximum size of a delivery tag.
     pub const MAX_TAG_BYTES: usize = 32;
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
-        let handle = fields.must_number("handle")?;
+        let handle = fields.required_number("handle")?;
         let delivery_id = fields.number("delivery-id")?;
         let delivery_tag = fields.binary()?;
         if delivery_tag
@@ -53,8 +54,8 @@ impl Transfer {
             _ => None,
         };
         let more = fields.boolean()?;
-        fields.number::<u8>("rcv-settle-mode")?; // the link's holds
-        DeliveryState::read(&mut fields)?; // a sender's state matters only where a link is resumed
+        fields.number::<u8>("rcv-settle-mode")?; // unused: the link's mode applies
+        DeliveryState::read(&mut fields)?; // unused: it matters only on resumption
         Ok(Self {
             handle,
             delivery_id,
@@ -83,18 +84,18 @@ impl Transfer {
     }
 }
 
-/// Says what became of deliveries.
+/// The `disposition` performative, which updates the state of a range of deliveries.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Disposition {
-    /// Which end of their links the writer of this is.
+    /// The role of the endpoint that sends this frame.
     pub role: Role,
-    /// The first one.
+    /// The first delivery ID of the range.
     pub first: u32,
-    /// The last one; nothing for a single one.
+    /// The last delivery ID of the range. The default is `first`.
     pub last: Option<u32>,
-    /// The writer of this has forgotten them.
+    /// Whether the sender of this frame has settled the deliveries.
     pub settled: bool,
-    /// What became of them.
+    /// The state of the deliveries.
     pub state: Option<DeliveryState>,
 }
 
@@ -105,7 +106,7 @@ impl Disposition {
         let mut fields = reader.list()?;
         Ok(Self {
             role: Role::from_flag(fields.boolean()?),
-            first: fields.must_number("first")?,
+            first: fields.required_number("first")?,
             last: fields.number("last")?,
             settled: fields.boolean()?,
             state: DeliveryState::read(&mut fields)?,

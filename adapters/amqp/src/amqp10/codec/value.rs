@@ -1,4 +1,4 @@
-//! Any value at all, for maps that are only handed on. [AMQP10 1.6]
+//! Dynamically typed AMQP values, for maps that are forwarded. [AMQP10 1.6]
 
 use bytes::{Bytes, BytesMut};
 
@@ -6,60 +6,60 @@ use super::error::DecodeError;
 use super::reader::{MAX_DEPTH, Reader};
 use super::writer::Writer;
 
-/// A value of any type. Numbers keep their width.
+/// A value of any AMQP type. Numbers keep their width.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum Value {
-    /// Nothing.
+    /// The null value.
     #[default]
     Null,
-    /// True or false.
+    /// A boolean.
     Boolean(bool),
-    /// 8 bits without a sign.
+    /// An unsigned 8-bit integer.
     Ubyte(u8),
-    /// 16 bits without a sign.
+    /// An unsigned 16-bit integer.
     Ushort(u16),
-    /// 32 bits without a sign.
+    /// An unsigned 32-bit integer.
     Uint(u32),
-    /// 64 bits without a sign.
+    /// An unsigned 64-bit integer.
     Ulong(u64),
-    /// 8 bits.
+    /// A signed 8-bit integer.
     Byte(i8),
-    /// 16 bits.
+    /// A signed 16-bit integer.
     Short(i16),
-    /// 32 bits.
+    /// A signed 32-bit integer.
     Int(i32),
-    /// 64 bits.
+    /// A signed 64-bit integer.
     Long(i64),
-    /// 32 bits of floating point.
+    /// A 32-bit floating-point number.
     Float(f32),
-    /// 64 bits of floating point.
+    /// A 64-bit floating-point number.
     Double(f64),
-    /// Decimal numbers of 4, 8 or 16 bytes, as they came.
+    /// An undecoded decimal of 4, 8 or 16 bytes.
     Decimal(Bytes),
-    /// One character.
+    /// A Unicode character.
     Char(char),
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     Timestamp(i64),
-    /// A universally unique id.
+    /// A UUID.
     Uuid([u8; 16]),
-    /// Octets.
+    /// A byte string.
     Binary(Bytes),
-    /// Text.
+    /// A UTF-8 string.
     String(Box<str>),
-    /// A name out of somebody's list.
+    /// A symbolic name.
     Symbol(Box<str>),
-    /// Values of any types.
+    /// A sequence of values of any types.
     List(Vec<Self>),
-    /// Pairs.
+    /// Key-value pairs.
     Map(Vec<(Self, Self)>),
-    /// Values of one type.
+    /// A sequence of values of one type.
     Array(Vec<Self>),
-    /// A value with what it means.
+    /// A descriptor and the value that it describes.
     Described(Box<(Self, Self)>),
 }
 
 impl Value {
-    /// The value under this name, in a map.
+    /// Returns the entry with the given string or symbol key, if this is a map.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Self> {
         let Self::Map(pairs) = self else { return None };
@@ -71,7 +71,7 @@ impl Value {
         found.map(|(_, value)| value)
     }
 
-    /// The text of a string or symbol.
+    /// Returns the text of a string or symbol.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         match self {
@@ -80,7 +80,7 @@ impl Value {
         }
     }
 
-    /// The value as it travels.
+    /// Returns the AMQP encoding of the value.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = BytesMut::new();
@@ -90,15 +90,19 @@ impl Value {
 
     pub(super) fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Self, DecodeError> {
         let code = reader.octet("a value")?;
-        Self::body(reader, code, depth)
+        Self::read_with_code(reader, code, depth)
     }
 
-    fn body(reader: &mut Reader<'_>, code: u8, depth: usize) -> Result<Self, DecodeError> {
+    fn read_with_code(
+        reader: &mut Reader<'_>,
+        code: u8,
+        depth: usize,
+    ) -> Result<Self, DecodeError> {
         if depth > MAX_DEPTH {
             return Err(DecodeError::TooDeep { max: MAX_DEPTH });
         }
         let deeper = depth.saturating_add(1);
-        let narrow = |it: u64| u32::try_from(it).unwrap_or(u32::MAX);
+        let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
         Ok(match code {
             0x40 => Self::Null,
             0x41 | 0x42 | 0x56 => Self::Boolean(reader.boolean(code)?),
@@ -118,8 +122,8 @@ impl Value {
             0x94 => Self::Decimal(Bytes::copy_from_slice(reader.take(16, "a decimal")?)),
             0x73 => {
                 let scalar = u32::from_be_bytes(reader.fixed("a char")?);
-                let what = "char";
-                Self::Char(char::from_u32(scalar).ok_or(DecodeError::Text { what })?)
+                let item = "char";
+                Self::Char(char::from_u32(scalar).ok_or(DecodeError::Text { item })?)
             }
             0x83 => Self::Timestamp(reader.long(code)?),
             0x98 => Self::Uuid(reader.fixed("a uuid")?),
@@ -127,12 +131,14 @@ impl Value {
             0xa1 | 0xb1 => Self::String(reader.text(code, false)?.into()),
             0xa3 | 0xb3 => Self::Symbol(reader.text(code, true)?.into()),
             0x45 => Self::List(Vec::new()),
-            0xc0 | 0xd0 => Self::List(Self::several(reader, code == 0xd0, 1, deeper)?),
+            0xc0 | 0xd0 => Self::List(Self::read_compound(reader, code == 0xd0, 1, deeper)?),
             0xc1 | 0xd1 => {
-                let mut items = Self::several(reader, code == 0xd1, 2, deeper)?.into_iter();
+                let mut items = Self::read_compound(reader, code == 0xd1, 2, deeper)?.into_iter();
                 let mut pairs = Vec::new();
                 while let Some(key) = items.next() {
-                    let value = items.next().ok_or(DecodeError::Short { what: "a map" })?;
+                    let value = items
+                        .next()
+                        .ok_or(DecodeError::Truncated { item: "a map" })?;
                     pairs.push((key, value));
                 }
                 Self::Map(pairs)
@@ -145,65 +151,66 @@ impl Value {
             got => {
                 return Err(DecodeError::Constructor {
                     got,
-                    wanted: "value",
+                    expected: "value",
                 });
             }
         })
     }
 
-    /// The values of a list or map; `each` entry has so many.
-    fn several(
+    /// Reads the elements of a list or map. `values_per_entry` is 1 for a list and 2 for a map.
+    fn read_compound(
         reader: &mut Reader<'_>,
         wide: bool,
-        each: usize,
+        values_per_entry: usize,
         depth: usize,
     ) -> Result<Vec<Self>, DecodeError> {
-        let what = "a list";
-        let size = reader.size(wide, what)?;
-        let mut items = reader.part(size, what)?;
-        let got = items.size(wide, what)?;
-        let bytes = items.left();
-        if got > bytes {
-            return Err(DecodeError::Count { got, bytes });
+        let item = "a list";
+        let size = reader.size(wide, item)?;
+        let mut items = reader.sub_reader(size, item)?;
+        let count = items.size(wide, item)?;
+        let bytes = items.remaining();
+        if count > bytes {
+            return Err(DecodeError::Count { got: count, bytes });
         }
-        items.spend(got.div_ceil(each))?;
-        // Grows with what is really there.
+        items.consume_entries(count.div_ceil(values_per_entry))?;
+        // Do not preallocate from the declared count, which is untrusted.
         let mut values = Vec::new();
-        for _ in 0..got {
+        for _ in 0..count {
             values.push(Self::read(&mut items, depth)?);
         }
-        reader.spent_by(&items);
+        reader.adopt_budget(&items);
         Ok(values)
     }
 
     fn array(reader: &mut Reader<'_>, wide: bool, depth: usize) -> Result<Self, DecodeError> {
-        let what = "an array";
-        let size = reader.size(wide, what)?;
-        let mut items = reader.part(size, what)?;
-        let got = items.size(wide, what)?;
+        let item = "an array";
+        let size = reader.size(wide, item)?;
+        let mut items = reader.sub_reader(size, item)?;
+        let count = items.size(wide, item)?;
         let inside = depth.saturating_add(1);
         let descriptor = match items.peek() {
             Some(0x00) => {
-                items.octet(what)?;
+                items.octet(item)?;
                 Some(Self::read(&mut items, inside)?)
             }
             _ => None,
         };
-        let code = items.octet(what)?;
-        // Values without bytes of their own could be as many as a number can say: as many as there are bytes is plenty.
-        let bytes = items.left();
-        if got > bytes.max(size) {
-            return Err(DecodeError::Count { got, bytes });
+        let code = items.octet(item)?;
+        // Zero-width elements would allow any count, so limit it to the size in bytes.
+        let bytes = items.remaining();
+        if count > bytes.max(size) {
+            return Err(DecodeError::Count { got: count, bytes });
         }
-        items.spend(got)?;
+        items.consume_entries(count)?;
         let mut values = Vec::new();
-        for _ in 0..got {
-            values.push(Self::body(&mut items, code, inside)?);
+        for _ in 0..count {
+            values.push(Self::read_with_code(&mut items, code, inside)?);
         }
-        reader.spent_by(&items);
+        reader.adopt_budget(&items);
         let values = Self::Array(values);
         Ok(match descriptor {
-            // Once for all of them, as it came: a copy for each could be as large as the square of the bytes.
+            // Keep one descriptor for the whole array. A copy per element could use quadratic
+            // memory.
             Some(descriptor) => Self::Described(Box::new((descriptor, values))),
             None => values,
         })
@@ -212,31 +219,31 @@ impl Value {
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
         match self {
             Self::Null => writer.octets(&[0x40]),
-            Self::Boolean(it) => writer.octets(&[if *it { 0x41 } else { 0x42 }]),
-            Self::Ubyte(it) => writer.octets(&[0x50, *it]),
-            Self::Ushort(it) => writer.coded(0x60, &it.to_be_bytes()),
-            Self::Uint(it) => writer.uint(*it),
-            Self::Ulong(it) => writer.ulong(*it),
-            Self::Byte(it) => writer.coded(0x51, &it.to_be_bytes()),
-            Self::Short(it) => writer.coded(0x61, &it.to_be_bytes()),
-            Self::Int(it) => writer.coded(0x71, &it.to_be_bytes()),
-            Self::Long(it) => writer.coded(0x81, &it.to_be_bytes()),
-            Self::Float(it) => writer.coded(0x72, &it.to_be_bytes()),
-            Self::Double(it) => writer.coded(0x82, &it.to_be_bytes()),
-            Self::Decimal(it) => {
-                let code = match it.len() {
+            Self::Boolean(value) => writer.octets(&[if *value { 0x41 } else { 0x42 }]),
+            Self::Ubyte(value) => writer.octets(&[0x50, *value]),
+            Self::Ushort(value) => writer.with_code(0x60, &value.to_be_bytes()),
+            Self::Uint(value) => writer.uint(*value),
+            Self::Ulong(value) => writer.ulong(*value),
+            Self::Byte(value) => writer.with_code(0x51, &value.to_be_bytes()),
+            Self::Short(value) => writer.with_code(0x61, &value.to_be_bytes()),
+            Self::Int(value) => writer.with_code(0x71, &value.to_be_bytes()),
+            Self::Long(value) => writer.with_code(0x81, &value.to_be_bytes()),
+            Self::Float(value) => writer.with_code(0x72, &value.to_be_bytes()),
+            Self::Double(value) => writer.with_code(0x82, &value.to_be_bytes()),
+            Self::Decimal(value) => {
+                let code = match value.len() {
                     4 => 0x74,
                     8 => 0x84,
                     _ => 0x94,
                 };
-                writer.coded(code, it);
+                writer.with_code(code, value);
             }
-            Self::Char(it) => writer.coded(0x73, &u32::from(*it).to_be_bytes()),
-            Self::Timestamp(it) => writer.coded(0x83, &it.to_be_bytes()),
-            Self::Uuid(it) => writer.coded(0x98, it),
-            Self::Binary(it) => writer.variable(0xa0, it),
-            Self::String(it) => writer.variable(0xa1, it.as_bytes()),
-            Self::Symbol(it) => writer.variable(0xa3, it.as_bytes()),
+            Self::Char(value) => writer.with_code(0x73, &u32::from(*value).to_be_bytes()),
+            Self::Timestamp(value) => writer.with_code(0x83, &value.to_be_bytes()),
+            Self::Uuid(value) => writer.with_code(0x98, value),
+            Self::Binary(value) => writer.variable(0xa0, value),
+            Self::String(value) => writer.variable(0xa1, value.as_bytes()),
+            Self::Symbol(value) => writer.variable(0xa3, value.as_bytes()),
             Self::List(items) => writer.compound(0xc0, items.len(), |writer| {
                 items.iter().for_each(|item| item.write(writer));
             }),
@@ -246,7 +253,8 @@ impl Value {
                     value.write(writer);
                 }
             }),
-            // Symbols are the only arrays that we write ourselves; others go as the list that every peer reads too.
+            // Only symbol arrays are written as arrays. Others become lists, which every peer can
+            // read.
             Self::Array(items) => match items
                 .iter()
                 .map(Self::as_symbol)
@@ -255,10 +263,10 @@ impl Value {
                 Some(symbols) => writer.symbols(&symbols),
                 None => Self::List(items.clone()).write(writer),
             },
-            Self::Described(both) => {
+            Self::Described(described) => {
                 writer.octets(&[0x00]);
-                both.0.write(writer);
-                both.1.write(writer);
+                described.0.write(writer);
+                described.1.write(writer);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Primitive types and lists of fields, in the shortest form. [AMQP10 1.6]
+//! Encodes primitive types and composite field lists in their shortest form. [AMQP10 1.6]
 
 use bytes::{BufMut, BytesMut};
 
@@ -19,7 +19,7 @@ impl<'a> Writer<'a> {
         self.out.put_slice(bytes);
     }
 
-    pub(super) fn coded(&mut self, code: u8, bytes: &[u8]) {
+    pub(super) fn with_code(&mut self, code: u8, bytes: &[u8]) {
         self.out.put_u8(code);
         self.out.put_slice(bytes);
     }
@@ -28,7 +28,7 @@ impl<'a> Writer<'a> {
         match u8::try_from(number) {
             Ok(0) => self.out.put_u8(0x43),
             Ok(small) => self.octets(&[0x52, small]),
-            Err(_) => self.coded(0x70, &number.to_be_bytes()),
+            Err(_) => self.with_code(0x70, &number.to_be_bytes()),
         }
     }
 
@@ -36,23 +36,25 @@ impl<'a> Writer<'a> {
         match u8::try_from(number) {
             Ok(0) => self.out.put_u8(0x44),
             Ok(small) => self.octets(&[0x53, small]),
-            Err(_) => self.coded(0x80, &number.to_be_bytes()),
+            Err(_) => self.with_code(0x80, &number.to_be_bytes()),
         }
     }
 
-    /// A binary, string or symbol; `code` is that of the short form, the long one stands 16 above.
+    /// Writes a binary, string or symbol. `code` is the format code of the short form; that of the
+    /// long form is `code | 0x10`.
     pub(super) fn variable(&mut self, code: u8, bytes: &[u8]) {
         match u8::try_from(bytes.len()) {
             Ok(size) => self.octets(&[code, size]),
             Err(_) => {
                 let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-                self.coded(code | 0x10, &size.to_be_bytes());
+                self.with_code(code | 0x10, &size.to_be_bytes());
             }
         }
         self.octets(bytes);
     }
 
-    /// A list or map of so many values; `code` is that of the short form, the long one stands 16 above.
+    /// Writes a list or map of `count` values. `code` is the format code of the short form; that of
+    /// the long form is `code | 0x10`.
     pub(super) fn compound(&mut self, code: u8, count: usize, write: impl FnOnce(&mut Writer<'_>)) {
         let mut body = BytesMut::new();
         write(&mut Writer::new(&mut body));
@@ -66,14 +68,14 @@ impl<'a> Writer<'a> {
             _ => {
                 let size = u32::try_from(body.len().saturating_add(4)).unwrap_or(u32::MAX);
                 let count = u32::try_from(count).unwrap_or(u32::MAX);
-                self.coded(code | 0x10, &size.to_be_bytes());
+                self.with_code(code | 0x10, &size.to_be_bytes());
                 self.octets(&count.to_be_bytes());
             }
         }
         self.octets(body);
     }
 
-    /// An array of symbols.
+    /// Writes an array of symbols.
     pub(super) fn symbols(&mut self, symbols: &[&str]) {
         let mut body = BytesMut::new();
         body.put_u8(0xb3);
@@ -84,38 +86,38 @@ impl<'a> Writer<'a> {
         self.sized(0xe0, symbols.len(), &body);
     }
 
-    /// A described list.
-    pub(super) fn described(&mut self, code: u64, write: impl FnOnce(&mut List)) {
+    /// Writes a described list.
+    pub(super) fn described(&mut self, code: u64, write: impl FnOnce(&mut FieldList)) {
         self.octets(&[0x00]);
         self.ulong(code);
-        let mut list = List::default();
+        let mut list = FieldList::default();
         write(&mut list);
-        if list.kept == 0 {
+        if list.trimmed_count == 0 {
             return self.octets(&[0x45]);
         }
-        list.body.truncate(list.kept_bytes);
-        self.sized(0xc0, list.kept, &list.body);
+        list.body.truncate(list.trimmed_bytes);
+        self.sized(0xc0, list.trimmed_count, &list.body);
     }
 }
 
-/// The fields of a list. What is nothing at its end is left out.
+/// A builder for the fields of a composite type. Trailing null fields are omitted.
 #[derive(Debug, Default)]
-pub(super) struct List {
+pub(super) struct FieldList {
     body: BytesMut,
     count: usize,
-    kept: usize,
-    kept_bytes: usize,
+    trimmed_count: usize,
+    trimmed_bytes: usize,
 }
 
-impl List {
-    /// One field, or nothing.
+impl FieldList {
+    /// Appends a field, or null for `None`.
     pub(super) fn field<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Writer<'_>, T)) {
         self.count = self.count.saturating_add(1);
         match value {
             None => self.body.put_u8(0x40),
             Some(value) => {
                 write(&mut Writer::new(&mut self.body), value);
-                (self.kept, self.kept_bytes) = (self.count, self.body.len());
+                (self.trimmed_count, self.trimmed_bytes) = (self.count, self.body.len());
             }
         }
     }
@@ -124,57 +126,65 @@ impl List {
         self.field(None::<()>, |_, ()| {});
     }
 
-    /// A flag whose default is false.
+    /// Appends an optional boolean whose default is false.
     pub(super) fn flag(&mut self, set: bool) {
         self.field(set.then_some(()), |writer, ()| writer.octets(&[0x41]));
     }
 
-    /// A flag that has to be there.
+    /// Appends a mandatory boolean.
     pub(super) fn boolean(&mut self, set: bool) {
         let code = if set { 0x41 } else { 0x42 };
         self.field(Some(code), |writer, code| writer.octets(&[code]));
     }
 
     pub(super) fn ubyte(&mut self, number: Option<u8>) {
-        self.field(number, |writer, it| writer.octets(&[0x50, it]));
+        self.field(number, |writer, value| writer.octets(&[0x50, value]));
     }
 
     pub(super) fn ushort(&mut self, number: Option<u16>) {
-        self.field(number, |writer, it| writer.coded(0x60, &it.to_be_bytes()));
+        self.field(number, |writer, value| {
+            writer.with_code(0x60, &value.to_be_bytes())
+        });
     }
 
     pub(super) fn uint(&mut self, number: Option<u32>) {
-        self.field(number, |writer, it| writer.uint(it));
+        self.field(number, |writer, value| writer.uint(value));
     }
 
     pub(super) fn ulong(&mut self, number: Option<u64>) {
-        self.field(number, |writer, it| writer.ulong(it));
+        self.field(number, |writer, value| writer.ulong(value));
     }
 
     pub(super) fn timestamp(&mut self, millis: Option<i64>) {
-        self.field(millis, |writer, it| writer.coded(0x83, &it.to_be_bytes()));
+        self.field(millis, |writer, value| {
+            writer.with_code(0x83, &value.to_be_bytes())
+        });
     }
 
     pub(super) fn string(&mut self, text: Option<&str>) {
-        self.field(text, |writer, it| writer.variable(0xa1, it.as_bytes()));
+        self.field(text, |writer, value| {
+            writer.variable(0xa1, value.as_bytes())
+        });
     }
 
     pub(super) fn symbol(&mut self, text: Option<&str>) {
-        self.field(text, |writer, it| writer.variable(0xa3, it.as_bytes()));
+        self.field(text, |writer, value| {
+            writer.variable(0xa3, value.as_bytes())
+        });
     }
 
     pub(super) fn binary(&mut self, bytes: Option<&[u8]>) {
-        self.field(bytes, |writer, it| writer.variable(0xa0, it));
+        self.field(bytes, |writer, value| writer.variable(0xa0, value));
     }
 
     pub(super) fn symbols(&mut self, symbols: &[Box<str>]) {
-        let symbols: Vec<&str> = symbols.iter().map(|it| &**it).collect();
-        let some = (!symbols.is_empty()).then_some(symbols);
-        self.field(some, |writer, symbols| writer.symbols(&symbols));
+        let symbols: Vec<&str> = symbols.iter().map(|symbol| &**symbol).collect();
+        let field = (!symbols.is_empty()).then_some(symbols);
+        self.field(field, |writer, symbols| writer.symbols(&symbols));
     }
 
     pub(super) fn value(&mut self, value: &Value) {
-        let some = (*value != Value::Null).then_some(value);
-        self.field(some, |writer, value| value.write(writer));
+        let field = (*value != Value::Null).then_some(value);
+        self.field(field, |writer, value| value.write(writer));
     }
 }

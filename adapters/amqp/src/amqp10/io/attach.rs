@@ -1,29 +1,29 @@
-//! Which links a client gets, and on what terms. [amqp 4]
+//! Validates and authorizes a client's `attach`, and builds the response.
 
 use std::sync::Arc;
 
 use rand::Rng;
 
-use super::host::Host;
-use crate::amqp10::Caller;
+use super::shared::ListenerShared;
+use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{
-    Attach, Condition, ErrorBody, Expiry, ReceiverSettleMode, Role, SenderSettleMode, Source,
+    Attach, Condition, ErrorBody, ExpiryPolicy, ReceiverSettleMode, Role, SenderSettleMode, Source,
     Target, Value,
 };
-use crate::amqp10::config::bare;
-use crate::amqp10::metrics::{Refusal, RefusedOp};
-use crate::amqp10::state::Accepted;
-use crate::bridge::{Inlet, Outflow};
+use crate::amqp10::config::strip_slash;
+use crate::amqp10::metrics::{RejectedOp, RejectionCause};
+use crate::amqp10::state::LinkParams;
+use crate::bridge::{IncomingAddress, OutgoingAddress};
 
-/// Longest link name and address. [amqp 10]
+/// The maximum length of a link name.
 const MAX_NAME: usize = 1024;
 const MAX_ADDRESS: usize = 512;
-/// Messages that may be unsettled on a link that is none of a route's own.
-const CREDIT: u32 = 128;
-/// The filter for subjects, as a number and as a name.
-const TOPICS: u64 = 0x0000_468C_0000_0001;
-const TOPICS_NAME: &str = "apache.org:legacy-amqp-topic-binding:string";
-/// What we understand of a client that settles.
+/// The credit of a reply or anonymous relay link, which belongs to no single route.
+const DEFAULT_CREDIT: u32 = 128;
+/// The numeric descriptor of the topic filter.
+const TOPIC_FILTER_CODE: u64 = 0x0000_468C_0000_0001;
+const TOPIC_FILTER_NAME: &str = "apache.org:legacy-amqp-topic-binding:string";
+/// The outcomes that a receiving client may use.
 const OUTCOMES: [&str; 4] = [
     "amqp:accepted:list",
     "amqp:rejected:list",
@@ -31,94 +31,116 @@ const OUTCOMES: [&str; 4] = [
     "amqp:modified:list",
 ];
 
-/// What a client is told instead, and why as the metrics say it.
+/// The rejection of an `attach`: the error for the client, and the metric labels.
 #[derive(Debug)]
-pub(super) struct No {
-    pub(super) op: RefusedOp,
-    pub(super) why: Refusal,
+pub(super) struct AttachRejection {
+    pub(super) op: RejectedOp,
+    pub(super) cause: RejectionCause,
     pub(super) error: ErrorBody,
 }
 
-/// What a client asked for, and gets.
-pub(super) enum Granted {
-    /// Its messages go to this route.
-    In(Arc<Inlet>, Accepted),
-    /// It brings answers to requests of weida peers.
-    Answers(Accepted),
-    /// Its messages say themselves where they go.
-    Relay(Accepted),
-    /// It gets answers to its requests, at this address.
-    Replies(Box<str>, Accepted),
-    /// It gets the messages of a route.
-    Out(Wish, Accepted),
+/// The kind of link that an accepted `attach` creates.
+pub(super) enum LinkGrant {
+    /// The client sends to this address.
+    Incoming(Arc<IncomingAddress>, LinkParams),
+    /// The client sends replies to requests from routes.
+    IncomingReplies(LinkParams),
+    /// The client sends through the anonymous relay. Each message has its address in `to`.
+    Relay(LinkParams),
+    /// The client receives replies to its requests at this dynamic address.
+    OutgoingReplies(Box<str>, LinkParams),
+    /// The client receives the messages of a route.
+    Outgoing(ReceiverSpec, LinkParams),
 }
 
-/// What a client reads.
-pub(super) struct Wish {
-    pub(super) outlet: Arc<Outflow>,
-    /// The subjects that it wants, where everybody gets copies.
+/// The parameters of a link on which a client receives.
+pub(super) struct ReceiverSpec {
+    pub(super) outgoing: Arc<OutgoingAddress>,
+    /// The subject filter, on a fan-out address.
     pub(super) topics: Option<Box<str>>,
-    /// What it has not settled waits for it.
-    life: Option<Life>,
+    /// The lifetime of the terminus, if the link is durable.
+    lifetime: Option<Lifetime>,
 }
 
-/// How many seconds a link outlives its connection; nothing: for ever.
+/// How many seconds a durable link outlives its connection. `None` means forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Life(Option<u32>);
+struct Lifetime(Option<u32>);
 
-impl Granted {
-    /// The address of a link that outlives its connection, and for how many seconds.
-    pub(super) fn keep(&self) -> Option<(&str, Option<u32>)> {
+impl LinkGrant {
+    /// Returns the address and the lifetime in seconds, if the link is durable.
+    pub(super) fn durable_address(&self) -> Option<(&str, Option<u32>)> {
         match self {
-            Self::Out(wish, _) => Some((&*wish.outlet.config.address, wish.life?.0)),
-            Self::In(..) | Self::Answers(_) | Self::Relay(_) | Self::Replies(..) => None,
+            Self::Outgoing(spec, _) => Some((&*spec.outgoing.config.address, spec.lifetime?.0)),
+            Self::Incoming(..)
+            | Self::IncomingReplies(_)
+            | Self::Relay(_)
+            | Self::OutgoingReplies(..) => None,
         }
     }
 }
 
-/// Looks at an attach and says what it gets.
-pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Granted, No> {
-    let refuse = |op, why, condition, text: &str| -> Result<Granted, No> {
+/// Decides whether to accept an `attach`, and as which kind of link.
+pub(super) fn authorize_attach(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
+    attach: &Attach,
+) -> Result<LinkGrant, AttachRejection> {
+    let reject = |op, cause, condition, text: &str| -> Result<LinkGrant, AttachRejection> {
         let error = ErrorBody::new(condition, text);
-        Err(No { op, why, error })
+        Err(AttachRejection { op, cause, error })
     };
     let op = match attach.role {
-        Role::Sender => RefusedOp::Publish,
-        Role::Receiver => RefusedOp::Subscribe,
+        Role::Sender => RejectedOp::Publish,
+        Role::Receiver => RejectedOp::Subscribe,
     };
-    let unsupported = |text| refuse(op, Refusal::Unsupported, Condition::NotImplemented, text);
+    let unsupported = |text| {
+        reject(
+            op,
+            RejectionCause::Unsupported,
+            Condition::NotImplemented,
+            text,
+        )
+    };
     if attach.name.len() > MAX_NAME {
         let text = "link name is too long";
-        return refuse(op, Refusal::Limit, Condition::ResourceLimitExceeded, text);
+        return reject(
+            op,
+            RejectionCause::Limit,
+            Condition::ResourceLimitExceeded,
+            text,
+        );
     }
-    // Even an empty map asks for an earlier life of the link. [amqp 8]
-    let goes_on = attach.unsettled.is_some();
+    // Even an empty `unsettled` map requests resumption.
+    let is_resuming = attach.unsettled.is_some();
     let no_terminus = || {
         let text = "cannot resume the link: no stored terminus exists";
-        refuse(op, Refusal::Unsupported, Condition::NotFound, text)
+        reject(op, RejectionCause::Unsupported, Condition::NotFound, text)
     };
     match attach.role {
         Role::Sender => {
-            let wanted = attach.target.as_ref().map_or(0, durability);
-            let named = attach.target.as_ref().and_then(Target::address);
-            // The address of a route outlives every link, and a receiver that settles first has no deliveries to remember.
-            let lasts = wanted > 0
-                && host.keeps(caller.principal.as_str())
-                && named.is_some_and(|it| *it != *host.questions.address());
-            if goes_on && !lasts {
+            let requested_durability = attach.target.as_ref().map_or(0, durability);
+            let target_address = attach.target.as_ref().and_then(Target::address);
+            // A durable target needs no storage: the route's address outlives every link, and a
+            // receiver that settles first has no unsettled deliveries.
+            let is_durable = requested_durability > 0
+                && shared.allows_durable_links(identity.principal.as_str())
+                && target_address.is_some_and(|address| *address != *shared.requests.address());
+            if is_resuming && !is_durable {
                 return no_terminus();
             }
-            if wanted > u32::from(lasts) && host.config.options.amqp.strict_terminus {
+            if requested_durability > u32::from(is_durable)
+                && shared.config.options.amqp.strict_terminus
+            {
                 return unsupported(
                     "the requested terminus durability is not supported for senders",
                 );
             }
-            let asks = host.outlets.iter().any(|it| it.asks());
-            let accepted = |target| Accepted {
-                source: attach.source.clone().map(forgetful),
+            let has_request_routes = shared.outgoing.iter().any(|outgoing| outgoing.is_request());
+            let accepted = |target| LinkParams {
+                source: attach.source.clone().map(non_durable),
                 target: Some(target),
-                max_message_bytes: host.config.max_encoded_bytes(),
-                credit: CREDIT,
+                max_message_bytes: shared.config.max_encoded_bytes(),
+                credit: DEFAULT_CREDIT,
                 snd_settle_mode: attach.snd_settle_mode,
             };
             let address = match &attach.target {
@@ -126,11 +148,12 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 Some(Target::Node { dynamic: true, .. }) => {
                     return unsupported("dynamic targets are not supported");
                 }
-                // An answer may come there as well: many clients have one such link for all that they say.
+                // Replies may arrive here too, because many clients send everything over one
+                // anonymous link.
                 Some(Target::Node { address: None, .. })
-                    if host.config.options.amqp.anonymous_relay || asks =>
+                    if shared.config.options.amqp.anonymous_relay || has_request_routes =>
                 {
-                    return Ok(Granted::Relay(accepted(Target::node(None))));
+                    return Ok(LinkGrant::Relay(accepted(Target::node(None))));
                 }
                 Some(Target::Node { address, .. }) => address.as_deref(),
                 None => None,
@@ -138,40 +161,43 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
             let Some(address) = address else {
                 return unsupported("anonymous relay is disabled; set a target address");
             };
-            if asks && *address == *host.questions.address() {
+            if has_request_routes && *address == *shared.requests.address() {
                 let accepted = accepted(Target::node(Some(address)));
-                return Ok(Granted::Answers(accepted));
+                return Ok(LinkGrant::IncomingReplies(accepted));
             }
-            let mut inlets = host.inlets.iter();
-            let found = inlets.find(|it| bare(&it.config.table.address) == bare(address));
+            let mut candidates = shared.incoming.iter();
+            let found = candidates.find(|incoming| {
+                strip_slash(&incoming.config.table.address) == strip_slash(address)
+            });
             let found = found.filter(|_| address.len() <= MAX_ADDRESS);
-            let inlet = allowed(host, caller, address, attach.role, found)?;
+            let incoming = check_access(shared, identity, address, attach.role, found)?;
             let mut target = Target::node(Some(address));
-            if lasts
+            if is_durable
                 && let Target::Node {
                     durable, expiry, ..
                 } = &mut target
             {
-                (*durable, *expiry) = (1, Expiry::Never);
+                (*durable, *expiry) = (1, ExpiryPolicy::Never);
             }
-            let accepted = Accepted {
-                credit: inlet.config.table.credit.as_u32(),
+            let accepted = LinkParams {
+                credit: incoming.config.table.credit.as_u32(),
                 ..accepted(target)
             };
-            Ok(Granted::In(Arc::clone(inlet), accepted))
+            Ok(LinkGrant::Incoming(Arc::clone(incoming), accepted))
         }
         Role::Receiver => {
             let Some(source) = &attach.source else {
                 return unsupported("a receiving link requires a source");
             };
             if attach.rcv_settle_mode == ReceiverSettleMode::Second
-                && host.config.options.amqp.strict_terminus
+                && shared.config.options.amqp.strict_terminus
             {
                 return unsupported("rcv-settle-mode second is not supported; use first");
             }
-            let asks_for_state = source.durable > 0 || source.expiry == Expiry::Never;
-            let refuses_state = asks_for_state && host.config.options.amqp.strict_terminus;
-            let accepted = |source| Accepted {
+            let requests_durability = source.durable > 0 || source.expiry == ExpiryPolicy::Never;
+            let requires_durability =
+                requests_durability && shared.config.options.amqp.strict_terminus;
+            let accepted = |source| LinkParams {
                 source: Some(source),
                 target: attach.target.clone(),
                 max_message_bytes: 0,
@@ -179,13 +205,13 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 snd_settle_mode: SenderSettleMode::Mixed,
             };
             if source.dynamic {
-                if goes_on {
+                if is_resuming {
                     return no_terminus();
                 }
-                if refuses_state {
+                if requires_durability {
                     return unsupported("a dynamic source cannot be durable or outlive its link");
                 }
-                // Nobody else can guess it, and it goes with the link.
+                // The address is unguessable, and is removed with the link.
                 let address: Box<str> =
                     format!("reply/{:032x}", rand::rng().random::<u128>()).into();
                 let source = Source {
@@ -193,141 +219,148 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                     dynamic: true,
                     ..Source::default()
                 };
-                return Ok(Granted::Replies(address, accepted(source)));
+                return Ok(LinkGrant::OutgoingReplies(address, accepted(source)));
             }
             let address = source.address.as_deref().unwrap_or_default();
-            let mut outlets = host.outlets.iter();
-            let found = outlets.find(|it| bare(&it.config.address) == bare(address));
+            let mut candidates = shared.outgoing.iter();
+            let found = candidates
+                .find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
             let found = found.filter(|_| address.len() <= MAX_ADDRESS);
-            let outlet = allowed(host, caller, address, attach.role, found)?;
-            let mode = if outlet.moves() { "move" } else { "copy" };
+            let outgoing = check_access(shared, identity, address, attach.role, found)?;
+            let mode = if outgoing.is_queue() { "move" } else { "copy" };
             if source
                 .distribution_mode
                 .as_deref()
-                .is_some_and(|it| it != mode)
+                .is_some_and(|requested| requested != mode)
             {
                 return unsupported(
                     "this address does not support the requested distribution-mode",
                 );
             }
-            // A message that goes to one client goes to the next free one, whatever it is about.
-            let (topics, filter) = match outlet.moves() {
+            // A queue-like address sends each message to the next free receiver, so it has no
+            // filters.
+            let (topics, filter) = match outgoing.is_queue() {
                 true => (None, Value::Null),
                 false => topic_filter(&source.filter),
             };
-            if filter != source.filter && host.config.options.amqp.require_filters {
+            if filter != source.filter && shared.config.options.amqp.require_filters {
                 return unsupported("a requested filter is not supported on this address");
             }
-            let keeps = host.keeps(caller.principal.as_str()) && outlet.can_keep();
-            let life = life(source).filter(|_| keeps);
-            if goes_on && life.is_none() {
+            let supports_durability = shared.allows_durable_links(identity.principal.as_str())
+                && outgoing.supports_durable();
+            let lifetime = requested_lifetime(source).filter(|_| supports_durability);
+            if is_resuming && lifetime.is_none() {
                 return no_terminus();
             }
-            if refuses_state && life.is_none() {
+            if requires_durability && lifetime.is_none() {
                 return unsupported(
                     "durable sources are not available for this client and address",
                 );
             }
-            let mut answer = Source {
+            let mut response = Source {
                 distribution_mode: Some(mode.into()),
                 outcomes: OUTCOMES.map(Box::from).into(),
                 filter,
-                ..forgetful(source.clone())
+                ..non_durable(source.clone())
             };
-            if let Some(Life(secs)) = life {
-                // With its deliveries, from the moment that the link is gone.
-                answer.durable = 2;
-                answer.timeout_secs = secs.unwrap_or(0);
-                answer.expiry = secs.map_or(Expiry::Never, |_| Expiry::LinkDetach);
+            if let Some(Lifetime(secs)) = lifetime {
+                // The unsettled state is durable too, and the expiry timer starts at detach.
+                response.durable = 2;
+                response.timeout_secs = secs.unwrap_or(0);
+                response.expiry = secs.map_or(ExpiryPolicy::Never, |_| ExpiryPolicy::LinkDetach);
             }
-            let wish = Wish {
-                outlet: Arc::clone(outlet),
+            let spec = ReceiverSpec {
+                outgoing: Arc::clone(outgoing),
                 topics,
-                life,
+                lifetime,
             };
-            Ok(Granted::Out(wish, accepted(answer)))
+            Ok(LinkGrant::Outgoing(spec, accepted(response)))
         }
     }
 }
 
-/// The route, if it is there and the client may use it. Both refusals look alike unless the listener discloses them.
-fn allowed<'a, T>(
-    host: &Host,
-    caller: &Caller,
+/// Returns `found` if the address exists and the client may use it. The two errors are identical
+/// unless `reveal_auth_errors` is set.
+fn check_access<'a, T>(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
     address: &str,
     role: Role,
     found: Option<&'a T>,
-) -> Result<&'a T, No> {
-    let may = host.grants.allow(caller, address, role);
-    if let Some(found) = found.filter(|_| may) {
+) -> Result<&'a T, AttachRejection> {
+    let is_allowed = shared.acl.allows(identity, address, role);
+    if let Some(found) = found.filter(|_| is_allowed) {
         return Ok(found);
     }
     let op = match role {
-        Role::Sender => RefusedOp::Publish,
-        Role::Receiver => RefusedOp::Subscribe,
+        Role::Sender => RejectedOp::Publish,
+        Role::Receiver => RejectedOp::Subscribe,
     };
     let (condition, text) = match found {
-        Some(_) if host.config.options.amqp.reveal_auth_errors => (
+        Some(_) if shared.config.options.amqp.reveal_auth_errors => (
             Condition::UnauthorizedAccess,
             "access to this address is denied",
         ),
         _ => (Condition::NotFound, "no such address"),
     };
-    Err(No {
+    Err(AttachRejection {
         op,
-        why: Refusal::NotAuthorized,
+        cause: RejectionCause::NotAuthorized,
         error: ErrorBody::new(condition, text),
     })
 }
 
-/// The filter that we apply, a pattern of subjects, and the map that says so to the client. [amqp 4]
-fn topic_filter(asked: &Value) -> (Option<Box<str>>, Value) {
-    let Value::Map(pairs) = asked else {
+/// Returns the subject pattern of a supported filter, and the filter set for the response.
+fn topic_filter(requested: &Value) -> (Option<Box<str>>, Value) {
+    let Value::Map(pairs) = requested else {
         return (None, Value::Null);
     };
     let pattern = |value: &Value| match value {
-        Value::Described(both) => match &**both {
-            (Value::Ulong(TOPICS), Value::String(text)) => Some(text.clone()),
-            (Value::Symbol(name), Value::String(text)) if **name == *TOPICS_NAME => {
+        Value::Described(described) => match &**described {
+            (Value::Ulong(TOPIC_FILTER_CODE), Value::String(text)) => Some(text.clone()),
+            (Value::Symbol(name), Value::String(text)) if **name == *TOPIC_FILTER_NAME => {
                 Some(text.clone())
             }
             _ => None,
         },
         _ => None,
     };
-    let mut known = pairs
+    let mut supported = pairs
         .iter()
         .filter_map(|pair| Some((pattern(&pair.1)?, pair)));
-    match known.next() {
+    match supported.next() {
         None => (None, Value::Null),
         Some((pattern, pair)) => (Some(pattern), Value::Map(vec![pair.clone()])),
     }
 }
 
-/// What of a target is to outlive its connection: 0 nothing, 1 its configuration, 2 its unsettled deliveries too. [AMQP10 3.5.5]
+/// Returns the durability that a target requests: 0 for none, 1 for its configuration, 2 for its
+/// unsettled state too. [AMQP10 3.5.5]
 fn durability(target: &Target) -> u32 {
     match target {
         Target::Node {
             durable, expiry, ..
-        } => (*durable).max((*expiry == Expiry::Never).into()),
+        } => (*durable).max((*expiry == ExpiryPolicy::Never).into()),
         Target::Coordinator => 0,
     }
 }
 
-/// How long a link is to outlive its connection; `None` when it goes with it.
-fn life(source: &Source) -> Option<Life> {
+/// Returns the lifetime that a source requests, or `None` if it is not durable.
+fn requested_lifetime(source: &Source) -> Option<Lifetime> {
     match source.expiry {
-        Expiry::Never => Some(Life(None)),
-        _ if source.durable > 0 && source.timeout_secs > 0 => Some(Life(Some(source.timeout_secs))),
+        ExpiryPolicy::Never => Some(Lifetime(None)),
+        _ if source.durable > 0 && source.timeout_secs > 0 => {
+            Some(Lifetime(Some(source.timeout_secs)))
+        }
         _ => None,
     }
 }
 
-/// The source as it is answered: without what is not kept, and without filters that are not applied.
-fn forgetful(source: Source) -> Source {
+/// Returns the source without durability and filters, as the basis for the response.
+fn non_durable(source: Source) -> Source {
     Source {
         durable: 0,
-        expiry: Expiry::LinkDetach,
+        expiry: ExpiryPolicy::LinkDetach,
         timeout_secs: 0,
         filter: Value::Null,
         ..source

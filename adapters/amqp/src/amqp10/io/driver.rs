@@ -1,8 +1,8 @@
-//! The loop of one connection: reads, routes, settles and writes in one place.
+//! The event loop of one client connection. A single task reads, routes, settles and writes.
 
 mod admission;
 mod attaching;
-mod others;
+mod unrouted;
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
@@ -18,78 +18,80 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::config::AuthMethod;
-use weida_bridge::newcomers::Newcomer;
+use weida_bridge::handshake::HandshakePermit;
 use weida_bridge::{BoxFuture, Principal};
 
-use self::others::Brings;
-use super::gate::Place;
-use super::host::Host;
-use super::input::Input;
+use self::unrouted::UnroutedLink;
+use super::limiter::ConnectionPermit;
 use super::login;
-use super::opening::Openings;
-use super::outs::{Outs, Sends};
-use super::seen::Seen;
-use crate::amqp10::Caller;
+use super::outgoing::{OutgoingLinks, SendMode};
+use super::pending_attach::AttachTracker;
+use super::read_buffer::ReadBuffer;
+use super::registration::Registration;
+use super::shared::ListenerShared;
+use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody};
-use crate::amqp10::config::{FULL_BYTES, HELD_BYTES, OUT_BYTES};
-use crate::amqp10::metrics::{Closed, Refusal};
-use crate::amqp10::state::{Connection, Event, LinkId, Terms};
-use crate::bridge::{Inlets, Said, Settled};
+use crate::amqp10::config::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
+use crate::amqp10::metrics::{CloseReason, RejectionCause};
+use crate::amqp10::state::{Connection, ConnectionLimits, Event, LinkId};
+use crate::bridge::{DeliveryResult, IncomingLinks, Settlement};
 use crate::metrics::add;
 
-/// Bytes read ahead of the machine.
-const CHUNK: usize = 64 << 10;
-/// Longest wait for a client that does not read our last words, and for routes that take its last ones.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// The maximum number of unparsed bytes to read ahead, unless a frame is larger.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+/// How long a closing connection waits for the client to read its output, and for routes to admit
+/// its last messages.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One connection with everything that belongs to it.
+/// The state and the socket of one client connection.
 pub(super) struct Driver<S> {
-    host: Arc<Host>,
+    shared: Arc<ListenerShared>,
     read: ReadHalf<S>,
     write: WriteHalf<S>,
-    input: Input,
+    input: ReadBuffer,
     connection: Connection,
-    /// Who TLS says that it is.
-    certified: Option<Caller>,
-    caller: Option<Caller>,
-    /// What it calls itself.
+    /// The identity from the client's TLS certificate.
+    tls_identity: Option<ClientIdentity>,
+    identity: Option<ClientIdentity>,
+    /// The container ID, which the client chooses.
     container_id: Option<Box<str>>,
-    /// Its place among the connections of the same client.
-    place: Option<Place<Principal>>,
-    login: Option<BoxFuture<'static, Option<Caller>>>,
-    from: SocketAddr,
-    /// It has to be open by then.
-    open_until: Option<Instant>,
-    inlets: Option<Inlets>,
-    outs: Outs,
-    seen: Seen,
-    openings: Openings,
-    /// Links that bring messages and belong to no route.
-    others: BTreeMap<LinkId, Brings>,
-    closed: Option<Closed>,
-    /// Whether we read what the client says.
-    reads: bool,
-    /// Since when it has taken nothing of what waits for it.
-    stalled_from: Option<Instant>,
-    /// Our last words have to be read by then.
-    farewell_until: Option<Instant>,
-    /// What is on its way is finished, and nothing is begun.
-    stops: bool,
+    /// The connection's permit under the per-principal limit.
+    principal_permit: Option<ConnectionPermit<Principal>>,
+    login: Option<BoxFuture<'static, Option<ClientIdentity>>>,
+    peer_addr: SocketAddr,
+    /// The deadline for the client's `open`.
+    open_deadline: Option<Instant>,
+    incoming: Option<IncomingLinks>,
+    outgoing: OutgoingLinks,
+    registration: Registration,
+    attaches: AttachTracker,
+    /// The incoming links that belong to no single route.
+    unrouted: BTreeMap<LinkId, UnroutedLink>,
+    close_reason: Option<CloseReason>,
+    /// Whether the socket is being read.
+    is_reading: bool,
+    /// The time since which the client has read none of the pending output.
+    stalled_since: Option<Instant>,
+    /// The deadline for flushing the output of a closed connection.
+    close_deadline: Option<Instant>,
+    /// Whether the listener is shutting down. Deliveries in flight finish, and no new ones start.
+    is_stopping: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn new(
-        host: Arc<Host>,
+        shared: Arc<ListenerShared>,
         stream: S,
-        certified: Option<Caller>,
-        from: SocketAddr,
-        open_until: Instant,
+        tls_identity: Option<ClientIdentity>,
+        peer_addr: SocketAddr,
+        open_deadline: Instant,
     ) -> Self {
-        let config = &host.config;
-        // A client may want a link to every address, on one session or on one session each.
-        let links = u16::try_from(host.inlets.len() + host.outlets.len()).unwrap_or(u16::MAX);
+        let config = &shared.config;
+        // A client may attach a link to every address, on one session or on one session each.
+        let links =
+            u16::try_from(shared.incoming.len() + shared.outgoing.len()).unwrap_or(u16::MAX);
         let anonymous = config.common.auth.contains(&AuthMethod::Anonymous);
-        let terms = Terms {
+        let limits = ConnectionLimits {
             container_id: config
                 .options
                 .amqp
@@ -97,272 +99,284 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 .as_deref()
                 .unwrap_or("weida-gateway")
                 .into(),
-            mechanisms: login::mechanisms(&config.common.auth, certified.is_some()),
+            mechanisms: login::mechanisms(&config.common.auth, tls_identity.is_some()),
             anonymous,
             max_frame_bytes: config.options.amqp.max_frame_size.as_u32(),
             idle_timeout: config.options.amqp.idle_timeout.get(),
-            channel_max: Terms::default().channel_max.max(links),
-            handle_max: Terms::default().handle_max.max(links.into()),
+            channel_max: ConnectionLimits::default().channel_max.max(links),
+            handle_max: ConnectionLimits::default().handle_max.max(links.into()),
             max_partial_bytes: config.max_encoded_bytes().saturating_mul(2),
-            // What is read at once may come on top.
-            ahead_bytes: (HELD_BYTES - FULL_BYTES) / 4 * 3,
-            ..Terms::default()
+            // Leave a margin for the bytes of one more read.
+            window_bytes: (MAX_BUFFERED_BYTES - CREDIT_PAUSE_BYTES) / 4 * 3,
+            ..ConnectionLimits::default()
         };
         let (read, write) = tokio::io::split(stream);
         Self {
             read,
             write,
-            input: Input::new(),
-            connection: Connection::new(terms, Instant::now()),
-            // Without a login nobody is anybody.
-            caller: anonymous.then(Caller::anonymous),
-            certified,
+            input: ReadBuffer::new(),
+            connection: Connection::new(limits, Instant::now()),
+            // A client that skips SASL is anonymous.
+            identity: anonymous.then(ClientIdentity::anonymous),
+            tls_identity,
             container_id: None,
-            place: None,
+            principal_permit: None,
             login: None,
-            from,
-            open_until: Some(open_until),
-            inlets: None,
-            outs: Outs::new(),
-            seen: Seen::default(),
-            openings: Openings::new(),
-            others: BTreeMap::new(),
-            closed: None,
-            reads: true,
-            stalled_from: None,
-            farewell_until: None,
-            stops: false,
-            host,
+            peer_addr,
+            open_deadline: Some(open_deadline),
+            incoming: None,
+            outgoing: OutgoingLinks::new(),
+            registration: Registration::default(),
+            attaches: AttachTracker::new(),
+            unrouted: BTreeMap::new(),
+            close_reason: None,
+            is_reading: true,
+            stalled_since: None,
+            close_deadline: None,
+            is_stopping: false,
+            shared,
         }
     }
 
-    /// Serves the client until it goes, or until `stop`; then what is on its way has the drain to finish.
+    /// Serves the client until it disconnects or `stop` is cancelled. After `stop`, deliveries in
+    /// flight have `drain` to finish.
     pub(super) async fn run(
         mut self,
-        newcomer: Newcomer,
+        handshake_permit: HandshakePermit,
         (stop, drain): (CancellationToken, Duration),
-    ) -> Closed {
-        let mut newcomer = Some(newcomer);
-        let mut stopping = None;
-        // TLS may hold back the end of what was written.
+    ) -> CloseReason {
+        let mut handshake_permit = Some(handshake_permit);
+        let mut drain_deadline = None;
+        // The TLS layer may buffer written bytes.
         let mut unflushed = false;
-        let closed = loop {
-            if self.open_until.is_none() && newcomer.take().is_some() {
-                self.host.metrics.sessions.inc();
+        let close_reason = loop {
+            if self.open_deadline.is_none() && handshake_permit.take().is_some() {
+                self.shared.metrics.sessions.inc();
             }
             self.receive();
             self.connection.set_full(self.is_full());
-            let waits = self.connection.output().len();
-            if self.connection.is_over() && waits == 0 && !unflushed {
-                break self.closed.unwrap_or(Closed::Handshake);
+            let pending_bytes = self.connection.output().len();
+            if self.connection.is_closed() && pending_bytes == 0 && !unflushed {
+                break self.close_reason.unwrap_or(CloseReason::Handshake);
             }
-            if self.connection.is_over() {
-                let until = Instant::now() + FAREWELL;
-                self.farewell_until.get_or_insert(until);
-            } else if stopping.is_some() && self.is_done() {
-                self.goodbye("the gateway is shutting down", Closed::Shutdown);
+            if self.connection.is_closed() {
+                let until = Instant::now() + CLOSE_TIMEOUT;
+                self.close_deadline.get_or_insert(until);
+            } else if drain_deadline.is_some() && self.is_done() {
+                self.close_forced("the gateway is shutting down", CloseReason::Shutdown);
                 continue;
             }
-            self.outs.refresh(&self.connection);
-            if waits < OUT_BYTES && self.outs.is_drained(&self.connection) {
-                // What is there now goes first; only then is the rest of the credit given up.
-                let next = match stopping {
-                    // Not told "later" because of what this task did before.
-                    None => unconstrained(poll_fn(|cx| self.outs.poll_next(Sends::Anything, cx)))
-                        .now_or_never(),
+            self.outgoing.refresh(&self.connection);
+            if pending_bytes < MAX_OUTPUT_BYTES && self.outgoing.has_drain_request(&self.connection)
+            {
+                // Send the available messages before draining the remaining credit.
+                let next = match drain_deadline {
+                    // An exhausted cooperative budget must not look like an empty route.
+                    None => unconstrained(poll_fn(|cx| {
+                        self.outgoing.poll_next(SendMode::Anything, cx)
+                    }))
+                    .now_or_never(),
                     Some(_) => None,
                 };
                 match next {
-                    Some(next) => self.outs.send(next, &mut self.connection, &self.host),
-                    None => self.outs.drain(&mut self.connection),
+                    Some(next) => self.outgoing.send(next, &mut self.connection, &self.shared),
+                    None => self.outgoing.drain(&mut self.connection),
                 }
                 continue;
             }
-            self.stalled_from = match waits {
+            self.stalled_since = match pending_bytes {
                 0 => None,
-                _ => self.stalled_from.or_else(|| Some(Instant::now())),
+                _ => self.stalled_since.or_else(|| Some(Instant::now())),
             };
-            let due = self.next_deadline(stopping);
-            self.reads = waits < OUT_BYTES
+            let deadline = self.next_deadline(drain_deadline);
+            self.is_reading = pending_bytes < MAX_OUTPUT_BYTES
                 && self.input.bytes.len()
-                    < CHUNK.max(self.host.config.options.amqp.max_frame_size.get())
-                && self.held_bytes() < HELD_BYTES
-                && !self.connection.is_over();
-            let sends = match stopping {
-                _ if waits >= OUT_BYTES => Sends::Nothing,
-                Some(_) => Sends::Begun,
-                None => Sends::Anything,
+                    < READ_AHEAD_BYTES.max(self.shared.config.options.amqp.max_frame_size.get())
+                && self.buffered_bytes() < MAX_BUFFERED_BYTES
+                && !self.connection.is_closed();
+            let mode = match drain_deadline {
+                _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Nothing,
+                Some(_) => SendMode::StreamsOnly,
+                None => SendMode::Anything,
             };
-            self.input.make_room();
-            self.seen.holds(self.outs.load());
+            self.input.reserve();
+            self.registration.set_load(self.outgoing.load());
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if stopping.is_none() => {
-                    stopping = Some(Instant::now() + drain);
+                () = stop.cancelled(), if drain_deadline.is_none() => {
+                    drain_deadline = Some(Instant::now() + drain);
                     self.stop();
                 }
-                () = self.seen.ended() => self.goodbye("connection closed by an administrator", Closed::Admin),
-                () = displaced(&mut newcomer), if newcomer.is_some() => {
-                    self.refused(Refusal::Limit);
-                    break Closed::Handshake;
+                () = self.registration.disconnect_requested() => self.close_forced("connection closed by an administrator", CloseReason::Admin),
+                () = evicted(&mut handshake_permit), if handshake_permit.is_some() => {
+                    self.record_rejection(RejectionCause::Limit);
+                    break CloseReason::Handshake;
                 }
-                caller = poll_login(&mut self.login), if self.login.is_some() => {
+                identity = poll_login(&mut self.login), if self.login.is_some() => {
                     self.login = None;
-                    self.logged_in(caller);
+                    self.finish_login(identity);
                 }
-                () = poll_inlets(&mut self.inlets) => self.settle_all(),
-                written = put(&mut self.write, self.connection.output()), if waits > 0 || unflushed => {
+                () = poll_incoming(&mut self.incoming) => self.settle_all(),
+                written = write_or_flush(&mut self.write, self.connection.output()), if pending_bytes > 0 || unflushed => {
                     match written {
                         Ok(1..) => {
-                            (unflushed, self.stalled_from) = (true, None);
+                            (unflushed, self.stalled_since) = (true, None);
                             self.connection.wrote(Instant::now());
                         }
-                        Ok(0) if waits == 0 => unflushed = false,
-                        Ok(0) | Err(_) => break self.closed.unwrap_or(Closed::Lost),
+                        Ok(0) if pending_bytes == 0 => unflushed = false,
+                        Ok(0) | Err(_) => break self.close_reason.unwrap_or(CloseReason::Lost),
                     }
                 }
-                answer = self.openings.next() => match answer {
-                    Some(answer) => self.attached(answer),
-                    None => self.give_over(),
+                completed = self.attaches.next() => match completed {
+                    Some(completed) => self.finish_attach(completed),
+                    None => self.detach_stolen_links(),
                 },
-                next = poll_fn(|cx| self.outs.poll_next(sends, cx)) => {
-                    self.outs.send(next, &mut self.connection, &self.host);
-                    while self.connection.output().len() < OUT_BYTES
-                        && let Some(next) = poll_fn(|cx| self.outs.poll_next(sends, cx)).now_or_never()
+                next = poll_fn(|cx| self.outgoing.poll_next(mode, cx)) => {
+                    self.outgoing.send(next, &mut self.connection, &self.shared);
+                    while self.connection.output().len() < MAX_OUTPUT_BYTES
+                        && let Some(next) = poll_fn(|cx| self.outgoing.poll_next(mode, cx)).now_or_never()
                     {
-                        self.outs.send(next, &mut self.connection, &self.host);
+                        self.outgoing.send(next, &mut self.connection, &self.shared);
                     }
                 }
-                read = self.read.read_buf(&mut self.input.bytes), if self.reads => {
+                read = self.read.read_buf(&mut self.input.bytes), if self.is_reading => {
                     match read {
                         Ok(count @ 1..) => {
-                            self.input.came(count);
-                            self.seen.heard();
+                            self.input.record_read(count);
+                            self.registration.record_activity();
                         }
-                        Ok(0) | Err(_) => break self.closed.unwrap_or(Closed::Lost),
+                        Ok(0) | Err(_) => break self.close_reason.unwrap_or(CloseReason::Lost),
                     }
                 }
-                () = sleep_until(due) => {
-                    if let Some(closed) = self.check_time(stopping) {
-                        break closed;
+                () = sleep_until(deadline) => {
+                    if let Some(close_reason) = self.check_time(drain_deadline) {
+                        break close_reason;
                     }
                 }
             }
         };
-        if newcomer.is_none() {
-            self.host.metrics.sessions.dec();
+        if handshake_permit.is_none() {
+            self.shared.metrics.sessions.dec();
         }
         // Only a connection that failed can point to a poison message.
-        self.outs.end(
-            match closed {
-                Closed::Client | Closed::Shutdown | Closed::Admin => &Said::Detached,
-                Closed::Lost | Closed::Violation | Closed::Handshake => &Said::Lost,
+        self.outgoing.detach_all(
+            match close_reason {
+                CloseReason::Client | CloseReason::Shutdown | CloseReason::Admin => {
+                    &DeliveryResult::Detached
+                }
+                CloseReason::Lost | CloseReason::Violation | CloseReason::Handshake => {
+                    &DeliveryResult::Lost
+                }
             },
-            &self.host,
+            &self.shared,
         );
-        // From here on others may have its links, as far as nothing of them is being written.
-        self.openings.end();
+        // Other connections may now take over its links, once their pending writes complete.
+        self.attaches.release_all();
         let Self {
             write,
-            inlets,
-            outs,
-            host,
+            incoming,
+            outgoing,
+            shared,
             ..
         } = &mut self;
-        // A client that does not read keeps nobody waiting.
-        let last = timeout(FAREWELL, write.shutdown());
-        let rest = async {
-            if let Some(inlets) = inlets {
-                inlets.finish(FAREWELL).await;
+        // Bounded, so that a client that does not read cannot delay the task.
+        let shutdown = timeout(CLOSE_TIMEOUT, write.shutdown());
+        let admitted = async {
+            if let Some(incoming) = incoming {
+                incoming.finish(CLOSE_TIMEOUT).await;
             }
         };
-        let kept = outs.finish(FAREWELL, host);
-        let _: (Result<std::io::Result<()>, _>, (), ()) = tokio::join!(last, rest, kept);
-        debug!(closed = closed.as_str(), "connection closed");
-        closed
+        let stored = outgoing.finish(CLOSE_TIMEOUT, shared);
+        let _: (Result<std::io::Result<()>, _>, (), ()) = tokio::join!(shutdown, admitted, stored);
+        debug!(close_reason = close_reason.as_str(), "connection closed");
+        close_reason
     }
 
-    fn held_bytes(&self) -> usize {
-        self.inlets.as_ref().map_or(0, Inlets::held_bytes)
+    fn buffered_bytes(&self) -> usize {
+        self.incoming
+            .as_ref()
+            .map_or(0, IncomingLinks::buffered_bytes)
     }
 
-    /// Whether the client may only use up its windows. What it may still send has to fit as well, however many sessions it has.
+    /// Returns whether the session windows must stay closed. The bytes that the open windows of all
+    /// sessions still allow count toward the limit.
     fn is_full(&self) -> bool {
-        let held = self.held_bytes();
-        let coming = self.connection.ahead_bytes(None);
-        held >= FULL_BYTES || (held > 0 && held.saturating_add(coming) >= HELD_BYTES)
+        let buffered = self.buffered_bytes();
+        let granted = self.connection.window_bytes(None);
+        buffered >= CREDIT_PAUSE_BYTES
+            || (buffered > 0 && buffered.saturating_add(granted) >= MAX_BUFFERED_BYTES)
     }
 
-    /// When a client that takes nothing of what waits for it is given up.
-    fn stalled_until(&self) -> Option<Instant> {
-        let idle = self.host.config.options.amqp.idle_timeout.get();
-        self.stalled_from.map(|from| from + idle)
+    /// Returns the deadline for a client that reads none of its pending output.
+    fn stall_deadline(&self) -> Option<Instant> {
+        let idle = self.shared.config.options.amqp.idle_timeout.get();
+        self.stalled_since.map(|since| since + idle)
     }
 
-    /// Whether everything that was begun is finished.
+    /// Returns whether no delivery is in flight in either direction.
     fn is_done(&self) -> bool {
-        self.inlets.as_ref().is_none_or(Inlets::is_idle) && self.outs.unsettled() == 0
+        self.incoming.as_ref().is_none_or(IncomingLinks::is_idle) && self.outgoing.unsettled() == 0
     }
 
-    /// Begins nothing any more: what no route has taken is its sender's again.
+    /// Starts the shutdown: withdraws credit, and releases the messages that no sink has received.
     fn stop(&mut self) {
-        self.stops = true;
-        self.connection.stop();
-        if let Some(inlets) = &mut self.inlets {
-            inlets.recall();
+        self.is_stopping = true;
+        self.connection.stop_receiving();
+        if let Some(incoming) = &mut self.incoming {
+            incoming.recall();
         }
     }
 
-    fn goodbye(&mut self, why: &str, closed: Closed) {
-        let error = ErrorBody::new(Condition::ConnectionForced, why);
+    fn close_forced(&mut self, description: &str, close_reason: CloseReason) {
+        let error = ErrorBody::new(Condition::ConnectionForced, description);
         self.connection.close(Some(error));
-        self.closed.get_or_insert(closed);
+        self.close_reason.get_or_insert(close_reason);
     }
 
-    fn next_deadline(&self, stopping: Option<Instant>) -> Instant {
-        let stopping = stopping.filter(|_| !self.connection.is_over());
+    fn next_deadline(&self, drain_deadline: Option<Instant>) -> Instant {
+        let drain_deadline = drain_deadline.filter(|_| !self.connection.is_closed());
         let connection = self.connection.next_deadline();
         [
-            self.open_until,
-            stopping,
+            self.open_deadline,
+            drain_deadline,
             connection,
-            self.stalled_until(),
-            self.farewell_until,
+            self.stall_deadline(),
+            self.close_deadline,
         ]
         .into_iter()
         .flatten()
         .min()
-        .unwrap_or_else(|| Instant::now() + FAREWELL)
+        .unwrap_or_else(|| Instant::now() + CLOSE_TIMEOUT)
     }
 
-    /// Does what is due; the reason when the connection ends over it.
-    fn check_time(&mut self, stopping: Option<Instant>) -> Option<Closed> {
+    /// Handles expired deadlines. Returns the reason if the connection must end.
+    fn check_time(&mut self, drain_deadline: Option<Instant>) -> Option<CloseReason> {
         let now = Instant::now();
-        if self.open_until.is_some_and(|until| until <= now) {
-            self.refused(Refusal::NotAuthenticated);
-            return Some(Closed::Handshake);
+        if self.open_deadline.is_some_and(|until| until <= now) {
+            self.record_rejection(RejectionCause::NotAuthenticated);
+            return Some(CloseReason::Handshake);
         }
-        if self.farewell_until.is_some_and(|until| until <= now) {
-            return Some(self.closed.unwrap_or(Closed::Lost));
+        if self.close_deadline.is_some_and(|until| until <= now) {
+            return Some(self.close_reason.unwrap_or(CloseReason::Lost));
         }
-        if self.stalled_until().is_some_and(|until| until <= now) {
+        if self.stall_deadline().is_some_and(|until| until <= now) {
             debug!("closing connection: client stopped reading");
-            return Some(self.closed.unwrap_or(Closed::Lost));
+            return Some(self.close_reason.unwrap_or(CloseReason::Lost));
         }
-        if stopping.is_some_and(|until| until <= now) {
-            self.goodbye("the gateway is shutting down", Closed::Shutdown);
+        if drain_deadline.is_some_and(|until| until <= now) {
+            self.close_forced("the gateway is shutting down", CloseReason::Shutdown);
         }
-        if !self.reads {
-            self.connection.excuse(now);
+        if !self.is_reading {
+            self.connection.reset_idle_timer(now);
         }
         if let Err(violation) = self.connection.check_time(now) {
             debug!(%violation, "client timed out");
-            self.closed.get_or_insert(Closed::Violation);
+            self.close_reason.get_or_insert(CloseReason::Violation);
         }
         None
     }
 
-    /// Hands what came to the machine, and does what it says.
+    /// Feeds the received bytes to the state machine, and handles its events.
     fn receive(&mut self) {
         let now = Instant::now();
         loop {
@@ -370,10 +384,12 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 Ok(Some(event)) => self.on_event(event, now),
                 Ok(None) => return,
                 Err(violation) => {
-                    info!(%violation, from = %self.from, "client violated the AMQP protocol");
-                    self.host.gate.violated(self.from.ip(), now);
-                    self.refused(Refusal::Malformed);
-                    self.closed.get_or_insert(Closed::Violation);
+                    info!(%violation, peer_addr = %self.peer_addr, "client violated the AMQP protocol");
+                    self.shared
+                        .limiter
+                        .record_violation(self.peer_addr.ip(), now);
+                    self.record_rejection(RejectionCause::Malformed);
+                    self.close_reason.get_or_insert(CloseReason::Violation);
                     return;
                 }
             }
@@ -389,69 +405,71 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Opened(open) => self.on_open(&open),
             Event::Attached(link, attach) => self.on_attach(link, attach),
             Event::Delivered(link, delivery) => {
-                self.host.metrics.received.inc();
-                if self.stops && !delivery.settled {
-                    self.host.metrics.released.inc();
+                self.shared.metrics.received.inc();
+                if self.is_stopping && !delivery.settled {
+                    self.shared.metrics.released.inc();
                     let state = DeliveryState::Released;
                     self.connection.settle(link, &delivery, state);
-                } else if let Some(brings) = self.others.get(&link).copied() {
-                    self.sort(link, brings, delivery);
-                } else if let Some(inlets) = &mut self.inlets {
-                    inlets.offer(link, delivery, now);
+                } else if let Some(kind) = self.unrouted.get(&link).copied() {
+                    self.dispatch_unrouted(link, kind, delivery);
+                } else if let Some(incoming) = &mut self.incoming {
+                    incoming.offer(link, delivery, now);
                 }
             }
-            Event::Grown(link) => {
-                if let Some(inlets) = self.inlets.as_mut().filter(|_| !self.stops) {
-                    inlets.grown(link, &mut self.connection, now);
+            Event::LargeMessage(link) => {
+                if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.is_stopping) {
+                    incoming.on_large_message(link, &mut self.connection, now);
                 }
             }
             Event::Part(link, part) => {
-                if let Some(inlets) = &mut self.inlets {
-                    inlets.part(link, part);
+                if let Some(incoming) = &mut self.incoming {
+                    incoming.on_part(link, part);
                 }
             }
-            // Looked at before every wait. And sessions are the clients' own here.
-            Event::Credit(_) | Event::Left => {}
+            // The loop checks credit before every wait, and `SessionEnded` occurs only on dialed
+            // connections.
+            Event::Credit(_) | Event::SessionEnded => {}
             Event::Settled(link, id, state) => {
-                self.outs
-                    .settled(link, id, &Said::Settled(state), &self.host);
+                self.outgoing
+                    .settled(link, id, &DeliveryResult::Settled(state), &self.shared);
             }
             Event::Detached(link) => {
-                let ended = self.connection.is_ended(link);
-                self.openings.close(link, ended);
-                self.others.remove(&link);
-                if self.outs.has(link) {
-                    self.outs.detach(link, ended, &Said::Detached, &self.host);
-                } else if let Some(inlets) = &mut self.inlets {
-                    inlets.detach(link);
+                let is_closed = self.connection.is_link_closed(link);
+                self.attaches.release(link, is_closed);
+                self.unrouted.remove(&link);
+                if self.outgoing.contains(link) {
+                    self.outgoing
+                        .detach(link, is_closed, &DeliveryResult::Detached, &self.shared);
+                } else if let Some(incoming) = &mut self.incoming {
+                    incoming.detach(link);
                 }
             }
             Event::Closed(error) => {
                 debug!(?error, "client closed the connection");
-                self.closed.get_or_insert(Closed::Client);
+                self.close_reason.get_or_insert(CloseReason::Client);
             }
         }
     }
 
     fn settle_all(&mut self) {
-        while let Some(settled) = self.inlets.as_mut().and_then(Inlets::next_settled) {
+        while let Some(settled) = self.incoming.as_mut().and_then(IncomingLinks::next_settled) {
             self.settle(settled);
         }
-        if let Some(inlets) = &mut self.inlets {
-            inlets.update_credit(&mut self.connection);
+        if let Some(incoming) = &mut self.incoming {
+            incoming.update_credit(&mut self.connection);
         }
     }
 
-    fn settle(&mut self, settled: Settled) {
-        let Settled {
+    fn settle(&mut self, settled: Settlement) {
+        let Settlement {
             link,
             delivery,
             state,
             reply,
         } = settled;
-        let metrics = &self.host.metrics;
+        let metrics = &self.shared.metrics;
         if let Some((address, message)) = reply
-            && !self.outs.reply(&address, message)
+            && !self.outgoing.reply(&address, message)
         {
             metrics.reply_undeliverable.inc();
         }
@@ -460,38 +478,45 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 }
 
-/// Waits until somebody else needs the place.
+/// Waits until a newer connection evicts this one from the handshake limiter.
 ///
 /// # Cancel safety
-/// Safe.
-async fn displaced(newcomer: &mut Option<Newcomer>) {
-    match newcomer {
-        Some(newcomer) => newcomer.displaced().await,
+///
+/// This function is cancel safe.
+async fn evicted(handshake_permit: &mut Option<HandshakePermit>) {
+    match handshake_permit {
+        Some(handshake_permit) => handshake_permit.evicted().await,
         None => pending().await,
     }
 }
 
-/// Writes some of it; flushes when there is nothing.
+/// Writes part of `out`, or flushes if `out` is empty.
 ///
 /// # Cancel safety
-/// Safe.
-async fn put<W: AsyncWrite + Unpin>(write: &mut W, out: &mut BytesMut) -> std::io::Result<usize> {
+///
+/// This function is cancel safe.
+async fn write_or_flush<W: AsyncWrite + Unpin>(
+    write: &mut W,
+    out: &mut BytesMut,
+) -> std::io::Result<usize> {
     match out.is_empty() {
         true => write.flush().await.map(|()| 0),
         false => write.write_buf(out).await,
     }
 }
 
-async fn poll_login(login: &mut Option<BoxFuture<'static, Option<Caller>>>) -> Option<Caller> {
+async fn poll_login(
+    login: &mut Option<BoxFuture<'static, Option<ClientIdentity>>>,
+) -> Option<ClientIdentity> {
     match login {
         Some(login) => login.await,
         None => pending().await,
     }
 }
 
-async fn poll_inlets(inlets: &mut Option<Inlets>) {
-    match inlets {
-        Some(inlets) => poll_fn(|cx| inlets.poll(cx)).await,
+async fn poll_incoming(incoming: &mut Option<IncomingLinks>) {
+    match incoming {
+        Some(incoming) => poll_fn(|cx| incoming.poll(cx)).await,
         None => pending().await,
     }
 }

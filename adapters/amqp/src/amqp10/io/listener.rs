@@ -1,4 +1,4 @@
-//! The accept loop: bounded, owned, drained. [style 8]
+//! The listener's accept loop.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,83 +11,86 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info, info_span, warn};
-use weida_bridge::newcomers::Newcomer;
+use weida_bridge::handshake::HandshakePermit;
 use weida_net::ServerTls;
 
 use super::driver::Driver;
-use super::gate::pace;
-use super::host::Host;
+use super::limiter::accept_delay;
+use super::shared::ListenerShared;
 use super::socket::{Socket, without_delays};
-use crate::amqp10::Caller;
-use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
+use crate::amqp10::ClientIdentity;
+use crate::amqp10::metrics::{CloseReason, RejectedOp, RejectionCause};
 use crate::error::RunError;
 
-/// Pause after the system had no file descriptor or memory for a connection.
+/// The pause after an accept failed for lack of file descriptors or memory.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Accepts clients until `stop`, and gives their connections `drain` to end. Returns how many had
-/// to be aborted.
+/// Accepts clients until `stop`, then gives their connections `drain` to finish. Returns the number
+/// of connections that had to be aborted.
 pub(crate) async fn accept(
-    host: Arc<Host>,
+    shared: Arc<ListenerShared>,
     tls: Option<ServerTls>,
     socket: std::net::TcpListener,
     stop: &CancellationToken,
     drain: Duration,
 ) -> Result<usize, RunError> {
     socket.set_nonblocking(true).map_err(RunError::Accept)?;
-    let at = socket.local_addr().map_err(RunError::Accept)?;
+    let local_addr = socket.local_addr().map_err(RunError::Accept)?;
     let socket = TcpListener::from_std(socket).map_err(RunError::Accept)?;
-    info!(listener = %host.config.name, addr = %at, "listening");
+    info!(listener = %shared.config.name, addr = %local_addr, "listening");
     let mut connections = JoinSet::new();
     let mut due = Instant::now();
-    let verdict = loop {
+    let result = loop {
         let accepted = tokio::select! {
             biased;
             () = stop.cancelled() => break Ok(()),
             Some(joined) = connections.join_next() => {
-                report(&joined);
+                log_panic(&joined);
                 continue;
             }
-            accepted = socket.accept(), if connections.len() < host.config.max_sessions() => accepted,
+            accepted = socket.accept(), if connections.len() < shared.config.max_sessions() => accepted,
         };
         match accepted {
-            Ok((socket, from)) => {
-                host.metrics.accepted.inc();
+            Ok((socket, peer_addr)) => {
+                shared.metrics.accepted.inc();
                 let now = Instant::now();
-                if host.gate.is_banned(from.ip(), now) {
-                    host.turn_away_banned(from);
+                if shared.limiter.is_banned(peer_addr.ip(), now) {
+                    shared.reject_banned(peer_addr);
                     continue;
                 }
-                let Some(place) = host.gate.address(from.ip()) else {
-                    let refused = host.metrics.refused(RefusedOp::Connect, Refusal::Limit);
+                let Some(permit) = shared.limiter.acquire_for_address(peer_addr.ip()) else {
+                    let refused = shared
+                        .metrics
+                        .refused(RejectedOp::Connect, RejectionCause::Limit);
                     refused.inc();
                     continue;
                 };
-                let driven = drive(
-                    Arc::clone(&host),
+                let connection = drive(
+                    Arc::clone(&shared),
                     tls.as_ref().map(ServerTls::acceptor),
                     socket,
-                    from,
+                    peer_addr,
                     (stop.child_token(), drain),
                 );
-                let span = info_span!("connection", listener = %host.config.name, addr = %from);
+                let span =
+                    info_span!("connection", listener = %shared.config.name, addr = %peer_addr);
                 connections.spawn(
                     async move {
-                        driven.await;
-                        drop(place);
+                        connection.await;
+                        drop(permit);
                     }
                     .instrument(span),
                 );
-                if let Some(pause) = pace(
+                if let Some(pause) = accept_delay(
                     &mut due,
-                    host.config.limits.new_connections_per_second.as_u32(),
+                    shared.config.limits.new_connections_per_second.as_u32(),
                     now,
                 ) {
                     stop.run_until_cancelled(sleep(pause)).await;
                 }
             }
             Err(error) if is_temporary(&error) => {
-                debug!(%at, %error, "accept failed, retrying");
+                debug!(at = %local_addr, %error, "accept failed, retrying");
                 sleep(ACCEPT_RETRY).await;
             }
             Err(error) => break Err(RunError::Accept(error)),
@@ -95,79 +98,82 @@ pub(crate) async fn accept(
     };
     drop(socket);
     stop.cancel();
-    // A little more than the connections give themselves, so that they say goodbye.
+    // Slightly longer than the connections' own deadline, so that they can send `close`.
     let deadline = Instant::now() + drain + Duration::from_secs(1);
     let ended = async { while connections.join_next().await.is_some() {} };
-    let cut = match timeout_at(deadline, ended).await {
+    let aborted = match timeout_at(deadline, ended).await {
         Ok(()) => 0,
         Err(_) => {
-            warn!(listener = %host.config.name, remaining = connections.len(), "drain timed out, closing remaining connections");
+            warn!(listener = %shared.config.name, remaining = connections.len(), "drain timed out, closing remaining connections");
             connections.len()
         }
     };
     connections.shutdown().await;
-    verdict.map(|()| cut)
+    result.map(|()| aborted)
 }
 
-/// One connection from its first byte to the last.
+/// Runs one connection, from the TLS handshake until it closes.
 async fn drive(
-    host: Arc<Host>,
+    shared: Arc<ListenerShared>,
     tls: Option<TlsAcceptor>,
     socket: TcpStream,
-    from: SocketAddr,
+    peer_addr: SocketAddr,
     stop: (CancellationToken, Duration),
 ) {
-    let entered = stop.0.run_until_cancelled(host.gate.handshake()).await;
-    let Some(Some(mut newcomer)) = entered else {
+    let acquired = stop
+        .0
+        .run_until_cancelled(shared.limiter.acquire_handshake())
+        .await;
+    let Some(Some(mut handshake_permit)) = acquired else {
         return;
     };
-    let until = Instant::now() + host.config.handshake_timeout();
+    let deadline = Instant::now() + shared.config.handshake_timeout();
     let socket = without_delays(socket);
-    let metrics = Arc::clone(&host.metrics);
-    let closed = match tls {
+    let metrics = Arc::clone(&shared.metrics);
+    let reason = match tls {
         None => {
-            let driver = Driver::new(host, socket, None, from, until);
-            driver.run(newcomer, stop).await
+            let driver = Driver::new(shared, socket, None, peer_addr, deadline);
+            driver.run(handshake_permit, stop).await
         }
-        Some(tls) => match secured(&tls, socket, until, &mut newcomer).await {
+        Some(tls) => match accept_tls(&tls, socket, deadline, &mut handshake_permit).await {
             Some(stream) => {
-                let shown = stream.get_ref().1.peer_certificates();
-                let certified = shown
+                let chain = stream.get_ref().1.peer_certificates();
+                let identity = chain
                     .and_then(|chain| chain.first())
-                    .and_then(|it| Caller::certificate(it));
-                let driver = Driver::new(host, stream, certified, from, until);
-                driver.run(newcomer, stop).await
+                    .and_then(|certificate| ClientIdentity::certificate(certificate));
+                let driver = Driver::new(shared, stream, identity, peer_addr, deadline);
+                driver.run(handshake_permit, stop).await
             }
-            None => Closed::Handshake,
+            None => CloseReason::Handshake,
         },
     };
-    metrics.closed(closed).inc();
+    metrics.closed(reason).inc();
 }
 
-/// TLS, as long as nobody else needs the place.
-async fn secured(
+/// Performs the TLS handshake, unless it times out or a newer connection evicts this one.
+async fn accept_tls(
     tls: &TlsAcceptor,
     socket: Socket,
-    until: Instant,
-    newcomer: &mut Newcomer,
+    deadline: Instant,
+    handshake_permit: &mut HandshakePermit,
 ) -> Option<TlsStream<Socket>> {
     tokio::select! {
         biased;
-        accepted = timeout_at(until, tls.accept(socket)) => match accepted {
+        accepted = timeout_at(deadline, tls.accept(socket)) => match accepted {
             Ok(Ok(stream)) => Some(stream),
             failed => {
                 debug!(?failed, "TLS handshake failed");
                 None
             }
         },
-        () = newcomer.displaced() => {
+        () = handshake_permit.evicted() => {
             debug!("TLS handshake aborted to make room for a new connection");
             None
         }
     }
 }
 
-fn report(joined: &Result<(), tokio::task::JoinError>) {
+fn log_panic(joined: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = joined
         && error.is_panic()
     {
@@ -175,9 +181,9 @@ fn report(joined: &Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Whether the next accept may well succeed.
+/// Returns whether an accept error is transient.
 fn is_temporary(error: &std::io::Error) -> bool {
-    // EMFILE, ENFILE, ENOMEM and ENOBUFS have no kind of their own.
+    // EMFILE, ENFILE, ENOMEM and ENOBUFS have no `ErrorKind`.
     matches!(error.raw_os_error(), Some(23 | 24 | 12 | 105))
         || matches!(
             error.kind(),

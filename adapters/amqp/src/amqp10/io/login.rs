@@ -1,4 +1,4 @@
-//! What a client says of itself, and whether it proved it. [amqp 11]
+//! The listener's SASL mechanisms and credential checks.
 
 use std::sync::Arc;
 
@@ -6,17 +6,18 @@ use bytes::Bytes;
 use weida_bridge::config::AuthMethod;
 use zeroize::Zeroizing;
 
-use super::host::Host;
-use crate::amqp10::Caller;
+use super::shared::ListenerShared;
+use crate::amqp10::ClientIdentity;
 
 const EXTERNAL: &str = "EXTERNAL";
 const PLAIN: &str = "PLAIN";
 const ANONYMOUS: &str = "ANONYMOUS";
 
-/// The ways to log in, in the order of the configuration. EXTERNAL is offered to those with a certificate only.
-pub(super) fn mechanisms(auth: &[AuthMethod], certified: bool) -> Vec<Box<str>> {
+/// Returns the mechanisms to offer, in configuration order. `EXTERNAL` requires a client
+/// certificate.
+pub(super) fn mechanisms(auth: &[AuthMethod], has_certificate: bool) -> Vec<Box<str>> {
     let names = auth.iter().filter_map(|method| match method {
-        AuthMethod::ClientCert => certified.then_some(EXTERNAL),
+        AuthMethod::ClientCert => has_certificate.then_some(EXTERNAL),
         AuthMethod::Password => Some(PLAIN),
         AuthMethod::Anonymous => Some(ANONYMOUS),
         AuthMethod::Scram | AuthMethod::UnixPeer => None,
@@ -24,33 +25,34 @@ pub(super) fn mechanisms(auth: &[AuthMethod], certified: bool) -> Vec<Box<str>> 
     names.map(Box::from).collect()
 }
 
-/// Who it is, if it proved that. An unknown login and a wrong password are one answer.
-pub(super) async fn check(
-    host: Arc<Host>,
-    certified: Option<Caller>,
+/// Authenticates a client. An unknown user and a wrong password both return `None`.
+pub(super) async fn authenticate(
+    shared: Arc<ListenerShared>,
+    tls_identity: Option<ClientIdentity>,
     mechanism: Box<str>,
     response: Bytes,
-) -> Option<Caller> {
+) -> Option<ClientIdentity> {
     match &*mechanism {
-        EXTERNAL => certified,
-        ANONYMOUS => Some(Caller::anonymous()),
+        EXTERNAL => tls_identity,
+        ANONYMOUS => Some(ClientIdentity::anonymous()),
         PLAIN => {
             let (name, password) = credentials(&response)?;
-            let proved = host.cx.logins.verify(name, &password).await;
-            proved.then(|| Caller::user(name))
+            let is_valid = shared.cx.logins.verify(name, &password).await;
+            is_valid.then(|| ClientIdentity::user(name))
         }
         _ => None,
     }
 }
 
-/// `[authzid] NUL login NUL password`; nobody may act for somebody else.
+/// Parses a `PLAIN` response: `[authzid] NUL authcid NUL password`. An `authzid` that differs from
+/// the user is rejected. RFC 4616 §2
 fn credentials(response: &Bytes) -> Option<(&str, Zeroizing<Vec<u8>>)> {
     let mut parts = response.splitn(3, |byte| *byte == 0);
-    let (acts_for, name) = (parts.next()?, parts.next()?);
+    let (authzid, name) = (parts.next()?, parts.next()?);
     let password = parts.next()?;
     let name = std::str::from_utf8(name).ok()?;
-    let itself = acts_for.is_empty() || acts_for == name.as_bytes();
-    let usable = itself && !name.is_empty() && name.len() <= 255 && !password.contains(&0);
+    let is_same_user = authzid.is_empty() || authzid == name.as_bytes();
+    let usable = is_same_user && !name.is_empty() && name.len() <= 255 && !password.contains(&0);
     usable.then(|| (name, Zeroizing::new(password.to_vec())))
 }
 
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amqp_11_plain_is_a_login_and_a_password_and_nothing_else() {
+    fn malformed_plain_response_is_rejected() {
         let read = |bytes: &'static [u8]| {
             let response = Bytes::from_static(bytes);
             credentials(&response).map(|(name, password)| (name.to_owned(), password.to_vec()))
@@ -81,10 +83,10 @@ mod tests {
     }
 
     #[test]
-    fn amqp_11_external_is_offered_with_a_certificate_only() {
+    fn external_is_offered_only_with_a_certificate() {
         let auth = [AuthMethod::ClientCert, AuthMethod::Password];
-        let named = |certified| mechanisms(&auth, certified).join(" ");
-        assert_eq!(named(true), "EXTERNAL PLAIN");
-        assert_eq!(named(false), "PLAIN");
+        let offered = |has_certificate| mechanisms(&auth, has_certificate).join(" ");
+        assert_eq!(offered(true), "EXTERNAL PLAIN");
+        assert_eq!(offered(false), "PLAIN");
     }
 }

@@ -1,33 +1,35 @@
-//! Sockets of clients: accept, TLS, login, and the loop of one connection. Floor 4.
+//! The listener's I/O: accepting, TLS, authentication, and the event loop of one connection.
 //!
 //! ```text
-//! in:   Driver::receive ─> Inlets::offer ─> the route ─> Inlets::poll ─> Driver::settle
-//! out:  the route ─> Outflow ─> Outs::poll_next ─> send ─> the client ─> Outs::settled
+//! in:   Driver::receive -> IncomingLinks::offer -> route -> IncomingLinks::poll -> Driver::settle
+//! out:  route -> OutgoingAddress -> OutgoingLinks::poll_next -> client -> OutgoingLinks::settled
 //! ```
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `listener`, `socket`, `gate` | who is accepted, and how many |
-//! | `host` | what the connections of one listener share |
-//! | `driver`, `input` | the loop of one connection |
-//! | `login`, `seen` | who a client is, and how operators see it |
-//! | `attach`, `opening` | which links it gets, and what they wait for |
-//! | `outs`, `kept` | what goes out to it; what comes in is `bridge/clients/inlets.rs` |
+//! | `listener`, `socket`, `limiter` | the accept loop and its connection limits |
+//! | `shared` | the state that all connections of a listener share |
+//! | `driver`, `read_buffer` | the event loop of one connection |
+//! | `login`, `registration` | SASL, and the client's entry in the admin API |
+//! | `attach`, `pending_attach` | validates `attach` and acquires the link |
+//! | `outgoing`, `durable_link` | links on which the client receives |
+//!
+//! Links on which the client sends are in `bridge/clients/incoming.rs`.
 
 mod attach;
 mod driver;
-mod gate;
-mod host;
-mod input;
-mod kept;
+mod durable_link;
+mod limiter;
 mod listener;
 mod login;
-mod opening;
-mod outs;
-mod seen;
+mod outgoing;
+mod pending_attach;
+mod read_buffer;
+mod registration;
+mod shared;
 mod socket;
 
-pub(crate) use gate::Gate;
-pub(crate) use host::Host;
-pub(crate) use input::Input;
+pub(crate) use limiter::ConnectionLimiter;
 pub(crate) use listener::accept;
+pub(crate) use read_buffer::ReadBuffer;
+pub(crate) use shared::ListenerShared;

@@ -1,7 +1,8 @@
-//! A client's socket, on which neither side's TCP holds anything back.
+//! A client socket with Nagle's algorithm and delayed TCP acknowledgements disabled.
 //!
-//! A client without `TCP_NODELAY` sends one message and keeps the next ones until that is acknowledged. Our kernel would let the
-//! acknowledgement wait for our answer, and the answer waits for the destination: 25 ms for a single push.
+//! A client without `TCP_NODELAY` holds back further segments until the first is acknowledged. The
+//! kernel would delay that acknowledgement to combine it with our response, which itself waits for
+//! the destination. That adds 25 ms to a single message.
 
 use std::io;
 use std::pin::Pin;
@@ -13,14 +14,14 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 pub(super) type Socket = Join<QuickAck, OwnedWriteHalf>;
 
-/// Where an option cannot be had the socket works all the same.
+/// Disables both delays. The socket still works if an option cannot be set.
 pub(super) fn without_delays(stream: TcpStream) -> Socket {
     let _: io::Result<()> = stream.set_nodelay(true);
     let (read, write) = stream.into_split();
     join(QuickAck(read), write)
 }
 
-/// Acknowledges what it has read.
+/// A read half that sets `TCP_QUICKACK` after every read.
 #[derive(Debug)]
 pub(super) struct QuickAck(OwnedReadHalf);
 
@@ -31,7 +32,7 @@ impl AsyncRead for QuickAck {
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.0).poll_read(cx, out))?;
-        // Each time: the kernel forgets it when we answer.
+        // Set it every time, because the kernel resets it.
         #[cfg(target_os = "linux")]
         let _: io::Result<()> = self.0.as_ref().set_quickack(true);
         Poll::Ready(Ok(()))
@@ -47,10 +48,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_read_ends_the_delay_of_acknowledgements() {
+    async fn read_enables_quick_ack() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = listener.local_addr().unwrap();
-        let mut client = TcpStream::connect(at).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
         let mut socket = without_delays(listener.accept().await.unwrap().0);
         client.write_u16(7).await.unwrap();
         for _ in 0..2 {

@@ -1,12 +1,12 @@
-//! One connection of a client, from its first byte to the last. [AMQP10 2.4]
+//! The state machine of one connection, for both the listener and the broker client. [AMQP10 2.4]
 
 mod deliveries;
 mod dial;
 mod links;
 mod login;
-mod parts;
+mod streaming;
 
-pub use dial::Calling;
+pub use dial::ClientLogin;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,165 +14,172 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use self::dial::Dialled;
-use super::link::{Delivery, Link, Part};
+use self::dial::ClientState;
+use super::limits::ConnectionLimits;
+use super::link::{Delivery, Link, MessagePart};
 use super::session::Session;
-use super::terms::Terms;
 use crate::amqp10::codec::{
     Attach, Close, Condition, DecodeError, Decoded, DeliveryState, End, ErrorBody, FrameKind, Open,
     Performative, SaslCode, SaslFrame, decode_frame, encode_empty,
 };
 
-/// Smallest frame that everybody has to take. [AMQP10 2.7.1]
-const MIN_FRAME: u32 = 512;
-/// Longest container-id. [amqp 10]
+/// The smallest `max-frame-size` that a peer may announce. [AMQP10 2.7.1]
+const MIN_MAX_FRAME_SIZE: u32 = 512;
+/// The maximum length of a container ID.
 const MAX_CONTAINER_ID: usize = 1024;
-/// A client that gives us up sooner wants to be flooded.
-const MIN_IDLE: Duration = Duration::from_millis(100);
+/// The smallest `idle-time-out` that a peer may request. A shorter one would require a flood of
+/// heartbeats.
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A link of this connection.
+/// The identifier of a link within its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkId {
     channel: u16,
     handle: u32,
 }
 
-/// What a client did.
+/// An event caused by the peer.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// It logs in; answered by [`Connection::logged_in`].
+    /// The client sent `sasl-init`. Respond with [`Connection::finish_login`].
     Login {
-        /// How.
+        /// The SASL mechanism.
         mechanism: Box<str>,
-        /// What it says.
+        /// The initial response.
         response: Bytes,
     },
     /// The connection is open.
     Opened(Open),
-    /// It asks for a link; answered by [`Connection::accept`] or [`Connection::refuse`].
+    /// The peer sent `attach`. On an accepted connection, respond with [`Connection::accept`] or
+    /// [`Connection::refuse`].
     Attached(LinkId, Box<Attach>),
-    /// It sent a message; answered by [`Connection::settle`].
+    /// The peer sent a message. Respond with [`Connection::settle`].
     Delivered(LinkId, Delivery),
-    /// A message that it is sending is larger than is [watched for](Connection::watch_above). It is held until it is whole, unless
-    /// this is answered by [`Connection::take_beginning`].
-    Grown(LinkId),
-    /// It sent more of a message whose beginning was taken.
-    Part(LinkId, Part),
-    /// It takes more messages, or wants to know that there are none.
+    /// An incomplete message exceeded the [streaming threshold](Connection::stream_above). It is
+    /// buffered until it is complete, unless the caller responds with
+    /// [`Connection::start_receiving_stream`].
+    LargeMessage(LinkId),
+    /// The peer sent another part of a streamed message.
+    Part(LinkId, MessagePart),
+    /// The peer granted credit or requested a drain.
     Credit(LinkId),
-    /// It says what became of one of our messages; nothing where it only forgot it.
+    /// The peer settled an outgoing delivery, with an outcome or without one.
     Settled(LinkId, u32, Option<DeliveryState>),
-    /// The link is gone.
+    /// The link is detached.
     Detached(LinkId),
-    /// A session that we had begun and ended is over for the broker too, and its channel is free.
-    Left,
-    /// The connection is over.
+    /// The broker confirmed the end of a session that we ended, so its channel is free.
+    SessionEnded,
+    /// The connection is closed.
     Closed(Option<ErrorBody>),
 }
 
-/// Why a connection cannot go on.
+/// A protocol violation, which ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {why}", condition.as_str())]
-pub struct Violation {
-    /// What the client is told.
+#[error("{}: {description}", condition.as_str())]
+pub struct ProtocolViolation {
+    /// The error condition that is sent to the peer.
     pub condition: Condition,
-    /// For people.
-    pub why: &'static str,
+    /// A human-readable description.
+    pub description: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The first protocol header.
-    Start,
-    /// Mechanisms were offered.
-    Offered,
-    /// Somebody checks who it is; nothing is read until then.
-    Checking,
-    /// It logged in, and AMQP begins.
-    LoggedIn,
-    /// Both headers are exchanged.
-    Opening,
-    /// Both are open.
+    /// Server: waiting for the first protocol header.
+    AwaitingHeader,
+    /// Server: waiting for `sasl-init`.
+    AwaitingSaslInit,
+    /// Server: the caller is checking the credentials. No input is processed meanwhile.
+    Authenticating,
+    /// Server: waiting for the AMQP header after SASL.
+    Authenticated,
+    /// Server: waiting for `open`.
+    AwaitingOpen,
+    /// Both peers have sent `open`.
     Open,
-    /// Over; only what is in the buffer still goes.
-    Over,
-    /// We called, and its header is awaited.
-    Calling,
-    /// Its mechanisms are awaited.
-    Choosing,
-    /// What it says of our login is awaited.
-    Judged,
-    /// We are in, and its second header is awaited.
-    Greeting,
-    /// Our open is sent, and its own awaited.
-    Awaiting,
+    /// Closed. Only buffered output remains to be written.
+    Closed,
+    /// Client: waiting for the SASL header.
+    AwaitingSaslHeader,
+    /// Client: waiting for `sasl-mechanisms`.
+    AwaitingMechanisms,
+    /// Client: waiting for `sasl-outcome`.
+    AwaitingSaslOutcome,
+    /// Client: waiting for the AMQP header after SASL.
+    AwaitingAmqpHeader,
+    /// Client: waiting for the broker's `open`.
+    AwaitingBrokerOpen,
 }
 
 /// The state machine of one connection.
 #[derive(Debug)]
 pub struct Connection {
-    terms: Terms,
+    limits: ConnectionLimits,
     phase: Phase,
     out: BytesMut,
     events: VecDeque<Event>,
     sessions: BTreeMap<u16, Session>,
-    /// Windows are not opened again.
-    full: bool,
-    /// Links that the client ended itself.
-    ended: BTreeSet<LinkId>,
-    /// Largest frame that the client takes.
+    /// Whether session windows are kept from reopening.
+    is_full: bool,
+    /// The links that the peer closed permanently.
+    closed_links: BTreeSet<LinkId>,
+    /// The largest frame that may be sent to the peer.
     peer_frame_bytes: usize,
     peer_idle: Option<Duration>,
-    heard_at: Instant,
-    wrote_at: Instant,
-    /// We opened it.
-    dialled: Option<Box<Dialled>>,
+    last_read: Instant,
+    last_write: Instant,
+    /// The client-side state, if we opened the connection.
+    client: Option<Box<ClientState>>,
 }
 
 impl Connection {
-    /// A connection of which nothing has come yet.
+    /// Creates the server side of a new connection.
     #[must_use]
-    pub fn new(terms: Terms, now: Instant) -> Self {
+    pub fn new(limits: ConnectionLimits, now: Instant) -> Self {
         Self {
-            terms,
-            phase: Phase::Start,
+            limits,
+            phase: Phase::AwaitingHeader,
             out: BytesMut::new(),
             events: VecDeque::new(),
             sessions: BTreeMap::new(),
-            full: false,
-            ended: BTreeSet::new(),
-            peer_frame_bytes: MIN_FRAME as usize,
+            is_full: false,
+            closed_links: BTreeSet::new(),
+            peer_frame_bytes: MIN_MAX_FRAME_SIZE as usize,
             peer_idle: None,
-            heard_at: now,
-            wrote_at: now,
-            dialled: None,
+            last_read: now,
+            last_write: now,
+            client: None,
         }
     }
 
-    /// Takes what is at the front of `input` until something happened. `None`: more bytes are needed, or an answer to the
-    /// last event.
+    /// Consumes `input` until an event occurs. Returns `None` if more bytes are needed, or if a
+    /// login has not been answered yet.
     ///
     /// # Errors
-    /// [`Violation`]: the connection is over, and the client is told why in [`output`](Self::output).
+    ///
+    /// Returns a [`ProtocolViolation`] if the peer broke the protocol. The connection is then
+    /// closed, and [`output`](Self::output) holds the error for the peer.
     pub fn receive(
         &mut self,
         input: &mut BytesMut,
         now: Instant,
-    ) -> Result<Option<Event>, Violation> {
+    ) -> Result<Option<Event>, ProtocolViolation> {
         loop {
             if let Some(event) = self.events.pop_front() {
                 return Ok(Some(event));
             }
             let step = match self.phase {
-                Phase::Checking | Phase::Over => return Ok(None),
-                Phase::Start | Phase::LoggedIn => self.header(input),
-                Phase::Calling | Phase::Greeting => self.header_back(input),
-                Phase::Offered
-                | Phase::Opening
+                Phase::Authenticating | Phase::Closed => return Ok(None),
+                Phase::AwaitingHeader | Phase::Authenticated => self.read_header(input),
+                Phase::AwaitingSaslHeader | Phase::AwaitingAmqpHeader => {
+                    self.read_broker_header(input)
+                }
+                Phase::AwaitingSaslInit
+                | Phase::AwaitingOpen
                 | Phase::Open
-                | Phase::Choosing
-                | Phase::Judged
-                | Phase::Awaiting => self.frame(input, now),
+                | Phase::AwaitingMechanisms
+                | Phase::AwaitingSaslOutcome
+                | Phase::AwaitingBrokerOpen => self.read_frame(input, now),
             };
             match step {
                 Ok(true) => {}
@@ -185,122 +192,132 @@ impl Connection {
         }
     }
 
-    /// What is to be sent. Whoever takes it says so with [`wrote`](Self::wrote).
+    /// Returns the bytes to send. Call [`wrote`](Self::wrote) after writing some of them.
     pub fn output(&mut self) -> &mut BytesMut {
         for session in self.sessions.values_mut() {
             session.flush(&mut self.out);
             if !session.ending {
-                session.pump(self.peer_frame_bytes, &mut self.out);
+                session.write_transfers(self.peer_frame_bytes, &mut self.out);
             }
         }
         &mut self.out
     }
 
-    /// Something went out.
+    /// Records that output was written.
     pub fn wrote(&mut self, now: Instant) {
-        self.wrote_at = now;
+        self.last_write = now;
         if self.out.is_empty() {
-            // An idle client keeps nothing of the burst before.
+            // Release the buffer, so that an idle connection does not retain the memory of a burst.
             self.out = BytesMut::new();
         }
     }
 
-    /// We did not read until now, so that silence says nothing about the client.
-    pub const fn excuse(&mut self, now: Instant) {
-        self.heard_at = now;
+    /// Restarts the idle timer. Call this while the socket is not being read, so that backpressure
+    /// does not time out the peer.
+    pub const fn reset_idle_timer(&mut self, now: Instant) {
+        self.last_read = now;
     }
 
-    /// Whether too much of what the client sent waits here. Then it may use up the windows of its sessions and no more; everything that
-    /// is no message is taken as ever.
-    pub fn set_full(&mut self, full: bool) {
-        if std::mem::replace(&mut self.full, full) && !full {
+    /// Sets whether too many received messages are buffered. While set, session windows are not
+    /// reopened. Frames other than transfers are still processed.
+    pub fn set_full(&mut self, is_full: bool) {
+        if std::mem::replace(&mut self.is_full, is_full) && !is_full {
             let channels: Vec<u16> = self.sessions.keys().copied().collect();
             for channel in channels {
-                let beside = self.ahead_bytes(Some(channel));
+                let other_bytes = self.window_bytes(Some(channel));
                 let session = self.sessions.get_mut(&channel);
-                if let Some(session) = session.filter(|it| !it.ending) {
-                    session.renew(beside, &mut self.out);
+                if let Some(session) = session.filter(|session| !session.ending) {
+                    session.reopen_window(other_bytes, &mut self.out);
                 }
             }
         }
     }
 
-    /// Bytes of messages that the client may still send without another word of ours, on all sessions but this one.
+    /// Returns the estimated bytes that the open session windows still allow, excluding the session
+    /// on channel `except`.
     #[must_use]
-    pub fn ahead_bytes(&self, but: Option<u16>) -> usize {
-        let others = self.sessions.iter().filter(|(it, _)| Some(**it) != but);
+    pub fn window_bytes(&self, except: Option<u16>) -> usize {
+        let others = self
+            .sessions
+            .iter()
+            .filter(|(channel, _)| Some(**channel) != except);
         let live = others.filter(|(_, session)| !session.ending);
-        // Where we alone ask for links, nothing comes on a session without one that reads.
-        let brings = |session: &&Session| {
+        // On a dialed connection, only sessions with a receiving link get transfers.
+        let receives = |session: &&Session| {
             let mut links = session.links.values();
-            self.dialled.is_none() || links.any(|it| matches!(it, Link::In(_)))
+            self.client.is_none() || links.any(|link| matches!(link, Link::Receiver(_)))
         };
-        let live = live.map(|(_, session)| session).filter(brings);
-        live.map(Session::ahead_bytes).sum()
+        let live = live.map(|(_, session)| session).filter(receives);
+        live.map(Session::window_bytes).sum()
     }
 
-    /// Largest frame that the client takes.
+    /// Returns the largest frame that may be sent to the peer.
     #[must_use]
     pub const fn peer_frame_bytes(&self) -> usize {
         self.peer_frame_bytes
     }
 
-    /// Tells the client that no more of its messages are wanted.
-    pub fn stop(&mut self) {
-        for session in self.sessions.values_mut().filter(|it| !it.ending) {
+    /// Withdraws the credit of all receiving links permanently.
+    pub fn stop_receiving(&mut self) {
+        for session in self.sessions.values_mut().filter(|session| !session.ending) {
             let mut stopped = Vec::new();
             for (handle, link) in &mut session.links {
-                if let Link::In(link) = link {
+                if let Link::Receiver(link) = link {
                     link.stop();
                     stopped.push(*handle);
                 }
             }
             for handle in stopped {
                 let flow = session.link_flow(handle);
-                session.say(&Performative::Flow(flow), &mut self.out);
+                session.write(&Performative::Flow(flow), &mut self.out);
             }
         }
     }
 
-    /// Whether nothing more is read, and the socket ends when the buffer is empty.
+    /// Returns whether the connection is closed. Close the socket once the output is written.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.phase == Phase::Over
+    pub fn is_closed(&self) -> bool {
+        self.phase == Phase::Closed
     }
 
-    /// When [`check_time`](Self::check_time) is due; never for a connection that is over.
+    /// Returns when to call [`check_time`](Self::check_time) next, or `None` if the connection is
+    /// closed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
-        if self.phase == Phase::Over {
+        if self.phase == Phase::Closed {
             return None;
         }
-        let silent = self.heard_at + self.terms.idle_timeout;
-        Some(self.sign_of_life().map_or(silent, |due| due.min(silent)))
+        let idle_deadline = self.last_read + self.limits.idle_timeout;
+        Some(
+            self.heartbeat_deadline()
+                .map_or(idle_deadline, |due| due.min(idle_deadline)),
+        )
     }
 
-    /// When the client has to hear from us, unless it does not even read what waits for it.
-    fn sign_of_life(&self) -> Option<Instant> {
+    /// Returns when the next heartbeat is due. No heartbeat is due while output is pending.
+    fn heartbeat_deadline(&self) -> Option<Instant> {
         let idle = self.peer_idle.filter(|_| self.out.is_empty())?;
-        Some(self.wrote_at + idle / 2)
+        Some(self.last_write + idle / 2)
     }
 
-    /// Says that we are there, and gives up a client that does not.
+    /// Sends a heartbeat if one is due, and enforces the idle timeout.
     ///
     /// # Errors
-    /// [`Violation`] when nothing came for too long.
-    pub fn check_time(&mut self, now: Instant) -> Result<(), Violation> {
-        if self.phase == Phase::Over {
+    ///
+    /// Returns a [`ProtocolViolation`] if the idle timeout has expired.
+    pub fn check_time(&mut self, now: Instant) -> Result<(), ProtocolViolation> {
+        if self.phase == Phase::Closed {
             return Ok(());
         }
-        if now >= self.heard_at + self.terms.idle_timeout {
-            let silent = Violation {
+        if now >= self.last_read + self.limits.idle_timeout {
+            let violation = ProtocolViolation {
                 condition: Condition::ResourceLimitExceeded,
-                why: "idle timeout expired",
+                description: "idle timeout expired",
             };
-            self.fail(silent);
-            return Err(silent);
+            self.fail(violation);
+            return Err(violation);
         }
-        if self.sign_of_life().is_some_and(|due| due <= now) {
+        if self.heartbeat_deadline().is_some_and(|due| due <= now) {
             encode_empty(&mut self.out);
         }
         Ok(())
@@ -314,96 +331,110 @@ impl Connection {
             }
             Performative::Close(Close { error }).encode(0, &[], &mut self.out);
         }
-        self.phase = Phase::Over;
+        self.phase = Phase::Closed;
     }
 
-    fn fail(&mut self, violation: Violation) {
-        if self.phase == Phase::Opening {
-            // An error can only be told on an open connection. [AMQP10 2.7.9]
-            self.open();
+    fn fail(&mut self, violation: ProtocolViolation) {
+        if self.phase == Phase::AwaitingOpen {
+            // `close` must be preceded by `open`. [AMQP10 2.7.9]
+            self.send_open();
             self.phase = Phase::Open;
         }
-        self.close(Some(ErrorBody::new(violation.condition, violation.why)));
+        self.close(Some(ErrorBody::new(
+            violation.condition,
+            violation.description,
+        )));
     }
 
-    fn frame(&mut self, input: &mut BytesMut, now: Instant) -> Result<bool, Violation> {
-        let most = match self.phase {
-            Phase::Offered | Phase::Choosing | Phase::Judged => SaslFrame::MAX_BYTES,
-            _ => self.terms.max_frame_bytes as usize,
+    fn read_frame(
+        &mut self,
+        input: &mut BytesMut,
+        now: Instant,
+    ) -> Result<bool, ProtocolViolation> {
+        let max_bytes = match self.phase {
+            Phase::AwaitingSaslInit | Phase::AwaitingMechanisms | Phase::AwaitingSaslOutcome => {
+                SaslFrame::MAX_BYTES
+            }
+            _ => self.limits.max_frame_bytes as usize,
         };
-        let frame = match decode_frame(input, most) {
-            Ok(Decoded::More(_)) => return Ok(false),
+        let frame = match decode_frame(input, max_bytes) {
+            Ok(Decoded::Incomplete(_)) => return Ok(false),
             Ok(Decoded::Frame(frame)) => frame,
-            Err(_) if self.phase == Phase::Offered => return Ok(self.no_login(SaslCode::Sys)),
+            Err(_) if self.phase == Phase::AwaitingSaslInit => {
+                return Ok(self.fail_login(SaslCode::Sys));
+            }
             Err(_) => {
-                return Err(Violation {
+                return Err(ProtocolViolation {
                     condition: Condition::FramingError,
-                    why: "frame is malformed or exceeds max-frame-size",
+                    description: "frame is malformed or exceeds max-frame-size",
                 });
             }
         };
-        self.heard_at = now;
+        self.last_read = now;
         match (self.phase, frame.kind) {
-            (Phase::Offered, FrameKind::Sasl) => Ok(self.login(&frame)),
-            (Phase::Offered, FrameKind::Amqp) => Ok(self.no_login(SaslCode::Sys)),
-            (Phase::Choosing | Phase::Judged, _) => self.login_back(&frame),
-            (_, FrameKind::Sasl) => Err(Violation {
+            (Phase::AwaitingSaslInit, FrameKind::Sasl) => Ok(self.on_sasl_frame(&frame)),
+            (Phase::AwaitingSaslInit, FrameKind::Amqp) => Ok(self.fail_login(SaslCode::Sys)),
+            (Phase::AwaitingMechanisms | Phase::AwaitingSaslOutcome, _) => {
+                self.on_broker_sasl(&frame)
+            }
+            (_, FrameKind::Sasl) => Err(ProtocolViolation {
                 condition: Condition::FramingError,
-                why: "unexpected SASL frame after authentication",
+                description: "unexpected SASL frame after authentication",
             }),
             (_, FrameKind::Amqp) if frame.body.is_empty() => Ok(true),
             (_, FrameKind::Amqp) => {
                 let decoded = Performative::decode(&frame.body);
-                let (performative, part) = decoded.map_err(|error: DecodeError| Violation {
-                    condition: match error {
-                        DecodeError::Missing { .. } | DecodeError::Invalid { .. } => {
-                            Condition::InvalidField
-                        }
-                        _ => Condition::DecodeError,
-                    },
-                    why: "cannot decode frame",
-                })?;
-                self.perform(frame.channel, performative, part)?;
+                let (performative, payload) =
+                    decoded.map_err(|error: DecodeError| ProtocolViolation {
+                        condition: match error {
+                            DecodeError::Missing { .. } | DecodeError::Invalid { .. } => {
+                                Condition::InvalidField
+                            }
+                            _ => Condition::DecodeError,
+                        },
+                        description: "cannot decode frame",
+                    })?;
+                self.on_performative(frame.channel, performative, payload)?;
                 Ok(true)
             }
         }
     }
 
-    fn open(&mut self) {
-        let idle = self.terms.idle_timeout.as_millis() / 2;
+    fn send_open(&mut self) {
+        let idle = self.limits.idle_timeout.as_millis() / 2;
         let open = Open {
-            max_frame_size: self.terms.max_frame_bytes,
-            channel_max: self.terms.channel_max,
-            // Half of it, so that one lost frame is no lost connection. [AMQP10 2.4.5]
+            max_frame_size: self.limits.max_frame_bytes,
+            channel_max: self.limits.channel_max,
+            // Announce half of the timeout, to tolerate a late heartbeat. [AMQP10 2.4.5]
             idle_timeout_millis: u32::try_from(idle).ok(),
-            hostname: self.dialled.as_ref().and_then(|it| it.hostname()),
-            ..Open::new(&self.terms.container_id)
+            hostname: self.client.as_ref().and_then(|client| client.hostname()),
+            ..Open::new(&self.limits.container_id)
         };
         Performative::Open(open).encode(0, &[], &mut self.out);
     }
 
-    fn perform(
+    fn on_performative(
         &mut self,
         channel: u16,
         performative: Performative,
-        part: Bytes,
-    ) -> Result<(), Violation> {
-        if self.dialled.is_some() {
-            return self.heard(channel, performative, part);
+        payload: Bytes,
+    ) -> Result<(), ProtocolViolation> {
+        if self.client.is_some() {
+            return self.on_broker_performative(channel, performative, payload);
         }
-        if self.phase == Phase::Opening {
+        if self.phase == Phase::AwaitingOpen {
             let Performative::Open(open) = performative else {
-                return Err(Violation {
+                return Err(ProtocolViolation {
                     condition: Condition::IllegalState,
-                    why: "the first frame must be open",
+                    description: "the first frame must be open",
                 });
             };
             return self.on_open(open);
         }
         match performative {
-            Performative::Open(_) => Err(Violation {
+            Performative::Open(_) => Err(ProtocolViolation {
                 condition: Condition::IllegalState,
-                why: "duplicate open frame",
+                description: "duplicate open frame",
             }),
             Performative::Close(Close { error }) => {
                 self.close(None);
@@ -411,52 +442,52 @@ impl Connection {
                 Ok(())
             }
             Performative::Begin(begin) => {
-                if channel > self.terms.channel_max {
-                    return Err(Violation {
+                if channel > self.limits.channel_max {
+                    return Err(ProtocolViolation {
                         condition: Condition::FramingError,
-                        why: "channel number exceeds channel-max",
+                        description: "channel number exceeds channel-max",
                     });
                 }
                 if self.sessions.contains_key(&channel) || begin.remote_channel.is_some() {
-                    return Err(Violation {
+                    return Err(ProtocolViolation {
                         condition: Condition::NotAllowed,
-                        why: "unexpected begin: the channel is in use or remote-channel is set",
+                        description: "unexpected begin: the channel is in use or remote-channel is set",
                     });
                 }
-                let mut session = Session::new(channel, &begin, &self.terms);
-                session.make_room(self.ahead_bytes(None));
-                session.say(&session.begin(self.terms.handle_max), &mut self.out);
+                let mut session = Session::new(channel, &begin, &self.limits);
+                session.init_window(self.window_bytes(None));
+                session.write(&session.begin(self.limits.handle_max), &mut self.out);
                 self.sessions.insert(channel, session);
                 Ok(())
             }
-            other => self.on_session(channel, other, part),
+            other => self.on_session(channel, other, payload),
         }
     }
 
-    fn on_open(&mut self, open: Open) -> Result<(), Violation> {
-        let idle = open.idle_timeout_millis.filter(|it| *it > 0);
-        let idle = idle.map(|it| Duration::from_millis(it.into()));
-        let invalid = |why| Violation {
+    fn on_open(&mut self, open: Open) -> Result<(), ProtocolViolation> {
+        let idle = open.idle_timeout_millis.filter(|millis| *millis > 0);
+        let idle = idle.map(|millis| Duration::from_millis(millis.into()));
+        let invalid = |description| ProtocolViolation {
             condition: Condition::InvalidField,
-            why,
+            description,
         };
-        if idle.is_some_and(|idle| idle < MIN_IDLE) {
+        if idle.is_some_and(|idle| idle < MIN_IDLE_TIMEOUT) {
             return Err(invalid("idle-time-out must be at least 100 ms"));
         }
         if open.container_id.len() > MAX_CONTAINER_ID {
             return Err(invalid("container-id must not exceed 1 KiB"));
         }
-        if open.max_frame_size < MIN_FRAME {
+        if open.max_frame_size < MIN_MAX_FRAME_SIZE {
             return Err(invalid("max-frame-size must be at least 512 bytes"));
         }
-        if let Some(dialled) = &mut self.dialled {
-            dialled.opened(&open);
+        if let Some(client) = &mut self.client {
+            client.on_open(&open);
         }
         self.peer_idle = idle;
-        let most = open.max_frame_size.min(self.terms.max_frame_bytes);
-        self.peer_frame_bytes = usize::try_from(most).unwrap_or(usize::MAX);
-        if self.phase == Phase::Opening {
-            self.open();
+        let max_bytes = open.max_frame_size.min(self.limits.max_frame_bytes);
+        self.peer_frame_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        if self.phase == Phase::AwaitingOpen {
+            self.send_open();
         }
         self.phase = Phase::Open;
         self.events.push_back(Event::Opened(open));
@@ -467,19 +498,19 @@ impl Connection {
         &mut self,
         channel: u16,
         performative: Performative,
-        part: Bytes,
-    ) -> Result<(), Violation> {
+        payload: Bytes,
+    ) -> Result<(), ProtocolViolation> {
         let Some(session) = self.sessions.get_mut(&channel) else {
-            return Err(Violation {
+            return Err(ProtocolViolation {
                 condition: Condition::NotAllowed,
-                why: "received a frame on a channel that has no session",
+                description: "received a frame on a channel that has no session",
             });
         };
         if session.ending {
             if let Performative::End(_) = performative {
                 self.sessions.remove(&channel);
-                if self.dialled.is_some() {
-                    self.events.push_back(Event::Left);
+                if self.client.is_some() {
+                    self.events.push_back(Event::SessionEnded);
                 }
             }
             return Ok(());
@@ -487,13 +518,13 @@ impl Connection {
         match performative {
             Performative::Attach(attach) => self.on_attach(channel, attach)?,
             Performative::Flow(flow) => self.on_flow(channel, &flow),
-            Performative::Transfer(transfer) => self.on_transfer(channel, &transfer, part),
+            Performative::Transfer(transfer) => self.on_transfer(channel, &transfer, payload),
             Performative::Disposition(disposition) => self.on_disposition(channel, disposition),
             Performative::Detach(detach) => self.on_detach(channel, detach),
             Performative::End(_) => {
                 session.flush(&mut self.out);
-                session.say(&Performative::End(End::default()), &mut self.out);
-                self.forget(channel);
+                session.write(&Performative::End(End::default()), &mut self.out);
+                self.remove_links(channel);
                 self.sessions.remove(&channel);
             }
             Performative::Open(_) | Performative::Begin(_) | Performative::Close(_) => {}
@@ -501,27 +532,28 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends a session over what its client did. The others go on.
-    fn end(&mut self, channel: u16, condition: Condition, why: &str) {
-        let error = Some(ErrorBody::new(condition, why));
-        self.remember(error.as_ref());
+    /// Ends a session with an error. Other sessions are not affected.
+    fn end_session(&mut self, channel: u16, condition: Condition, description: &str) {
+        let error = Some(ErrorBody::new(condition, description));
+        self.record_error(error.as_ref());
         if let Some(session) = self.sessions.get_mut(&channel) {
             session.flush(&mut self.out);
-            session.say(&Performative::End(End { error }), &mut self.out);
+            session.write(&Performative::End(End { error }), &mut self.out);
             session.ending = true;
         }
-        self.forget(channel);
+        self.remove_links(channel);
     }
 
-    /// The links of a session are gone.
-    fn forget(&mut self, channel: u16) {
+    /// Removes all links of a session, and reports them as detached.
+    fn remove_links(&mut self, channel: u16) {
         let Some(session) = self.sessions.get_mut(&channel) else {
             return;
         };
         for (handle, link) in std::mem::take(&mut session.links) {
-            // A link that is not answered is somebody's affair already, unless it is one of our own questions.
-            let asked = matches!(link, Link::Asked { .. }) && self.dialled.is_none();
-            if asked || matches!(link, Link::In(_) | Link::Out(_)) {
+            // The caller is already handling a peer's pending attach. `on_client_session` reports
+            // our own.
+            let is_pending = matches!(link, Link::Attaching { .. }) && self.client.is_none();
+            if is_pending || matches!(link, Link::Receiver(_) | Link::Sender(_)) {
                 let link = LinkId { channel, handle };
                 self.events.push_back(Event::Detached(link));
             }

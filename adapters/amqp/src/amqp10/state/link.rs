@@ -1,4 +1,4 @@
-//! The two kinds of links, seen from us: those that bring messages and those that take them. [AMQP10 2.6]
+//! The state of receiving and sending link endpoints. [AMQP10 2.6]
 
 use std::collections::VecDeque;
 
@@ -8,72 +8,76 @@ use crate::amqp10::codec::{
     Condition, DeliveryState, Role, SenderSettleMode, Source, Target, Transfer,
 };
 
-/// Bytes from which on a message is not copied.
-const WORTH_KEEPING: usize = 4 << 10;
+/// The message size from which the read buffer is shared instead of copied.
+const ZERO_COPY_THRESHOLD: usize = 4 << 10;
 
-/// A message that came whole. Whoever takes it says what became of it, also when its sender does not want to know.
+/// A received message. It must be settled, even if it is pre-settled, to replenish credit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
-    /// Its number in the session.
+    /// The delivery ID within the session.
     pub id: u32,
-    /// Its sender forgot it already.
+    /// Whether the sender pre-settled it.
     pub settled: bool,
-    /// 0 for a message as the standard knows it.
+    /// The message format. It is 0 for standard AMQP messages.
     pub format: u32,
-    /// Its sections.
+    /// The encoded sections.
     pub message: Bytes,
-    /// Its size, where it was [too large to be held](super::Connection::pass_over_above) and `message` is empty.
-    pub passed_over_bytes: Option<usize>,
+    /// The size of the message if it was [discarded](super::Connection::discard_above). `message`
+    /// is then empty.
+    pub discarded_bytes: Option<usize>,
 }
 
-/// A part of a message that is never held whole.
+/// A part of a streamed message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
-    /// The next bytes of its sections.
+pub struct MessagePart {
+    /// The next bytes of the encoded sections.
     pub bytes: Bytes,
-    /// What follows.
-    pub then: Then,
+    /// Whether the message continues after this part.
+    pub continuation: Continuation,
 }
 
-impl Part {
-    /// One that only says what follows.
+impl MessagePart {
+    /// Creates a part without data.
     #[must_use]
-    pub const fn empty(then: Then) -> Self {
+    pub const fn empty(continuation: Continuation) -> Self {
         let bytes = Bytes::new();
-        Self { bytes, then }
+        Self {
+            bytes,
+            continuation,
+        }
     }
 }
 
-/// What follows a part of a message.
+/// The state of a streamed message after a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Then {
-    /// Another one.
+pub enum Continuation {
+    /// Another part follows.
     More,
-    /// Nothing: it is whole.
+    /// The message is complete.
     End,
-    /// Nothing: its sender gives it up, and what there was is no message.
+    /// The sender aborted the message, and all its parts must be discarded.
     Abort,
 }
 
-/// The name of a delivery that outlives its link.
+/// The delivery tag of a message on a durable link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tag {
-    /// At most 32 bytes, and no other delivery of the link has it.
-    pub name: Bytes,
-    /// The client knows it from an earlier life of the link.
+pub struct DeliveryTag {
+    /// The tag: at most 32 bytes, and unique within the link.
+    pub bytes: Bytes,
+    /// Whether the client has the delivery in its unsettled state from an earlier attachment.
     pub resumed: bool,
 }
 
-/// On what terms a link is accepted.
+/// The local parameters of a link.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Accepted {
-    /// Where its messages come from, as we see it.
+pub struct LinkParams {
+    /// The source in our `attach`.
     pub source: Option<Source>,
-    /// Where they go, as we see it.
+    /// The target in our `attach`.
     pub target: Option<Target>,
-    /// Largest message, sections included. 0: none is stated, for links that take messages.
+    /// The maximum size of an encoded message. It is 0 on a sending link, which announces no limit.
     pub max_message_bytes: usize,
-    /// Messages that may be unsettled at once, for links that bring them.
+    /// The maximum number of unsettled messages on a receiving link.
     pub credit: u32,
     /// The settlement mode in our `attach`.
     pub snd_settle_mode: SenderSettleMode,
@@ -82,238 +86,272 @@ pub struct Accepted {
 /// One link of a session.
 #[derive(Debug)]
 pub(super) enum Link {
-    /// Asked for, and not answered.
-    Asked {
+    /// One peer has sent `attach`, and the other has not responded.
+    Attaching {
         name: Box<str>,
-        /// Which end the client is.
+        /// The peer's role.
         role: Role,
         max_message_bytes: u64,
-        /// Where a sender begins to count.
+        /// The sender's `initial-delivery-count`.
         count: u32,
     },
-    /// It brings messages.
-    In(Incoming),
-    /// It takes them.
-    Out(Outgoing),
-    /// We detached it, and what the client sent before it knew is passed over.
-    Ending,
+    /// We are the receiver.
+    Receiver(ReceiverLink),
+    /// We are the sender.
+    Sender(SenderLink),
+    /// We have sent `detach`. The peer's frames are discarded until it responds.
+    Detaching,
 }
 
-/// A link that brings messages.
+/// A receiving link endpoint.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct ReceiverLink {
     pub(super) name: Box<str>,
-    /// Deliveries that began.
+    /// The link's `delivery-count`.
     pub(super) count: u32,
-    /// Deliveries that may still begin.
+    /// The remaining link credit.
     pub(super) credit: u32,
-    /// Deliveries that are ours and unsettled.
-    held: u32,
+    /// The number of deliveries that the caller has not settled.
+    unsettled: u32,
     window: u32,
-    /// No more messages are wanted; those that were on their way still come.
+    /// Whether credit is withdrawn permanently. Transfers in flight are still accepted.
     stopped: bool,
-    /// Like `stopped`, but only until the route takes messages again.
+    /// Like `stopped`, but only until the route accepts messages again.
     pub(super) paused: bool,
     max_message_bytes: usize,
-    partial: Option<Partial>,
-    /// Somebody wants to know of a message that grows beyond this.
-    pub(super) watched_above: usize,
-    /// Of a larger message only the size is kept.
-    pub(super) max_held_bytes: usize,
+    partial: Option<PartialMessage>,
+    /// The size above which an incomplete message is reported for streaming.
+    pub(super) stream_threshold: usize,
+    /// The size above which a message's content is discarded.
+    pub(super) discard_threshold: usize,
     /// Whether up to another window of transfers is accepted without credit. RabbitMQ 3 does not
     /// subtract the transfers in transit from new credit.
     pub(super) tolerates_overdraft: bool,
-    /// Of those that are held: their sender aborted or settled them after they were handed on.
-    forgotten: Vec<u32>,
+    /// Streamed deliveries that the sender aborted or settled after they were passed to the caller.
+    sender_settled: Vec<u32>,
 }
 
-/// A message of which more is to come.
+/// A partially received message.
 #[derive(Debug)]
-struct Partial {
+struct PartialMessage {
     id: u32,
     settled: bool,
     format: u32,
     bytes: BytesMut,
-    /// Bytes that were handed on, where it is not held whole.
-    passed: Option<usize>,
-    /// Bytes that came, where they are too many to be held.
-    passed_over: Option<usize>,
-    /// What became of it, where that is known before its last frame.
+    /// The number of bytes passed to the caller, if the message is streamed.
+    streamed_bytes: Option<usize>,
+    /// The number of bytes received, if the message is being discarded.
+    discarded_bytes: Option<usize>,
+    /// The outcome, if the caller settled the message before its last frame.
     outcome: Option<DeliveryState>,
 }
 
-/// What a frame of a message led to.
+/// The result of receiving a transfer frame.
 #[derive(Debug)]
-pub(super) enum Taken {
-    /// More is to come, or it was given up.
-    Nothing,
-    /// It is whole.
-    Whole(Delivery),
-    /// More is to come, and it is larger now than is watched for.
-    Grown,
-    /// It is handed on in parts. With the last one comes its number and outcome, if that waited.
-    Part(Part, Option<(u32, DeliveryState)>),
+pub(super) enum TransferResult {
+    /// The message is incomplete, or was aborted.
+    Pending,
+    /// The message is complete.
+    Complete(Delivery),
+    /// The message is incomplete, and has just exceeded the streaming threshold.
+    LargeMessage,
+    /// A part of a streamed message. The last part carries the delivery ID and a deferred outcome,
+    /// if there is one.
+    Part(MessagePart, Option<(u32, DeliveryState)>),
 }
 
-/// Why a link cannot go on.
+/// An error that closes a link: its condition and description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Broken(pub(super) Condition, pub(super) &'static str);
+pub(super) struct LinkError(pub(super) Condition, pub(super) &'static str);
 
-impl Incoming {
-    pub(super) fn new(name: Box<str>, accepted: &Accepted) -> Self {
+impl ReceiverLink {
+    pub(super) fn new(name: Box<str>, params: &LinkParams) -> Self {
         Self {
             name,
             count: 0,
-            credit: accepted.credit,
-            held: 0,
-            window: accepted.credit,
+            credit: params.credit,
+            unsettled: 0,
+            window: params.credit,
             stopped: false,
             paused: false,
             tolerates_overdraft: false,
-            max_message_bytes: accepted.max_message_bytes,
+            max_message_bytes: params.max_message_bytes,
             partial: None,
-            watched_above: usize::MAX,
-            max_held_bytes: usize::MAX,
-            forgotten: Vec::new(),
+            stream_threshold: usize::MAX,
+            discard_threshold: usize::MAX,
+            sender_settled: Vec::new(),
         }
     }
 
-    /// Whether the next frame begins a delivery.
-    pub(super) const fn is_between(&self) -> bool {
+    /// Returns whether the next frame starts a new delivery.
+    pub(super) const fn is_between_deliveries(&self) -> bool {
         self.partial.is_none()
     }
 
-    /// Bytes of a message that has not come whole.
+    /// Returns the buffered size of the incomplete message.
     pub(super) fn partial_bytes(&self) -> usize {
-        self.partial.as_ref().map_or(0, |it| it.bytes.len())
+        self.partial
+            .as_ref()
+            .map_or(0, |partial| partial.bytes.len())
     }
 
-    /// Takes one frame of a message.
-    pub(super) fn take(&mut self, transfer: &Transfer, mut part: Bytes) -> Result<Taken, Broken> {
+    /// Processes one transfer frame.
+    pub(super) fn on_transfer(
+        &mut self,
+        transfer: &Transfer,
+        mut part: Bytes,
+    ) -> Result<TransferResult, LinkError> {
         let mut partial = match self.partial.take() {
             Some(partial) => partial,
             None => self.begin(transfer)?,
         };
         if transfer.aborted {
-            return Ok(match partial.passed {
-                Some(_) => self.pass(partial, Part::empty(Then::Abort)),
-                None => Taken::Nothing,
+            return Ok(match partial.streamed_bytes {
+                Some(_) => self.forward_part(partial, MessagePart::empty(Continuation::Abort)),
+                None => TransferResult::Pending,
             });
         }
-        // What is said last holds. [AMQP10 2.7.5]
+        // Any frame of a delivery may settle it. [AMQP10 2.7.5]
         partial.settled |= transfer.settled == Some(true);
-        let gone = partial.passed.or(partial.passed_over);
-        let before = gone.unwrap_or(partial.bytes.len());
+        let consumed = partial.streamed_bytes.or(partial.discarded_bytes);
+        let before = consumed.unwrap_or(partial.bytes.len());
         let size = before.saturating_add(part.len());
         if size > self.max_message_bytes {
-            let why = "message exceeds the link's max-message-size";
-            return Err(Broken(Condition::MessageSizeExceeded, why));
+            let description = "message exceeds the link's max-message-size";
+            return Err(LinkError(Condition::MessageSizeExceeded, description));
         }
-        if let Some(passed) = &mut partial.passed {
-            *passed = size;
-            let then = if transfer.more { Then::More } else { Then::End };
-            return Ok(self.pass(partial, Part { bytes: part, then }));
+        if let Some(streamed_bytes) = &mut partial.streamed_bytes {
+            *streamed_bytes = size;
+            let continuation = if transfer.more {
+                Continuation::More
+            } else {
+                Continuation::End
+            };
+            return Ok(self.forward_part(
+                partial,
+                MessagePart {
+                    bytes: part,
+                    continuation,
+                },
+            ));
         }
-        if size > self.max_held_bytes {
-            partial.passed_over = Some(size);
+        if size > self.discard_threshold {
+            partial.discarded_bytes = Some(size);
             (partial.bytes, part) = (BytesMut::new(), Bytes::new());
         }
         if transfer.more {
-            let grew = partial.format == 0 && (before..size).contains(&self.watched_above);
+            let crossed_threshold =
+                partial.format == 0 && (before..size).contains(&self.stream_threshold);
             partial.bytes.extend_from_slice(&part);
             self.partial = Some(partial);
-            return Ok(if grew { Taken::Grown } else { Taken::Nothing });
+            return Ok(if crossed_threshold {
+                TransferResult::LargeMessage
+            } else {
+                TransferResult::Pending
+            });
         }
         let message = match partial.bytes.is_empty() {
-            // The common case: one frame. A short one would keep everything that was read with it.
-            true if part.len() < WORTH_KEEPING => Bytes::copy_from_slice(&part),
+            // The common case of one frame. Copy a short one, or it would pin the whole read
+            // buffer.
+            true if part.len() < ZERO_COPY_THRESHOLD => Bytes::copy_from_slice(&part),
             true => part,
             false => {
                 partial.bytes.extend_from_slice(&part);
                 partial.bytes.freeze()
             }
         };
-        self.held += 1;
-        Ok(Taken::Whole(Delivery {
+        self.unsettled += 1;
+        Ok(TransferResult::Complete(Delivery {
             id: partial.id,
             settled: partial.settled,
             format: partial.format,
             message,
-            passed_over_bytes: partial.passed_over,
+            discarded_bytes: partial.discarded_bytes,
         }))
     }
 
-    fn pass(&mut self, partial: Partial, part: Part) -> Taken {
-        if part.then == Then::More {
+    fn forward_part(&mut self, partial: PartialMessage, part: MessagePart) -> TransferResult {
+        if part.continuation == Continuation::More {
             self.partial = Some(partial);
-            return Taken::Part(part, None);
+            return TransferResult::Part(part, None);
         }
-        if partial.settled || part.then == Then::Abort {
-            self.forgotten.push(partial.id);
+        if partial.settled || part.continuation == Continuation::Abort {
+            self.sender_settled.push(partial.id);
         }
-        Taken::Part(part, partial.outcome.map(|state| (partial.id, state)))
+        TransferResult::Part(part, partial.outcome.map(|state| (partial.id, state)))
     }
 
-    /// Hands on what there is of a message, and from now on each frame of it.
-    pub(super) fn take_beginning(&mut self) -> Option<Delivery> {
-        let partial = self.partial.as_mut().filter(|it| it.passed.is_none())?;
-        partial.passed = Some(partial.bytes.len());
-        self.held += 1;
+    /// Returns the buffered start of the message, and streams its remaining frames.
+    pub(super) fn start_stream(&mut self) -> Option<Delivery> {
+        let partial = self
+            .partial
+            .as_mut()
+            .filter(|partial| partial.streamed_bytes.is_none())?;
+        partial.streamed_bytes = Some(partial.bytes.len());
+        self.unsettled += 1;
         Some(Delivery {
             id: partial.id,
             settled: partial.settled,
             format: partial.format,
             message: std::mem::take(&mut partial.bytes).freeze(),
-            passed_over_bytes: None,
+            discarded_bytes: None,
         })
     }
 
-    /// Where the outcome of a delivery waits that is still coming. Many clients can't hear of one that they have not finished.
-    pub(super) fn early_outcome(&mut self, id: u32) -> Option<&mut Option<DeliveryState>> {
-        let coming = self.partial.as_mut().filter(|it| it.id == id)?;
-        Some(&mut coming.outcome)
+    /// Returns the slot for the deferred outcome of an incomplete delivery. Many clients cannot
+    /// handle a disposition for a delivery that they are still sending.
+    pub(super) fn deferred_outcome(&mut self, id: u32) -> Option<&mut Option<DeliveryState>> {
+        let partial = self.partial.as_mut().filter(|partial| partial.id == id)?;
+        Some(&mut partial.outcome)
     }
 
-    /// Whether its sender forgot a delivery since it was handed on. Asked once.
-    pub(super) fn take_forgotten(&mut self, id: u32) -> bool {
-        let at = self.forgotten.iter().position(|it| *it == id);
-        at.map(|at| self.forgotten.swap_remove(at)).is_some()
+    /// Returns whether the sender settled or aborted a streamed delivery, and clears that record.
+    pub(super) fn take_sender_settled(&mut self, id: u32) -> bool {
+        let index = self
+            .sender_settled
+            .iter()
+            .position(|settled_id| *settled_id == id);
+        index
+            .map(|index| self.sender_settled.swap_remove(index))
+            .is_some()
     }
 
-    fn begin(&mut self, transfer: &Transfer) -> Result<Partial, Broken> {
-        let may_overdraw = self.tolerates_overdraft && self.held < self.window.saturating_mul(2);
+    fn begin(&mut self, transfer: &Transfer) -> Result<PartialMessage, LinkError> {
+        let may_overdraw =
+            self.tolerates_overdraft && self.unsettled < self.window.saturating_mul(2);
         if self.credit == 0 && !may_overdraw {
-            let why = "received a transfer without link credit";
-            return Err(Broken(Condition::TransferLimitExceeded, why));
+            let description = "received a transfer without link credit";
+            return Err(LinkError(Condition::TransferLimitExceeded, description));
         }
         if transfer.resume {
-            let why = "cannot resume a delivery: the link has no unsettled state";
-            return Err(Broken(Condition::NotAllowed, why));
+            let description = "cannot resume a delivery: the link has no unsettled state";
+            return Err(LinkError(Condition::NotAllowed, description));
         }
         let (Some(id), Some(_)) = (transfer.delivery_id, &transfer.delivery_tag) else {
-            let why = "the first transfer of a message requires delivery-id and delivery-tag";
-            return Err(Broken(Condition::InvalidField, why));
+            let description =
+                "the first transfer of a message requires delivery-id and delivery-tag";
+            return Err(LinkError(Condition::InvalidField, description));
         };
         self.credit = self.credit.saturating_sub(1);
         self.count = self.count.wrapping_add(1);
-        Ok(Partial {
+        Ok(PartialMessage {
             id,
             settled: false,
             format: transfer.message_format.unwrap_or(0),
             bytes: BytesMut::new(),
-            passed: None,
-            passed_over: None,
+            streamed_bytes: None,
+            discarded_bytes: None,
             outcome: None,
         })
     }
 
-    /// A delivery is settled; true when enough places are free to say so.
+    /// Records a settled delivery. Returns whether a `flow` frame should be sent.
     pub(super) fn release(&mut self) -> bool {
-        self.held = self.held.saturating_sub(1);
-        self.renew()
+        self.unsettled = self.unsettled.saturating_sub(1);
+        self.replenish()
     }
 
-    /// What the client is told that it may still send.
+    /// Returns the credit to announce.
     pub(super) const fn granted(&self) -> u32 {
         match self.stopped || self.paused {
             true => 0,
@@ -321,52 +359,52 @@ impl Incoming {
         }
     }
 
-    /// Grants nothing any more.
+    /// Stops granting credit.
     pub(super) const fn stop(&mut self) {
         self.stopped = true;
     }
 
-    /// Grants the places that are free; true when enough are to say so.
-    pub(super) fn renew(&mut self) -> bool {
+    /// Replenishes credit once half of the window can be granted. Returns whether it did.
+    pub(super) fn replenish(&mut self) -> bool {
         if self.stopped || self.paused {
             return false;
         }
-        let free = self.window.saturating_sub(self.held);
-        let worth = free.saturating_sub(self.credit) >= self.window.div_ceil(2);
-        if worth {
+        let free = self.window.saturating_sub(self.unsettled);
+        let should_grant = free.saturating_sub(self.credit) >= self.window.div_ceil(2);
+        if should_grant {
             self.credit = free;
         }
-        worth
+        should_grant
     }
 }
 
-/// A link that takes messages.
+/// A sending link endpoint.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct SenderLink {
     pub(super) name: Box<str>,
     pub(super) count: u32,
     pub(super) credit: u32,
-    /// The client wants to know when there is nothing more.
+    /// Whether the receiver has requested a drain.
     pub(super) drain: bool,
     pub(super) unsettled: usize,
     pub(super) max_message_bytes: u64,
-    pub(super) sending: VecDeque<Sending>,
+    pub(super) sending: VecDeque<PendingTransfer>,
 }
 
-/// A message on its way, as far as the session's window let it go.
+/// An outgoing message that the session window has not let through completely.
 #[derive(Debug)]
-pub(super) struct Sending {
+pub(super) struct PendingTransfer {
     pub(super) id: u32,
     pub(super) settled: bool,
-    pub(super) begun: bool,
-    pub(super) rest: Bytes,
-    /// What follows that.
-    pub(super) then: Then,
-    /// Nothing for one that goes with its link.
-    pub(super) tag: Option<Tag>,
+    pub(super) has_started: bool,
+    pub(super) remaining: Bytes,
+    /// Whether the message continues after `remaining`.
+    pub(super) continuation: Continuation,
+    /// An explicit delivery tag. The default is the delivery ID.
+    pub(super) tag: Option<DeliveryTag>,
 }
 
-impl Outgoing {
+impl SenderLink {
     pub(super) const fn new(name: Box<str>, max_message_bytes: u64) -> Self {
         Self {
             name,
@@ -379,20 +417,20 @@ impl Outgoing {
         }
     }
 
-    /// The client says how many it takes, counted from what it knows of.
+    /// Applies the receiver's credit, which is relative to its `delivery-count`.
     pub(super) fn grant(&mut self, count: Option<u32>, credit: u32, drain: bool) {
-        // Its count may be behind ours; what went meanwhile used up credit already.
+        // Deliveries that the receiver has not seen yet have already used some of the credit.
         let behind = self.count.wrapping_sub(count.unwrap_or(0));
         self.credit = match i32::try_from(behind) {
             Ok(_) => credit.saturating_sub(behind),
-            // Ahead of ours: it counts what never was.
+            // A count that is ahead of the local one is invalid, so ignore the difference.
             Err(_) => credit,
         };
         self.drain = drain;
     }
 }
 
-/// Whether this ends a delivery; partly received is no end.
+/// Returns whether `state` is an outcome.
 pub(super) const fn is_terminal(state: &DeliveryState) -> bool {
     !matches!(
         state,

@@ -1,18 +1,19 @@
-//! The rules of a connection that a client opened: order, windows, credit, ids in flight. Floor 2.
+//! The sans-I/O state machine of an AMQP 1.0 connection: frame order, session windows, link credit
+//! and unsettled deliveries.
 //!
 //! ```text
-//!  header ──> login ──> open ──> sessions ──> links ──> deliveries
-//!                        └── close        └── end   └── detach
+//!  header --> SASL --> open --> sessions --> links --> deliveries
+//!                       └ close      └ end     └ detach
 //! ```
 //!
-//! No socket, no task, no clock: bytes and the time go in, events come out, and what is to be sent stands in a buffer. Everything
-//! that a client can make grow has a bound in [`Terms`].
+//! Bytes and the current time go in, events come out, and outgoing bytes accumulate in a buffer.
+//! [`ConnectionLimits`] bounds all state that a peer can grow.
 
 mod connection;
+mod limits;
 mod link;
 mod session;
-mod terms;
 
-pub use connection::{Calling, Connection, Event, LinkId, Violation};
-pub use link::{Accepted, Delivery, Part, Tag, Then};
-pub use terms::Terms;
+pub use connection::{ClientLogin, Connection, Event, LinkId, ProtocolViolation};
+pub use limits::ConnectionLimits;
+pub use link::{Continuation, Delivery, DeliveryTag, LinkParams, MessagePart};

@@ -1,57 +1,57 @@
-//! Windows, numbers and links of one session. [AMQP10 2.5]
+//! The windows, sequence numbers and links of one session. [AMQP10 2.5]
 
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
-use super::link::{Link, Outgoing, Sending, Tag, Then};
-use super::terms::Terms;
+use super::limits::ConnectionLimits;
+use super::link::{Continuation, DeliveryTag, Link, PendingTransfer, SenderLink};
 use crate::amqp10::codec::{Begin, DeliveryState, Disposition, Flow, Performative, Role, Transfer};
 
-/// Bytes of a frame beside the message: head, performative, tag.
-const OVERHEAD: usize = 64;
+/// The allowance in a transfer frame for the frame header, the performative and the tag.
+const TRANSFER_OVERHEAD: usize = 64;
 
-/// One session.
+/// The state of one session.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) channel: u16,
-    /// We ended it, and what the client sent before it knew is passed over.
+    /// Whether we have sent `end`. The peer's frames are discarded until it responds.
     pub(super) ending: bool,
     pub(super) links: BTreeMap<u32, Link>,
-    /// Highest handle that the client takes.
+    /// The peer's `handle-max`.
     pub(super) peer_handle_max: u32,
-    /// Our deliveries without an outcome, and their links.
+    /// The link handle of each unsettled outgoing delivery, by delivery ID.
     pub(super) unsettled: BTreeMap<u32, u32>,
-    /// Number of the next delivery of the client.
+    /// The expected ID of the peer's next delivery.
     pub(super) next_delivery: Option<u32>,
     next_incoming: u32,
-    /// Frames that may come until the window is told again.
+    /// The number of transfers that the peer may still send.
     incoming_window: u32,
-    /// What was told last.
+    /// The size of the incoming window when it was last opened.
     window: u32,
     max_window: u32,
-    ahead_bytes: usize,
-    /// The largest frame of a message since then.
-    largest: usize,
-    /// What a frame of the window is expected to have.
-    expected: usize,
+    max_window_bytes: usize,
+    /// The largest transfer since the window was last opened.
+    largest_frame: usize,
+    /// The expected size of the transfers in the current window.
+    expected_frame: usize,
     next_outgoing: u32,
     next_own_delivery: u32,
-    /// Frames that the client takes.
+    /// The number of transfers that the peer can receive.
     remote_window: u32,
-    /// Accepted deliveries that the client has not heard of: one run of numbers.
+    /// The range of accepted deliveries whose disposition has not been sent.
     accepted: Option<(u32, u32)>,
-    /// What a link that is not answered was granted: by its handle.
-    pub(super) early: BTreeMap<u32, Flow>,
-    /// A receiver here settles with its outcome, and does not leave that to the sender.
+    /// The `flow` frames for links whose attach is pending, by handle.
+    pub(super) early_flows: BTreeMap<u32, Flow>,
+    /// Whether all local receivers use the settle mode `first`.
     pub(super) receiver_first: bool,
 }
 
 impl Session {
-    pub(super) fn new(channel: u16, begin: &Begin, terms: &Terms) -> Self {
-        // Nobody knows yet what comes, so it may be the worst.
-        let largest = terms.max_frame_bytes as usize;
-        let window = window_of(terms.ahead_bytes, largest, terms.session_window);
+    pub(super) fn new(channel: u16, begin: &Begin, limits: &ConnectionLimits) -> Self {
+        // Without any history, assume the largest frame size.
+        let largest_frame = limits.max_frame_bytes as usize;
+        let window = window_frames(limits.window_bytes, largest_frame, limits.session_window);
         Self {
             channel,
             ending: false,
@@ -62,27 +62,27 @@ impl Session {
             next_incoming: begin.next_outgoing_id,
             incoming_window: window,
             window,
-            max_window: terms.session_window,
-            ahead_bytes: terms.ahead_bytes,
-            largest: 0,
-            expected: largest,
+            max_window: limits.session_window,
+            max_window_bytes: limits.window_bytes,
+            largest_frame: 0,
+            expected_frame: largest_frame,
             next_outgoing: 0,
             next_own_delivery: 0,
             remote_window: begin.incoming_window,
             accepted: None,
-            early: BTreeMap::new(),
+            early_flows: BTreeMap::new(),
             receiver_first: true,
         }
     }
 
-    /// The other half of a session that we began.
-    pub(super) fn answered(&mut self, begin: &Begin) {
+    /// Applies the peer's `begin` to a session that we began.
+    pub(super) fn on_begin(&mut self, begin: &Begin) {
         self.next_incoming = begin.next_outgoing_id;
         self.remote_window = begin.incoming_window;
         self.peer_handle_max = begin.handle_max;
     }
 
-    /// Our half of the beginning.
+    /// Returns the local `begin`.
     pub(super) fn begin(&self, handle_max: u32) -> Performative {
         Performative::Begin(Begin {
             remote_channel: Some(self.channel),
@@ -93,43 +93,46 @@ impl Session {
         })
     }
 
-    /// A frame of a message came; false when there was no room for it.
-    pub(super) fn transferred(&mut self, bytes: usize) -> bool {
-        let Some(left) = self.incoming_window.checked_sub(1) else {
+    /// Counts a received transfer. Returns `false` if it exceeds the incoming window.
+    pub(super) fn record_transfer(&mut self, bytes: usize) -> bool {
+        let Some(remaining) = self.incoming_window.checked_sub(1) else {
             return false;
         };
-        self.incoming_window = left;
+        self.incoming_window = remaining;
         self.next_incoming = self.next_incoming.wrapping_add(1);
-        self.largest = self.largest.max(bytes);
+        self.largest_frame = self.largest_frame.max(bytes);
         true
     }
 
-    /// Bytes that may come until the window is told again, if frames are as they were.
-    pub(super) const fn ahead_bytes(&self) -> usize {
-        self.expected.saturating_mul(self.incoming_window as usize)
+    /// Returns the estimated bytes that the remaining incoming window allows.
+    pub(super) const fn window_bytes(&self) -> usize {
+        self.expected_frame
+            .saturating_mul(self.incoming_window as usize)
     }
 
-    /// Leaves the other sessions what they have. For a session that begins.
-    pub(super) fn make_room(&mut self, beside_bytes: usize) {
-        let room = self.ahead_bytes.saturating_sub(beside_bytes);
-        self.window = window_of(room, self.expected, self.max_window);
+    /// Sizes the initial window of a new session, given the bytes that other sessions' windows
+    /// allow.
+    pub(super) fn init_window(&mut self, other_bytes: usize) {
+        let available = self.max_window_bytes.saturating_sub(other_bytes);
+        self.window = window_frames(available, self.expected_frame, self.max_window);
         self.incoming_window = self.window;
     }
 
-    /// Opens the window again, before it is used up, so that a steady sender never waits. `beside_bytes` may come on other sessions.
-    pub(super) fn renew(&mut self, beside_bytes: usize, out: &mut BytesMut) {
+    /// Reopens the incoming window once half of it is used, so that a steady sender never waits.
+    /// `other_bytes` is the amount that other sessions' windows allow.
+    pub(super) fn reopen_window(&mut self, other_bytes: usize, out: &mut BytesMut) {
         if self.incoming_window <= self.window / 2 {
-            let room = self.ahead_bytes.saturating_sub(beside_bytes);
-            self.window = window_of(room, self.largest, self.max_window);
-            self.expected = self.largest;
-            self.largest = 0;
-            // What was granted may be on its way already.
+            let available = self.max_window_bytes.saturating_sub(other_bytes);
+            self.window = window_frames(available, self.largest_frame, self.max_window);
+            self.expected_frame = self.largest_frame;
+            self.largest_frame = 0;
+            // Never shrink the window, because the granted transfers may be in flight.
             self.incoming_window = self.incoming_window.max(self.window);
-            self.say(&Performative::Flow(self.flow()), out);
+            self.write(&Performative::Flow(self.flow()), out);
         }
     }
 
-    /// What we know of the windows.
+    /// Returns the session's flow state.
     pub(super) fn flow(&self) -> Flow {
         Flow {
             next_incoming_id: Some(self.next_incoming),
@@ -140,11 +143,11 @@ impl Session {
         }
     }
 
-    /// What we know of the windows and of one link.
+    /// Returns the flow state of the session and one link.
     pub(super) fn link_flow(&self, handle: u32) -> Flow {
         let (count, credit, drain) = match self.links.get(&handle) {
-            Some(Link::In(link)) => (link.count, link.granted(), false),
-            Some(Link::Out(link)) => (link.count, link.credit, link.drain),
+            Some(Link::Receiver(link)) => (link.count, link.granted(), false),
+            Some(Link::Sender(link)) => (link.count, link.credit, link.drain),
             _ => return self.flow(),
         };
         Flow {
@@ -156,24 +159,25 @@ impl Session {
         }
     }
 
-    /// Whether the client takes a frame now.
-    pub(super) const fn is_open(&self) -> bool {
+    /// Returns whether the peer's window allows a transfer.
+    pub(super) const fn has_remote_window(&self) -> bool {
         self.remote_window > 0
     }
 
-    /// The client says how many frames it takes.
-    pub(super) fn window(&mut self, flow: &Flow) {
-        // What is on its way to it is in its window already. [AMQP10 2.5.6]
-        let known = flow.next_incoming_id.unwrap_or(0);
-        let on_its_way = self.next_outgoing.wrapping_sub(known);
-        self.remote_window = flow.incoming_window.saturating_sub(on_its_way);
+    /// Updates the peer's incoming window from its `flow`.
+    pub(super) fn update_remote_window(&mut self, flow: &Flow) {
+        // Transfers in flight count against the announced window. [AMQP10 2.5.6]
+        let acknowledged = flow.next_incoming_id.unwrap_or(0);
+        let in_flight = self.next_outgoing.wrapping_sub(acknowledged);
+        self.remote_window = flow.incoming_window.saturating_sub(in_flight);
     }
 
-    pub(super) fn say(&self, what: &Performative, out: &mut BytesMut) {
-        what.encode(self.channel, &[], out);
+    pub(super) fn write(&self, performative: &Performative, out: &mut BytesMut) {
+        performative.encode(self.channel, &[], out);
     }
 
-    /// A delivery of the client has its outcome. Accepted ones wait for their neighbours.
+    /// Settles an incoming delivery. Consecutive accepted deliveries are batched into one
+    /// disposition.
     pub(super) fn settle(&mut self, id: u32, state: DeliveryState, out: &mut BytesMut) {
         if state == DeliveryState::Accepted {
             match &mut self.accepted {
@@ -186,17 +190,17 @@ impl Session {
             return;
         }
         self.flush(out);
-        self.dispose(Role::Receiver, id, id, state, out);
+        self.write_disposition(Role::Receiver, id, id, state, out);
     }
 
-    /// Says what waited for neighbours.
+    /// Sends the batched disposition.
     pub(super) fn flush(&mut self, out: &mut BytesMut) {
         if let Some((first, last)) = self.accepted.take() {
-            self.dispose(Role::Receiver, first, last, DeliveryState::Accepted, out);
+            self.write_disposition(Role::Receiver, first, last, DeliveryState::Accepted, out);
         }
     }
 
-    pub(super) fn dispose(
+    pub(super) fn write_disposition(
         &self,
         role: Role,
         first: u32,
@@ -211,66 +215,70 @@ impl Session {
             settled: role == Role::Sender || self.receiver_first,
             state: Some(state),
         };
-        self.say(&Performative::Disposition(disposition), out);
+        self.write(&Performative::Disposition(disposition), out);
     }
 
-    /// Begins a delivery on a link with credit, and gives its number.
+    /// Queues a message on a link with credit, and returns its delivery ID.
     pub(super) fn send(
         &mut self,
         handle: u32,
         message: Bytes,
         settled: bool,
-        tag: Option<Tag>,
+        tag: Option<DeliveryTag>,
     ) -> Option<u32> {
-        let Some(Link::Out(link)) = self.links.get_mut(&handle) else {
+        let Some(Link::Sender(link)) = self.links.get_mut(&handle) else {
             return None;
         };
         link.credit = link.credit.checked_sub(1)?;
         link.count = link.count.wrapping_add(1);
         let id = self.next_own_delivery;
-        // One number per message, however many frames it takes. [amqp 20 B-21]
+        // A message has one delivery ID, regardless of its number of frames.
         self.next_own_delivery = id.wrapping_add(1);
         if !settled {
             link.unsettled += 1;
             self.unsettled.insert(id, handle);
         }
-        link.sending.push_back(Sending {
+        link.sending.push_back(PendingTransfer {
             id,
             settled,
-            begun: false,
-            rest: message,
-            then: Then::End,
+            has_started: false,
+            remaining: message,
+            continuation: Continuation::End,
             tag,
         });
         Some(id)
     }
 
-    /// Writes as many frames as the client takes.
-    pub(super) fn pump(&mut self, max_frame_bytes: usize, out: &mut BytesMut) {
-        let room = max_frame_bytes.saturating_sub(OVERHEAD).max(1);
+    /// Encodes as many queued transfers as the peer's window allows.
+    pub(super) fn write_transfers(&mut self, max_frame_bytes: usize, out: &mut BytesMut) {
+        let available = max_frame_bytes.saturating_sub(TRANSFER_OVERHEAD).max(1);
         for (handle, link) in &mut self.links {
-            let Link::Out(Outgoing { sending, .. }) = link else {
+            let Link::Sender(SenderLink { sending, .. }) = link else {
                 continue;
             };
             while let Some(message) = sending.front_mut()
                 && self.remote_window > 0
-                && !(message.rest.is_empty() && message.then == Then::More)
+                && !(message.remaining.is_empty() && message.continuation == Continuation::More)
             {
-                let part = message.rest.split_to(room.min(message.rest.len()));
-                let first = !std::mem::replace(&mut message.begun, true);
+                let part = message
+                    .remaining
+                    .split_to(available.min(message.remaining.len()));
+                let first = !std::mem::replace(&mut message.has_started, true);
                 let tag = message.tag.as_ref();
                 let transfer = Transfer {
                     handle: *handle,
                     delivery_id: first.then_some(message.id),
                     delivery_tag: first.then(|| {
-                        let named = tag.map(|it| it.name.clone());
-                        named.unwrap_or_else(|| Bytes::copy_from_slice(&message.id.to_be_bytes()))
+                        let explicit = tag.map(|tag| tag.bytes.clone());
+                        explicit
+                            .unwrap_or_else(|| Bytes::copy_from_slice(&message.id.to_be_bytes()))
                     }),
                     message_format: first.then_some(0),
                     settled: Some(message.settled),
-                    more: !message.rest.is_empty() || message.then == Then::More,
-                    resume: first && tag.is_some_and(|it| it.resumed),
-                    aborted: message.then == Then::Abort,
+                    more: !message.remaining.is_empty()
+                        || message.continuation == Continuation::More,
+                    resume: first && tag.is_some_and(|tag| tag.resumed),
+                    aborted: message.continuation == Continuation::Abort,
                 };
                 let done = !transfer.more;
                 Performative::Transfer(transfer).encode(self.channel, &part, out);
@@ -283,13 +291,14 @@ impl Session {
         }
     }
 
-    /// Our deliveries between two numbers, as far as there are any. Never more work than deliveries. [amqp 17]
+    /// Returns the unsettled deliveries in an ID range, with their handles. The work is bounded by
+    /// the number of deliveries, not by the size of the range.
     pub(super) fn unsettled_between(&self, first: u32, last: u32) -> Vec<(u32, u32)> {
         let pair = |(id, handle): (&u32, &u32)| (*id, *handle);
         if first <= last {
             self.unsettled.range(first..=last).map(pair).collect()
         } else {
-            // Numbers go on at 0 after the highest one.
+            // Delivery IDs wrap around.
             let high = self.unsettled.range(first..).map(pair);
             high.chain(self.unsettled.range(..=last).map(pair))
                 .collect()
@@ -297,8 +306,8 @@ impl Session {
     }
 }
 
-/// How many frames of this size are so many bytes.
-fn window_of(bytes: usize, frame: usize, most: u32) -> u32 {
+/// Returns how many frames of size `frame` fit into `bytes`, between 1 and `max`.
+fn window_frames(bytes: usize, frame: usize, max: u32) -> u32 {
     let frames = u32::try_from(bytes / frame.max(1)).unwrap_or(u32::MAX);
-    frames.clamp(1, most.max(1))
+    frames.clamp(1, max.max(1))
 }

@@ -1,5 +1,5 @@
-//! Which connection has which link. A link is its name, its direction and its owner, and it is attached once: whoever attaches it
-//! elsewhere takes it over. [AMQP10 2.6.1] [amqp 8]
+//! Tracks which connection owns each link. A link is identified by its owner, name and direction,
+//! and a second attach steals it from the first. [AMQP10 2.6.1]
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,77 +13,80 @@ use super::rows::LinkKey;
 
 /// The links that are attached at one listener.
 #[derive(Debug, Default)]
-pub(crate) struct Attachments(Mutex<HashMap<LinkKey, Arc<Held>>>);
+pub(crate) struct Attachments(Mutex<HashMap<LinkKey, Arc<AttachmentState>>>);
 
-/// One attached link.
+/// The shared state of one attached link.
 #[derive(Debug)]
-struct Held {
-    /// Who wants to have it.
-    wanted_by: OnceLock<SocketAddr>,
-    /// Tells the connection that has it.
+struct AttachmentState {
+    /// The address of the connection that requested a takeover.
+    takeover_by: OnceLock<SocketAddr>,
+    /// Notifies the owning connection of a takeover request.
     holder: Arc<Notify>,
-    /// Cancelled when it is free.
-    freed: CancellationToken,
+    /// Cancelled when the link is released.
+    released: CancellationToken,
 }
 
-/// A link that is ours until this is dropped.
+/// Exclusive ownership of a link, released on drop.
 #[derive(Debug)]
 pub(crate) struct Attachment {
-    all: Arc<Attachments>,
+    attachments: Arc<Attachments>,
     key: LinkKey,
-    held: Arc<Held>,
+    state: Arc<AttachmentState>,
 }
 
 impl Attachments {
-    /// Takes a link, from whoever has it. `holder` hears when somebody else wants it next.
+    /// Acquires a link, and waits for its current owner to release it. `holder` is notified when
+    /// another connection requests the link in turn.
     ///
     /// # Cancel safety
-    /// Dropped early, nothing is taken; whoever had the link may have lost it all the same.
-    pub(crate) async fn take(
+    ///
+    /// If the future is dropped, the link is not acquired, but its previous owner may still lose
+    /// it.
+    pub(crate) async fn acquire(
         self: &Arc<Self>,
         key: LinkKey,
         holder: &Arc<Notify>,
-        from: SocketAddr,
+        peer_addr: SocketAddr,
     ) -> Attachment {
         loop {
             let older = match self.lock().entry(key) {
                 Entry::Occupied(older) => Arc::clone(older.get()),
-                Entry::Vacant(free) => {
-                    let held = free.insert(Arc::new(Held {
-                        wanted_by: OnceLock::new(),
+                Entry::Vacant(vacant) => {
+                    let state = vacant.insert(Arc::new(AttachmentState {
+                        takeover_by: OnceLock::new(),
                         holder: Arc::clone(holder),
-                        freed: CancellationToken::new(),
+                        released: CancellationToken::new(),
                     }));
                     return Attachment {
-                        all: Arc::clone(self),
+                        attachments: Arc::clone(self),
                         key,
-                        held: Arc::clone(held),
+                        state: Arc::clone(state),
                     };
                 }
             };
-            // The first one who wants it is enough.
-            let _: Result<(), SocketAddr> = older.wanted_by.set(from);
+            // Only the first requester is recorded.
+            let _: Result<(), SocketAddr> = older.takeover_by.set(peer_addr);
             older.holder.notify_one();
-            older.freed.cancelled().await;
+            older.released.cancelled().await;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<LinkKey, Arc<Held>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<LinkKey, Arc<AttachmentState>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Attachment {
-    /// Who wants to have it.
-    pub(crate) fn wanted_by(&self) -> Option<SocketAddr> {
-        self.held.wanted_by.get().copied()
+    /// Returns the address of the connection that requested a takeover, if any.
+    pub(crate) fn takeover_by(&self) -> Option<SocketAddr> {
+        self.state.takeover_by.get().copied()
     }
 }
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        self.all.lock().remove(&self.key);
-        self.held.freed.cancel();
+        self.attachments.lock().remove(&self.key);
+        self.state.released.cancel();
     }
 }
 
@@ -95,23 +98,25 @@ mod tests {
     use super::*;
     use crate::amqp10::codec::Role;
 
-    /// The older one hears of it, and the newer one has the link as soon as that is done with it.
     #[tokio::test]
-    async fn a_link_is_taken_over_when_its_holder_lets_go() {
-        let all = Arc::new(Attachments::default());
-        let key = LinkKey::of("amqp", &Principal::user("ann"), "c", "l", Role::Receiver);
+    async fn takeover_completes_when_the_owner_releases_the_link() {
+        let attachments = Arc::new(Attachments::default());
+        let key = LinkKey::new("amqp", &Principal::user("ann"), "c", "l", Role::Receiver);
         let (one, other) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let from = SocketAddr::from(([127, 0, 0, 1], 7));
-        let older = all.take(key, &one, from).now_or_never().unwrap();
-        assert_eq!(older.wanted_by(), None);
-        let mut newer = Box::pin(all.take(key, &other, from));
+        let peer_addr = SocketAddr::from(([127, 0, 0, 1], 7));
+        let older = attachments
+            .acquire(key, &one, peer_addr)
+            .now_or_never()
+            .unwrap();
+        assert_eq!(older.takeover_by(), None);
+        let mut newer = Box::pin(attachments.acquire(key, &other, peer_addr));
         assert!((&mut newer).now_or_never().is_none());
         one.notified().await;
-        assert_eq!(older.wanted_by(), Some(from));
+        assert_eq!(older.takeover_by(), Some(peer_addr));
         drop(older);
         let newer = newer.await;
-        assert_eq!(newer.wanted_by(), None);
+        assert_eq!(newer.takeover_by(), None);
         drop(newer);
-        assert!(all.lock().is_empty());
+        assert!(attachments.lock().is_empty());
     }
 }

@@ -1,22 +1,22 @@
-//! Links that outlive their connections: who has one now, and what its next life finds. Floor 3. [amqp 8]
+//! Durable links, whose termini outlive their connections, and link ownership across connections.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `attachments` | a link is attached once: the newer attachment takes it over |
-//! | `registry` | links by name: here, away, over |
-//! | `shelf` | their messages on the disk, and who in this process has them |
-//! | `rows` | keys and values |
+//! | `attachments` | ensures that a link is attached at most once |
+//! | `registry` | the lifecycle of durable links |
+//! | `storage` | stored messages and batched writes |
+//! | `rows` | the key and value formats |
 
 mod attachments;
 mod registry;
 mod rows;
-mod shelf;
+mod storage;
 #[cfg(test)]
 mod tests;
 
-pub use registry::{KeptLink, Termini};
+pub use registry::{DurableLinkInfo, TerminusRegistry};
 
 pub(crate) use attachments::{Attachment, Attachments};
-pub(crate) use registry::{Asked, Found, Lease, Unkept};
+pub(crate) use registry::{LinkLease, OpenError, OpenRequest, StoredMessage};
 pub(crate) use rows::{LinkKey, MessageRow};
-pub(crate) use shelf::Row;
+pub(crate) use storage::StoredRow;

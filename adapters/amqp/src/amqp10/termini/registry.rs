@@ -1,10 +1,12 @@
-//! Links that outlive their connections, by name: attached, away for a while, over. [amqp 8]
+//! The registry of durable links.
 //!
 //! ```text
-//!  open ──> here ──┬── dropped: away ──┬── open: here again, with its messages
-//!                  │                   └── its time is over ──┐
-//!                  └── ended by its client ───────────────────┴──> over: its messages go to the next client
+//!  open --> attached --+-- lease dropped --> detached --+-- open --> attached, with its messages
+//!                      |                                +-- timeout --+
+//!                      +-- closed by the client ----------------------+--> deleted
 //! ```
+//!
+//! The messages of a deleted link are orphaned, and go to the other receivers of its address.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,130 +21,136 @@ use weida_bridge::store::KeyRange;
 use weida_bridge::{BoxFuture, Envelope, Principal, Store, StoreError};
 
 use super::rows::{self, LinkKey, MessageRow, TerminusId, TerminusRow};
-use super::shelf::{Place, Row, Shelf, Wrote};
+use super::storage::{AddressKey, FlushResult, StoredRow, TerminusStore};
 
-/// Rows of one look at the store; a message may be large.
-const PAGE: usize = 16;
-/// After a store that failed.
-const RETRY: Duration = Duration::from_secs(1);
-/// Without anything to end, the keeper looks again after this.
-const IDLE: Duration = Duration::from_secs(3600);
+/// The number of rows per store scan. It is small because a message may be large.
+const PAGE_SIZE: usize = 16;
+/// The delay after a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The wake-up interval of the maintenance task if no link is about to expire.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What clients left in a store, for [`Config::termini`](crate::amqp10::config::Config::termini): links that outlive their
-/// connections, and the messages that they have not settled.
+/// The durable links of a process and their unsettled messages, for
+/// [`Config::termini`](crate::amqp10::config::Config::termini).
 ///
-/// One for all listeners of a process.
+/// All listeners share one registry.
 #[derive(Debug)]
-pub struct Termini {
-    shelf: Arc<Shelf>,
-    known: Mutex<Known>,
-    /// Told when a link is over.
-    ended: watch::Sender<()>,
+pub struct TerminusRegistry {
+    storage: Arc<TerminusStore>,
+    state: Mutex<RegistryState>,
+    /// Signals that messages may have been orphaned.
+    orphaned: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct RegistryState {
     links: HashMap<LinkKey, Terminus>,
-    /// When those that are away are over.
-    ends: BTreeSet<(Instant, LinkKey)>,
-    /// Links whose rows cannot be read.
-    damaged: HashSet<LinkKey>,
-    /// Whose messages are for the next client, by listener and address.
-    heirless: HashMap<Place, VecDeque<TerminusId>>,
-    /// Those of the links.
+    /// The expiry times of detached links.
+    expiries: BTreeSet<(Instant, LinkKey)>,
+    /// Links whose rows are corrupt.
+    corrupt: HashSet<LinkKey>,
+    /// Deleted termini that may have orphaned messages, by listener and address.
+    orphans: HashMap<AddressKey, VecDeque<TerminusId>>,
+    /// The IDs of the termini in `links`.
     ids: HashSet<TerminusId>,
-    /// Number of the next link.
+    /// The number of the most recent link.
     next: u64,
 }
 
 #[derive(Debug)]
 struct Terminus {
     row: TerminusRow,
-    /// When it is over; nothing while it is attached, or for ever.
-    ends_at: Option<Instant>,
+    /// The expiry time. `None` while the link is attached, or if it never expires.
+    expires_at: Option<Instant>,
     is_attached: bool,
     number: u64,
 }
 
-/// A link that outlives its connections, as operators see it.
+/// A description of a durable link for the admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptLink {
-    /// Its number in this process.
+pub struct DurableLinkInfo {
+    /// A number that identifies the link within this process.
     pub number: u64,
-    /// Where it was attached.
+    /// The name of the listener.
     pub listener: Box<str>,
-    /// Who its client proved to be.
+    /// The authenticated principal of the client.
     pub principal: Box<str>,
-    /// What its client calls itself: a claim.
+    /// The container ID, which the client chooses.
     pub container_id: Box<str>,
-    /// What its client calls the link.
+    /// The link name.
     pub name: Box<str>,
-    /// What it reads.
+    /// The source address.
     pub address: Box<str>,
-    /// Whether its client is there.
+    /// Whether the link is currently attached.
     pub is_attached: bool,
-    /// Messages that its client has not settled.
+    /// The number of unsettled messages.
     pub messages: u64,
-    /// Their bytes on the disk.
+    /// The stored size of those messages.
     pub bytes: u64,
 }
 
-/// What a client asks for.
+/// A request to open a durable link.
 #[derive(Debug)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct OpenRequest<'a> {
     pub(crate) key: LinkKey,
     pub(crate) listener: &'a str,
     pub(crate) principal: &'a Principal,
     pub(crate) container_id: &'a str,
     pub(crate) name: &'a str,
     pub(crate) address: &'a str,
-    /// How many seconds it is to outlive its link; nothing: for ever.
-    pub(crate) life_secs: Option<u32>,
-    /// It relies on an earlier life.
-    pub(crate) goes_on: bool,
-    /// How many a client may have.
-    pub(crate) most: usize,
+    /// How many seconds the terminus outlives a detach. `None` means forever.
+    pub(crate) lifetime_secs: Option<u32>,
+    /// Whether the client resumes the link, which must therefore exist.
+    pub(crate) is_resuming: bool,
+    /// The maximum number of durable links per principal.
+    pub(crate) max_links: usize,
 }
 
-/// Why a link is not kept.
+/// The reason why a durable link cannot be opened.
 #[derive(Debug)]
-pub(crate) enum Unkept {
-    /// There is no earlier life.
+pub(crate) enum OpenError {
+    /// The link to resume does not exist.
     Unknown,
-    /// Its row cannot be read.
-    Damaged,
-    /// Its client has as many as it may.
+    /// The link's row is corrupt.
+    Corrupt,
+    /// The principal has reached its limit of durable links.
     TooMany,
-    /// The store does not write.
+    /// The store failed.
     Store(StoreError),
 }
 
-/// A message that the last life of a link had not settled.
+/// An unsettled message that was loaded from the store.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct StoredMessage {
     pub(crate) number: u64,
-    pub(crate) row: Row,
+    pub(crate) row: StoredRow,
     pub(crate) envelope: Envelope,
     pub(crate) subject: Option<String>,
-    /// Attempts of clients that failed, and how often it came back.
+    /// The number of failed deliveries, and how often receivers returned the message.
     pub(crate) attempts: (u32, u32),
 }
 
-impl Termini {
-    /// Reads what an earlier run of the process left.
+impl TerminusRegistry {
+    /// Loads the durable links from the store.
     ///
     /// # Errors
-    /// [`StoreError`] when the store cannot be read, or another release wrote a row that this one does not know.
+    ///
+    /// Returns a [`StoreError`] if the store cannot be read, or if a row has an unsupported
+    /// version.
     pub async fn load(store: Arc<dyn Store>) -> Result<Arc<Self>, StoreError> {
-        let termini = Self {
-            shelf: Arc::new(Shelf::new(store)),
-            known: Mutex::default(),
-            ended: watch::Sender::new(()),
+        let registry = Self {
+            storage: Arc::new(TerminusStore::new(store)),
+            state: Mutex::default(),
+            orphaned: watch::Sender::new(()),
         };
-        let (now, today) = (Instant::now(), rows::now_millis());
+        let (now, wall_clock) = (Instant::now(), rows::now_millis());
         let mut range = rows::all_termini();
         loop {
-            let page = termini.shelf.store.scan(range.clone(), PAGE).await?;
+            let page = registry
+                .storage
+                .store
+                .scan(range.clone(), PAGE_SIZE)
+                .await?;
             let Some((last, _)) = page.last() else { break };
             range = range.after(last);
             for (key, value) in page {
@@ -151,37 +159,39 @@ impl Termini {
                 };
                 match rows::open::<TerminusRow>(&key, &value) {
                     Ok(row) => {
-                        let ends_at = row.life_secs.map(|secs| {
-                            // A clock that was set back says nothing about how long it was away.
-                            let away = row.left_at.map_or(0, |left| today.saturating_sub(left));
-                            let life = Duration::from_secs(secs.into());
-                            now + life.saturating_sub(Duration::from_millis(away))
+                        let expires_at = row.life_secs.map(|secs| {
+                            // If the clock was set back, assume that no time has passed.
+                            let detached_millis = row
+                                .left_at
+                                .map_or(0, |detached_at| wall_clock.saturating_sub(detached_at));
+                            let lifetime = Duration::from_secs(secs.into());
+                            now + lifetime.saturating_sub(Duration::from_millis(detached_millis))
                         });
-                        let mut known = termini.lock();
-                        known.insert(link, row, ends_at, false);
-                        known.ends.extend(ends_at.map(|at| (at, link)));
+                        let mut state = registry.lock();
+                        state.insert(link, row, expires_at, false);
+                        state.expiries.extend(expires_at.map(|at| (at, link)));
                     }
                     Err(StoreError::Corrupt { .. }) => {
-                        termini.set_aside(key, value);
-                        termini.lock().damaged.insert(link);
+                        registry.quarantine(key, value);
+                        registry.lock().corrupt.insert(link);
                     }
                     Err(error) => return Err(error),
                 }
             }
         }
-        termini.find_heirless().await?;
-        let links = termini.lock().links.len();
+        registry.find_orphans().await?;
+        let links = registry.lock().links.len();
         if links > 0 {
             info!(links, "restored durable AMQP links from the store");
         }
-        Ok(Arc::new(termini))
+        Ok(Arc::new(registry))
     }
 
-    /// Counts all messages, and finds those whose links were over, or damaged, when the process ended.
-    async fn find_heirless(&self) -> Result<(), StoreError> {
+    /// Counts all stored messages, and finds those whose link was deleted or is corrupt.
+    async fn find_orphans(&self) -> Result<(), StoreError> {
         let mut range = rows::all_messages();
         loop {
-            let page = self.shelf.store.scan(range.clone(), PAGE).await?;
+            let page = self.storage.store.scan(range.clone(), PAGE_SIZE).await?;
             let Some((last, _)) = page.last() else {
                 return Ok(());
             };
@@ -192,173 +202,191 @@ impl Termini {
                 };
                 if !self.lock().ids.contains(&id) {
                     match rows::open::<MessageRow>(&key, &value) {
-                        Ok(row) => self.lock().leave((row.listener, row.address), id),
+                        Ok(row) => self.lock().add_orphans((row.listener, row.address), id),
                         Err(StoreError::Corrupt { .. }) => {
-                            self.set_aside(key, value);
+                            self.quarantine(key, value);
                             continue;
                         }
                         Err(error) => return Err(error),
                     }
                 }
-                self.shelf.count(&key, value.len() as u64);
+                self.storage.add_to_totals(&key, value.len() as u64);
             }
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, RegistryState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set_aside(&self, key: Bytes, value: Bytes) {
+    fn quarantine(&self, key: Bytes, value: Bytes) {
         warn!(row = ?key, "quarantined unreadable durable link record");
-        self.shelf.order(rows::aside(&key), Some(value));
-        self.shelf.order(key, None);
+        self.storage
+            .enqueue(rows::quarantine_key(&key), Some(value));
+        self.storage.enqueue(key, None);
     }
 
-    /// Gives a client its link, with the messages that the last life had not settled, oldest first. Nobody else has the link.
+    /// Opens a durable link, and returns its unsettled messages, oldest first. The caller must own
+    /// the link's attachment.
     ///
     /// # Cancel safety
-    /// Dropped early, the link is as away as it was.
+    ///
+    /// If the future is dropped, the link stays detached.
     pub(crate) async fn open(
         self: &Arc<Self>,
-        asked: Asked<'_>,
-    ) -> Result<(Lease, Vec<Found>), Unkept> {
-        let (row, is_new) = self.lock().attach(&asked)?;
+        request: OpenRequest<'_>,
+    ) -> Result<(LinkLease, Vec<StoredMessage>), OpenError> {
+        let (row, is_new) = self.lock().attach(&request)?;
         if is_new {
-            // Another one may have had the name.
-            self.ended.send_replace(());
+            // This may have replaced a link with the same name.
+            self.orphaned.send_replace(());
         }
-        let mut lease = Lease {
-            termini: Arc::clone(self),
-            key: asked.key,
+        let mut lease = LinkLease {
+            registry: Arc::clone(self),
+            key: request.key,
             id: row.id,
-            place: Arc::new((row.listener.clone(), row.address.clone())),
-            // Names are never used again, also after a restart that has forgotten the last one.
+            location: Arc::new((row.listener.clone(), row.address.clone())),
+            // Derive numbers from the clock, so that tags are not reused after a restart.
             next: rows::now_millis() << 16,
-            is_over: is_new,
+            is_closed: is_new,
         };
-        let key = asked.key.row();
-        let written = self.shelf.write(key.clone(), rows::seal(&key, &row)).await;
-        written.map_err(Unkept::Store)?;
-        lease.is_over = false;
-        let found = match is_new {
+        let key = request.key.row();
+        let written = self
+            .storage
+            .write(key.clone(), rows::seal(&key, &row))
+            .await;
+        written.map_err(OpenError::Store)?;
+        lease.is_closed = false;
+        let loaded = match is_new {
             true => Vec::new(),
-            false => self.messages(row.id).await.map_err(Unkept::Store)?,
+            false => self.messages(row.id).await.map_err(OpenError::Store)?,
         };
-        if let Some(last) = found.last() {
+        if let Some(last) = loaded.last() {
             lease.next = lease.next.max(last.number + 1);
         }
-        Ok((lease, found))
+        Ok((lease, loaded))
     }
 
-    /// Everything that a terminus has and nobody in this process.
-    async fn messages(&self, id: TerminusId) -> Result<Vec<Found>, StoreError> {
-        let mut all = Vec::new();
+    /// Loads all messages of a terminus that are not checked out.
+    async fn messages(&self, id: TerminusId) -> Result<Vec<StoredMessage>, StoreError> {
+        let mut messages = Vec::new();
         let mut range = id.messages();
-        while let Some((found, next)) = self.page(id, range, PAGE).await? {
-            all.extend(found);
+        while let Some((loaded, next)) = self.page(id, range, PAGE_SIZE).await? {
+            messages.extend(loaded);
             range = next;
         }
-        Ok(all)
+        Ok(messages)
     }
 
-    /// Some messages of a terminus, and the range of the others; `None` at its end.
+    /// Loads up to `limit` rows of a terminus, and returns the messages and the remaining range.
+    /// Returns `None` at the end.
     async fn page(
         &self,
         id: TerminusId,
         range: KeyRange,
         limit: usize,
-    ) -> Result<Option<(Vec<Found>, KeyRange)>, StoreError> {
-        // Before the store is read: what is let go meanwhile was on this list.
+    ) -> Result<Option<(Vec<StoredMessage>, KeyRange)>, StoreError> {
+        // Take the snapshot before the scan, so that it includes rows that are deleted meanwhile.
         let prefix = id.messages().start;
-        let taken = self.shelf.taken(&range.start, &prefix);
-        let rows = self.shelf.store.scan(range.clone(), limit).await?;
+        let checked_out = self.storage.checked_out(&range.start, &prefix);
+        let rows = self.storage.store.scan(range.clone(), limit).await?;
         let Some((last, _)) = rows.last() else {
             return Ok(None);
         };
         let rest = range.after(last);
-        let mut found = Vec::new();
+        let mut loaded = Vec::new();
         for (key, value) in rows {
-            if taken.contains(&key) {
+            if checked_out.contains(&key) {
                 continue;
             }
-            match (rows::number(&key), rows::open::<MessageRow>(&key, &value)) {
+            match (
+                rows::message_number(&key),
+                rows::open::<MessageRow>(&key, &value),
+            ) {
                 (Some(number), Ok(mut message)) => {
                     let subject = message.subject.take();
-                    let place = (message.listener.clone(), message.address.clone());
+                    let location = (message.listener.clone(), message.address.clone());
                     let attempts = (message.failed, message.returns);
                     let bytes = value.len() as u64;
                     match message.into_envelope() {
-                        Some(envelope) => found.push(Found {
+                        Some(envelope) => loaded.push(StoredMessage {
                             number,
-                            row: self.shelf.take(key, Arc::new(place), bytes),
+                            row: self.storage.check_out(key, Arc::new(location), bytes),
                             envelope,
                             subject,
                             attempts,
                         }),
-                        None => self.set_aside(key, value),
+                        None => self.quarantine(key, value),
                     }
                 }
                 (_, Err(error @ StoreError::Version { .. })) => return Err(error),
-                _ => self.set_aside(key, value),
+                _ => self.quarantine(key, value),
             }
         }
-        Ok(Some((found, rest)))
+        Ok(Some((loaded, rest)))
     }
 
-    /// The next link that left messages for the readers of an address. Waits for one.
+    /// Waits for the next deleted link of an address that may have orphaned messages.
     ///
     /// # Cancel safety
-    /// Safe.
-    pub(crate) async fn heirless(self: &Arc<Self>, listener: &str, address: &str) -> Heirloom {
-        let place: Place = (listener.into(), address.into());
-        let mut ended = self.ended.subscribe();
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn next_orphans(
+        self: &Arc<Self>,
+        listener: &str,
+        address: &str,
+    ) -> OrphanCursor {
+        let location: AddressKey = (listener.into(), address.into());
+        let mut orphaned = self.orphaned.subscribe();
         loop {
             let next = {
-                let mut known = self.lock();
-                let left = known.heirless.get_mut(&place);
-                left.and_then(VecDeque::pop_front)
+                let mut state = self.lock();
+                let ids = state.orphans.get_mut(&location);
+                ids.and_then(VecDeque::pop_front)
             };
             if let Some(id) = next {
-                return Heirloom {
-                    termini: Arc::clone(self),
-                    place,
+                return OrphanCursor {
+                    registry: Arc::clone(self),
+                    location,
                     id,
                     range: id.messages(),
-                    is_over: false,
+                    is_exhausted: false,
                 };
             }
             // The sender lives in `self`, so the wait cannot fail.
-            let _: Result<(), watch::error::RecvError> = ended.changed().await;
+            let _: Result<(), watch::error::RecvError> = orphaned.changed().await;
         }
     }
 
-    /// The next message of a link that is over; `None` after the last one.
-    pub(crate) async fn inherit(&self, of: &mut Heirloom) -> Result<Option<Found>, StoreError> {
-        while let Some((mut found, next)) = self.page(of.id, of.range.clone(), 1).await? {
-            of.range = next;
-            if let Some(found) = found.pop() {
-                return Ok(Some(found));
+    /// Loads the next orphaned message. Returns `None` after the last one.
+    pub(crate) async fn next_orphan(
+        &self,
+        cursor: &mut OrphanCursor,
+    ) -> Result<Option<StoredMessage>, StoreError> {
+        while let Some((mut loaded, next)) = self.page(cursor.id, cursor.range.clone(), 1).await? {
+            cursor.range = next;
+            if let Some(loaded) = loaded.pop() {
+                return Ok(Some(loaded));
             }
         }
-        of.is_over = true;
+        cursor.is_exhausted = true;
         Ok(None)
     }
 
-    /// The links that are kept.
+    /// Returns all durable links.
     #[must_use]
-    pub fn links(&self) -> Vec<KeptLink> {
-        let known = self.lock();
-        let links = known.links.values().map(|it| {
-            let (messages, bytes) = self.shelf.counted(it.row.id);
-            KeptLink {
-                number: it.number,
-                listener: it.row.listener.clone(),
-                principal: it.row.principal.clone(),
-                container_id: it.row.container_id.clone(),
-                name: it.row.name.clone(),
-                address: it.row.address.clone(),
-                is_attached: it.is_attached,
+    pub fn links(&self) -> Vec<DurableLinkInfo> {
+        let state = self.lock();
+        let links = state.links.values().map(|terminus| {
+            let (messages, bytes) = self.storage.totals(terminus.row.id);
+            DurableLinkInfo {
+                number: terminus.number,
+                listener: terminus.row.listener.clone(),
+                principal: terminus.row.principal.clone(),
+                container_id: terminus.row.container_id.clone(),
+                name: terminus.row.name.clone(),
+                address: terminus.row.address.clone(),
+                is_attached: terminus.is_attached,
                 messages,
                 bytes,
             }
@@ -366,148 +394,159 @@ impl Termini {
         links.collect()
     }
 
-    /// Ends the links of a container-id whose clients are away, and says how many there were. Their messages go to the next client.
-    pub fn end(&self, container_id: &str) -> usize {
-        self.end_those(|it| !it.is_attached && *it.row.container_id == *container_id)
+    /// Deletes the detached links of a container, and returns their number. Their messages go to
+    /// other receivers.
+    pub fn delete_container(&self, container_id: &str) -> usize {
+        self.delete_where(|terminus| {
+            !terminus.is_attached && *terminus.row.container_id == *container_id
+        })
     }
 
-    /// The same for the one link that [`links`](Self::links) shows with this number.
-    pub fn end_one(&self, number: u64) -> usize {
-        self.end_those(|it| !it.is_attached && it.number == number)
+    /// Deletes the link that [`links`](Self::links) lists with this number, if it is detached.
+    /// Returns the number of deleted links.
+    pub fn delete_by_number(&self, number: u64) -> usize {
+        self.delete_where(|terminus| !terminus.is_attached && terminus.number == number)
     }
 
-    /// Ends a link whose client said so before it had it, unless somebody has it now.
-    pub(crate) fn end_link(&self, key: &LinkKey) {
-        let mut known = self.lock();
-        let is_away = known.links.get(key).is_some_and(|it| !it.is_attached);
-        if is_away {
-            known.end(key);
-            self.shelf.order(key.row(), None);
+    /// Deletes a link unless it is attached.
+    pub(crate) fn delete_link(&self, key: &LinkKey) {
+        let mut state = self.lock();
+        let is_detached = state
+            .links
+            .get(key)
+            .is_some_and(|terminus| !terminus.is_attached);
+        if is_detached {
+            state.remove(key);
+            self.storage.enqueue(key.row(), None);
         }
-        drop(known);
-        if is_away {
-            self.ended.send_replace(());
+        drop(state);
+        if is_detached {
+            self.orphaned.send_replace(());
         }
     }
 
-    fn end_those(&self, is_over: impl Fn(&Terminus) -> bool) -> usize {
-        let mut known = self.lock();
-        let links = known.links.iter();
-        let over = links.filter(|(_, it)| is_over(it));
-        let over: Vec<LinkKey> = over.map(|(key, _)| *key).collect();
-        for key in &over {
-            known.end(key);
-            self.shelf.order(key.row(), None);
+    fn delete_where(&self, predicate: impl Fn(&Terminus) -> bool) -> usize {
+        let mut state = self.lock();
+        let links = state.links.iter();
+        let keys = links.filter(|(_, terminus)| predicate(terminus));
+        let keys: Vec<LinkKey> = keys.map(|(key, _)| *key).collect();
+        for key in &keys {
+            state.remove(key);
+            self.storage.enqueue(key.row(), None);
         }
-        drop(known);
-        self.ended.send_replace(());
-        over.len()
+        drop(state);
+        self.orphaned.send_replace(());
+        keys.len()
     }
 
-    /// Ends the links of a listener whose clients have nothing kept any more, by their principals: others get what was kept for them.
-    pub(crate) fn give_up(&self, listener: &str, keeps: impl Fn(&str) -> bool) {
-        self.end_those(|it| *it.row.listener == *listener && !keeps(&it.row.principal));
+    /// Deletes the links of a listener whose principals may no longer have durable links. Their
+    /// messages go to other receivers.
+    pub(crate) fn delete_disallowed(&self, listener: &str, is_allowed: impl Fn(&str) -> bool) {
+        self.delete_where(|terminus| {
+            *terminus.row.listener == *listener && !is_allowed(&terminus.row.principal)
+        });
     }
 
-    /// Writes what is to be written, and ends links whose time is over, until `over`.
-    pub(crate) async fn keep(&self, over: CancellationToken) {
+    /// Flushes queued writes and deletes expired links, until `stop` is cancelled.
+    pub(crate) async fn run(&self, stop: CancellationToken) {
         loop {
-            self.check_left();
-            let next = self.check_time(Instant::now());
-            match self.shelf.write_down().await {
-                Wrote::Something => continue,
-                Wrote::Nothing if over.is_cancelled() => return,
-                Wrote::Nothing => {}
-                // Once more at the end, and then whoever has the store next finds it as it is.
-                Wrote::Failed if over.is_cancelled() => {
-                    self.shelf.write_down().await;
+            self.orphan_released();
+            let next = self.expire_links(Instant::now());
+            match self.storage.flush().await {
+                FlushResult::Flushed => continue,
+                FlushResult::Idle if stop.is_cancelled() => return,
+                FlushResult::Idle => {}
+                // Retry once at shutdown. The store stays consistent even if that fails.
+                FlushResult::Failed if stop.is_cancelled() => {
+                    self.storage.flush().await;
                     return;
                 }
-                Wrote::Failed => {
-                    sleep(RETRY).await;
+                FlushResult::Failed => {
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
             tokio::select! {
-                () = self.shelf.orders.notified() => {}
-                () = over.cancelled() => {}
+                () = self.storage.changed.notified() => {}
+                () = stop.cancelled() => {}
                 () = sleep_until(next) => {}
             }
         }
     }
 
-    /// What somebody let go of is its link's again, or the next client's when there is none.
-    fn check_left(&self) {
-        let left = self.shelf.left();
-        if left.is_empty() {
+    /// Marks released messages as orphaned if their link no longer exists.
+    fn orphan_released(&self) {
+        let released = self.storage.take_released();
+        if released.is_empty() {
             return;
         }
-        let mut known = self.lock();
-        for (key, place) in left {
+        let mut state = self.lock();
+        for (key, location) in released {
             if let Some(id) = TerminusId::from_row(&key)
-                && !known.ids.contains(&id)
+                && !state.ids.contains(&id)
             {
-                known.leave(Place::clone(&place), id);
+                state.add_orphans(AddressKey::clone(&location), id);
             }
         }
-        drop(known);
-        self.ended.send_replace(());
+        drop(state);
+        self.orphaned.send_replace(());
     }
 
-    /// Ends links whose time is over; says when the next one is.
-    fn check_time(&self, now: Instant) -> Instant {
-        let mut known = self.lock();
-        while let Some((at, key)) = known.ends.first().copied() {
+    /// Deletes expired links, and returns the time of the next check.
+    fn expire_links(&self, now: Instant) -> Instant {
+        let mut state = self.lock();
+        while let Some((at, key)) = state.expiries.first().copied() {
             if at > now {
                 return at;
             }
-            known.ends.remove(&(at, key));
-            known.end(&key);
-            self.shelf.order(key.row(), None);
-            self.ended.send_replace(());
+            state.expiries.remove(&(at, key));
+            state.remove(&key);
+            self.storage.enqueue(key.row(), None);
+            self.orphaned.send_replace(());
         }
-        now + IDLE
+        now + IDLE_INTERVAL
     }
 }
 
-impl Known {
-    /// The row of a link that is attached now, and whether it is a new one.
-    fn attach(&mut self, asked: &Asked<'_>) -> Result<(TerminusRow, bool), Unkept> {
-        if self.damaged.contains(&asked.key) {
-            return Err(Unkept::Damaged);
+impl RegistryState {
+    /// Marks a link as attached, and returns its row and whether it is new.
+    fn attach(&mut self, request: &OpenRequest<'_>) -> Result<(TerminusRow, bool), OpenError> {
+        if self.corrupt.contains(&request.key) {
+            return Err(OpenError::Corrupt);
         }
-        if let Some(known) = self.links.get_mut(&asked.key)
-            && *known.row.address == *asked.address
+        if let Some(terminus) = self.links.get_mut(&request.key)
+            && *terminus.row.address == *request.address
         {
-            if let Some(at) = known.ends_at.take() {
-                self.ends.remove(&(at, asked.key));
+            if let Some(at) = terminus.expires_at.take() {
+                self.expiries.remove(&(at, request.key));
             }
-            (known.row.life_secs, known.row.left_at) = (asked.life_secs, None);
-            known.is_attached = true;
-            return Ok((known.row.clone(), false));
+            (terminus.row.life_secs, terminus.row.left_at) = (request.lifetime_secs, None);
+            terminus.is_attached = true;
+            return Ok((terminus.row.clone(), false));
         }
-        if asked.goes_on {
-            return Err(Unkept::Unknown);
+        if request.is_resuming {
+            return Err(OpenError::Unknown);
         }
-        // Another address under the old name: that link is over.
-        self.end(&asked.key);
-        let theirs = self.links.values().filter(|it| {
-            *it.row.listener == *asked.listener && *it.row.principal == *asked.principal.as_str()
+        // The name is reused for another address, so delete the old link.
+        self.remove(&request.key);
+        let owned = self.links.values().filter(|terminus| {
+            *terminus.row.listener == *request.listener
+                && *terminus.row.principal == *request.principal.as_str()
         });
-        if theirs.count() >= asked.most {
-            return Err(Unkept::TooMany);
+        if owned.count() >= request.max_links {
+            return Err(OpenError::TooMany);
         }
         let row = TerminusRow {
             id: TerminusId::random(),
-            listener: asked.listener.into(),
-            principal: asked.principal.as_str().into(),
-            container_id: asked.container_id.into(),
-            name: asked.name.into(),
-            address: asked.address.into(),
-            life_secs: asked.life_secs,
+            listener: request.listener.into(),
+            principal: request.principal.as_str().into(),
+            container_id: request.container_id.into(),
+            name: request.name.into(),
+            address: request.address.into(),
+            life_secs: request.lifetime_secs,
             left_at: None,
         };
-        self.insert(asked.key, row.clone(), None, true);
+        self.insert(request.key, row.clone(), None, true);
         Ok((row, true))
     }
 
@@ -515,115 +554,121 @@ impl Known {
         &mut self,
         link: LinkKey,
         row: TerminusRow,
-        ends_at: Option<Instant>,
+        expires_at: Option<Instant>,
         is_attached: bool,
     ) {
         self.next += 1;
         self.ids.insert(row.id);
         let terminus = Terminus {
             row,
-            ends_at,
+            expires_at,
             is_attached,
             number: self.next,
         };
         self.links.insert(link, terminus);
     }
 
-    /// A link is over, and its messages are the next client's.
-    fn end(&mut self, key: &LinkKey) {
-        if let Some(Terminus { row, ends_at, .. }) = self.links.remove(key) {
-            if let Some(at) = ends_at {
-                self.ends.remove(&(at, *key));
+    /// Removes a link and orphans its messages.
+    fn remove(&mut self, key: &LinkKey) {
+        if let Some(Terminus {
+            row, expires_at, ..
+        }) = self.links.remove(key)
+        {
+            if let Some(at) = expires_at {
+                self.expiries.remove(&(at, *key));
             }
             self.ids.remove(&row.id);
-            self.leave((row.listener, row.address), row.id);
+            self.add_orphans((row.listener, row.address), row.id);
         }
     }
 
-    /// A terminus without a link may have messages for others.
-    fn leave(&mut self, place: Place, id: TerminusId) {
-        let left = self.heirless.entry(place).or_default();
-        if !left.contains(&id) {
-            left.push_back(id);
+    /// Records that a deleted terminus may have orphaned messages.
+    fn add_orphans(&mut self, location: AddressKey, id: TerminusId) {
+        let ids = self.orphans.entry(location).or_default();
+        if !ids.contains(&id) {
+            ids.push_back(id);
         }
     }
 }
 
-/// What a link left that is over.
+/// A cursor over the orphaned messages of a deleted link.
 #[derive(Debug)]
-pub(crate) struct Heirloom {
-    termini: Arc<Termini>,
-    place: Place,
+pub(crate) struct OrphanCursor {
+    registry: Arc<TerminusRegistry>,
+    location: AddressKey,
     id: TerminusId,
     range: KeyRange,
-    is_over: bool,
+    is_exhausted: bool,
 }
 
-impl Drop for Heirloom {
-    /// What was not read to its end is there for whoever asks next.
+impl Drop for OrphanCursor {
+    /// Requeues the terminus if the cursor did not reach the end.
     fn drop(&mut self) {
-        if !self.is_over {
-            let mut known = self.termini.lock();
-            known.leave(self.place.clone(), self.id);
-            drop(known);
-            self.termini.ended.send_replace(());
+        if !self.is_exhausted {
+            let mut state = self.registry.lock();
+            state.add_orphans(self.location.clone(), self.id);
+            drop(state);
+            self.registry.orphaned.send_replace(());
         }
     }
 }
 
-/// A link that is attached. Dropped, it is away, and its client may come back.
+/// An attached durable link. Dropping it detaches the link, which the client can resume later.
 #[derive(Debug)]
-pub(crate) struct Lease {
-    termini: Arc<Termini>,
+pub(crate) struct LinkLease {
+    registry: Arc<TerminusRegistry>,
     key: LinkKey,
     id: TerminusId,
-    place: Arc<Place>,
+    location: Arc<AddressKey>,
     next: u64,
-    is_over: bool,
+    is_closed: bool,
 }
 
-impl Lease {
-    /// Writes a message down, under the next number; it is safe when this resolves.
+impl LinkLease {
+    /// Stores a message under the next number. It is durable once the future resolves.
     pub(crate) fn put(
         &mut self,
         message: impl FnOnce((&str, &str)) -> MessageRow,
-    ) -> (u64, BoxFuture<'static, Result<Row, StoreError>>) {
+    ) -> (u64, BoxFuture<'static, Result<StoredRow, StoreError>>) {
         let number = self.next;
         self.next += 1;
         let key = self.id.message(number);
-        let (listener, address) = &*self.place;
+        let (listener, address) = &*self.location;
         let value = rows::seal(&key, &message((&**listener, &**address)));
-        let (shelf, place) = (Arc::clone(&self.termini.shelf), Arc::clone(&self.place));
-        (number, Box::pin(shelf.put(key, value, place)))
+        let (storage, location) = (
+            Arc::clone(&self.registry.storage),
+            Arc::clone(&self.location),
+        );
+        (number, Box::pin(storage.put(key, value, location)))
     }
 
-    /// Its client ended it.
-    pub(crate) fn end(mut self) {
-        self.is_over = true;
+    /// Deletes the link, because the client closed it.
+    pub(crate) fn close(mut self) {
+        self.is_closed = true;
     }
 }
 
-impl Drop for Lease {
+impl Drop for LinkLease {
     fn drop(&mut self) {
-        let termini = &self.termini;
-        let mut known = termini.lock();
+        let registry = &self.registry;
+        let mut state = registry.lock();
         let key = self.key.row();
-        if self.is_over {
-            known.end(&self.key);
-            termini.shelf.order(key, None);
-            drop(known);
-            termini.ended.send_replace(());
-        } else if let Some(terminus) = known.links.get_mut(&self.key) {
+        if self.is_closed {
+            state.remove(&self.key);
+            registry.storage.enqueue(key, None);
+            drop(state);
+            registry.orphaned.send_replace(());
+        } else if let Some(terminus) = state.links.get_mut(&self.key) {
             terminus.is_attached = false;
             let Some(secs) = terminus.row.life_secs else {
                 return;
             };
             let at = Instant::now() + Duration::from_secs(secs.into());
-            terminus.ends_at = Some(at);
+            terminus.expires_at = Some(at);
             terminus.row.left_at = Some(rows::now_millis());
             let value = rows::seal(&key, &terminus.row);
-            known.ends.insert((at, self.key));
-            termini.shelf.order(key, Some(value));
+            state.expiries.insert((at, self.key));
+            registry.storage.enqueue(key, Some(value));
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Keys and values of the rows that links have in the store. [reconciled 5]
+//! The store keys and values of durable links.
 //!
 //! ```text
-//! T H(listener, principal, container-id, link name, role)   terminus
-//! U id of the terminus, number u64                          message that its client has not settled
-//! X key                                                     row that cannot be read
+//! T hash(listener, principal, container ID, link name, role)   terminus
+//! U terminus ID, message number (u64)                          unsettled message
+//! X original key                                               quarantined row
 //! ```
 //!
-//! A terminus that is made anew under an old name has another id, so it never finds messages of the old one.
+//! A terminus that is recreated under an old name gets a new ID, so it never sees the old one's
+//! messages.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,30 +17,31 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weida_bridge::store::{KeyRange, key_hash, record};
 use weida_bridge::{
-    Envelope, GatewayId, HeaderType, MessageId, Meta, Principal, StoreError, Topic, Trace, Via,
+    Envelope, GatewayId, HeaderType, Headers, MessageId, Principal, StoreError, Topic, Trace, Via,
     WEIDA,
 };
 
 use crate::amqp10::codec::Role;
 
-/// Version of every value here; a field that is added needs none.
+/// The format version of all values. Adding a field does not require a new version.
 const VERSION: u8 = 1;
 
 const TERMINUS: u8 = b'T';
 const MESSAGE: u8 = b'U';
-const ASIDE: u8 = b'X';
+const QUARANTINE: u8 = b'X';
 
-/// Which link: its name and direction, and whoever proved to be its owner.
+/// The identity of a link: a hash of its listener, authenticated owner, name and direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct LinkKey([u8; 16]);
 
-/// What the messages of one terminus have in common.
+/// The ID of a terminus, which prefixes the keys of its messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct TerminusId([u8; 16]);
 
 impl LinkKey {
-    /// `role` is the client's end. A container-id is a claim, so it never stands alone.
-    pub(crate) fn of(
+    /// Derives a link's key. `role` is the client's role. The container ID is unauthenticated, so
+    /// it is always combined with the principal.
+    pub(crate) fn new(
         listener: &str,
         principal: &Principal,
         container_id: &str,
@@ -59,14 +61,14 @@ impl LinkKey {
         ]))
     }
 
-    /// The link of a terminus's key.
+    /// Parses the key of a terminus row.
     pub(super) fn from_row(key: &[u8]) -> Option<Self> {
         let (table, key) = key.split_first()?;
         (*table == TERMINUS).then_some(Self(key.try_into().ok()?))
     }
 
     pub(super) fn row(self) -> Bytes {
-        joined(TERMINUS, &[&self.0])
+        build_key(TERMINUS, &[&self.0])
     }
 }
 
@@ -75,22 +77,22 @@ impl TerminusId {
         Self(rand::random())
     }
 
-    /// The terminus of a message's key.
+    /// Returns the terminus ID in the key of a message row.
     pub(super) fn from_row(key: &[u8]) -> Option<Self> {
         Some(Self(key.get(1..17)?.try_into().ok()?))
     }
 
     pub(super) fn message(self, number: u64) -> Bytes {
-        joined(MESSAGE, &[&self.0, &number.to_be_bytes()])
+        build_key(MESSAGE, &[&self.0, &number.to_be_bytes()])
     }
 
     pub(super) fn messages(self) -> KeyRange {
-        KeyRange::prefix(joined(MESSAGE, &[&self.0]))
+        KeyRange::prefix(build_key(MESSAGE, &[&self.0]))
     }
 }
 
-/// The number in a message's key.
-pub(super) fn number(key: &[u8]) -> Option<u64> {
+/// Returns the message number in the key of a message row.
+pub(super) fn message_number(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(17..)?.try_into().ok()?))
 }
 
@@ -102,12 +104,12 @@ pub(super) fn all_messages() -> KeyRange {
     KeyRange::prefix(vec![MESSAGE])
 }
 
-/// Where a row goes that cannot be read.
-pub(super) fn aside(key: &[u8]) -> Bytes {
-    joined(ASIDE, &[key])
+/// Returns the key under which a corrupt row is quarantined.
+pub(super) fn quarantine_key(key: &[u8]) -> Bytes {
+    build_key(QUARANTINE, &[key])
 }
 
-fn joined(table: u8, parts: &[&[u8]]) -> Bytes {
+fn build_key(table: u8, parts: &[&[u8]]) -> Bytes {
     let mut key = BytesMut::with_capacity(32);
     key.put_u8(table);
     parts.iter().for_each(|part| key.put_slice(part));
@@ -122,7 +124,7 @@ pub(super) fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, S
     record::open(key, VERSION, value)
 }
 
-/// A terminus, with its names for whoever reads the file.
+/// A stored terminus. The key is a hash, so the names are repeated here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TerminusRow {
     #[serde(rename = "i")]
@@ -137,23 +139,24 @@ pub(super) struct TerminusRow {
     pub(super) name: Box<str>,
     #[serde(rename = "a")]
     pub(super) address: Box<str>,
-    /// Seconds that it outlives its link; nothing: for ever.
+    /// How many seconds the terminus outlives a detach. `None` means forever.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub(super) life_secs: Option<u32>,
-    /// When its link went, in milliseconds since 1970; nothing while it is there.
+    /// The time of the detach, in milliseconds since the Unix epoch. `None` while attached.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub(super) left_at: Option<u64>,
 }
 
-/// A message that its client has not settled. Whoever proved a key is text here: nothing that is read back is an identity.
+/// A stored unsettled message. The peer ID is restored as text only, not as an authenticated
+/// identity.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MessageRow {
-    /// The listener and the address that it was for.
+    /// The listener that the message was routed to.
     #[serde(rename = "l")]
     pub(super) listener: Box<str>,
     #[serde(rename = "a")]
     pub(super) address: Box<str>,
-    /// In weida syntax.
+    /// The topic in weida syntax.
     #[serde(rename = "t")]
     topic: String,
     /// The subject to send it with. Version 0.2 did not store one.
@@ -165,7 +168,7 @@ pub(crate) struct MessageRow {
     content_type: Option<Box<str>>,
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     trace: Option<(String, Option<String>)>,
-    /// When it ends, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since the Unix epoch.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     expires_at: Option<u64>,
     #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
@@ -179,7 +182,7 @@ pub(crate) struct MessageRow {
     peer: Option<Box<str>>,
     #[serde(rename = "n")]
     id: (u64, u64),
-    /// Attempts of clients that failed, and how often it came back.
+    /// The number of failed deliveries.
     #[serde(rename = "f")]
     pub(super) failed: u32,
     #[serde(rename = "r")]
@@ -187,30 +190,31 @@ pub(crate) struct MessageRow {
 }
 
 impl MessageRow {
-    /// `place` is the listener and the address; `attempts` those that failed, and how often it came back.
+    /// Creates a row. `location` is the listener and the address. `attempts` is the number of
+    /// failed deliveries and the number of returns.
     pub(crate) fn new(
         envelope: &Envelope,
         subject: &str,
-        place: (&str, &str),
+        location: (&str, &str),
         attempts: (u32, u32),
     ) -> Self {
         let trace = envelope.trace.as_ref();
-        let meta = envelope.meta.iter();
-        let types = envelope.meta.iter_typed();
+        let headers = envelope.headers.iter();
+        let types = envelope.headers.iter_typed();
         let topic = envelope.topic.to_syntax(&WEIDA.unbounded());
         Self {
-            listener: place.0.into(),
-            address: place.1.into(),
+            listener: location.0.into(),
+            address: location.1.into(),
             topic: topic.unwrap_or_else(|_| envelope.topic.as_str().to_owned()),
             subject: Some(subject.to_owned()),
             payload: envelope.payload.clone(),
             content_type: envelope.content_type.clone(),
-            trace: trace.map(|it| (it.parent.clone(), it.state.clone())),
+            trace: trace.map(|trace| (trace.parent.clone(), trace.state.clone())),
             expires_at: envelope.expires_at.map(|at| {
-                let left = at.saturating_duration_since(Instant::now());
-                now_millis().saturating_add(millis(left))
+                let remaining = at.saturating_duration_since(Instant::now());
+                now_millis().saturating_add(millis(remaining))
             }),
-            meta: meta
+            meta: headers
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             meta_types: types.map(|(.., value_type)| value_type.code()).collect(),
@@ -222,13 +226,14 @@ impl MessageRow {
         }
     }
 
-    /// The message again; `None` when a field is nothing that this release could have written.
+    /// Restores the envelope. Returns `None` if a field is invalid.
     pub(super) fn into_envelope(self) -> Option<Envelope> {
         let now = Instant::now();
-        let mut meta = Meta::new();
+        let mut headers = Headers::new();
         let mut types = self.meta_types.into_iter().map(HeaderType::from_code);
         for (name, value) in self.meta {
-            meta.push_typed(name, value, types.next().unwrap_or_default())
+            headers
+                .push_typed(name, value, types.next().unwrap_or_default())
                 .ok()?;
         }
         let trace = self.trace;
@@ -236,13 +241,13 @@ impl MessageRow {
             content_type: self.content_type,
             trace: trace.map(|(parent, state)| Box::new(Trace { parent, state })),
             expires_at: self.expires_at.map(|at| {
-                let left = Duration::from_millis(at.saturating_sub(now_millis()));
-                // Further than a moment can be is no end.
-                now.checked_add(left).unwrap_or(now + FAR)
+                let remaining = Duration::from_millis(at.saturating_sub(now_millis()));
+                // Treat an unrepresentable instant as the far future.
+                now.checked_add(remaining).unwrap_or(now + FAR_FUTURE)
             }),
-            meta,
-            via: Via::claimed(self.via.into_iter().map(GatewayId)),
-            peer_was: self.peer,
+            headers,
+            via: Via::from_received(self.via.into_iter().map(GatewayId)),
+            stored_peer_id: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
             redeliverable: true,
             ..Envelope::new(Topic::new(&WEIDA, self.topic), self.payload, now)
@@ -251,9 +256,9 @@ impl MessageRow {
 }
 
 /// A century.
-const FAR: Duration = Duration::from_secs(100 * 365 * 86_400);
+const FAR_FUTURE: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The machine's clock, in milliseconds since 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(super) fn now_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     millis(since.unwrap_or_default())
@@ -267,21 +272,20 @@ fn millis(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    /// What a client gets after a restart is what it would have got before. [reconciled 5]
     #[test]
-    fn a_message_comes_back_from_its_row() {
+    fn message_round_trips_through_its_row() {
         let payload = Bytes::from_static(b"\x00x");
         let topic = Topic::new(&WEIDA, "a.b");
         let now = Instant::now();
         let mut before = Envelope::new(topic, payload, now);
         before.content_type = Some("text/plain".into());
-        before.meta.push("site", "1").unwrap();
+        before.headers.push("site", "1").unwrap();
         before
-            .meta
+            .headers
             .push_typed("n", "2", HeaderType::from_code(b'I'))
             .unwrap();
         before.via.push(GatewayId([3; 8])).unwrap();
-        before.peer_was = Some("sha256:00".into());
+        before.stored_peer_id = Some("sha256:00".into());
         before.expires_at = Some(now + Duration::from_secs(60));
         let id = TerminusId::random();
         let key = id.message(7);
@@ -290,17 +294,22 @@ mod tests {
         assert_eq!((read.failed, read.returns), (2, 3));
         let after = read.into_envelope().unwrap();
         assert_eq!(
-            (&after.payload, after.topic.as_str(), &after.meta, after.id),
-            (&before.payload, "a.b", &before.meta, before.id)
+            (
+                &after.payload,
+                after.topic.as_str(),
+                &after.headers,
+                after.id
+            ),
+            (&before.payload, "a.b", &before.headers, before.id)
         );
         assert_eq!(
-            (&after.via, &after.peer_was, &after.content_type),
-            (&before.via, &before.peer_was, &before.content_type)
+            (&after.via, &after.stored_peer_id, &after.content_type),
+            (&before.via, &before.stored_peer_id, &before.content_type)
         );
-        let left = after.expires_at.unwrap().saturating_duration_since(now);
-        assert!(left > Duration::from_secs(50) && left < Duration::from_secs(70));
+        let remaining = after.expires_at.unwrap().saturating_duration_since(now);
+        assert!(remaining > Duration::from_secs(50) && remaining < Duration::from_secs(70));
         assert_eq!(
-            (TerminusId::from_row(&key), number(&key)),
+            (TerminusId::from_row(&key), message_number(&key)),
             (Some(id), Some(7))
         );
         assert!(id.messages().contains(&key));
@@ -327,20 +336,24 @@ mod tests {
         assert_eq!(envelope.topic, Topic::new(&WEIDA, "a.b"));
         assert!(
             envelope
-                .meta
+                .headers
                 .iter_typed()
                 .eq([("site", "1", HeaderType::TEXT)])
         );
     }
 
-    /// The same claims of two principals are two links. [amqp 21 B-9]
+    /// Two principals with the same container ID and link name have different links.
     #[test]
-    fn amqp_b09_a_claimed_container_id_gives_nothing() {
-        let of = |who: &str, role| LinkKey::of("amqp", &Principal::user(who), "c", "l", role);
-        assert_ne!(of("ann", Role::Receiver), of("bob", Role::Receiver));
-        assert_ne!(of("ann", Role::Receiver), of("ann", Role::Sender));
-        assert_eq!(of("ann", Role::Sender), of("ann", Role::Sender));
-        let key = of("ann", Role::Sender);
+    fn link_key_depends_on_principal_and_role() {
+        let key_for =
+            |user: &str, role| LinkKey::new("amqp", &Principal::user(user), "c", "l", role);
+        assert_ne!(
+            key_for("ann", Role::Receiver),
+            key_for("bob", Role::Receiver)
+        );
+        assert_ne!(key_for("ann", Role::Receiver), key_for("ann", Role::Sender));
+        assert_eq!(key_for("ann", Role::Sender), key_for("ann", Role::Sender));
+        let key = key_for("ann", Role::Sender);
         assert_eq!(LinkKey::from_row(&key.row()), Some(key));
     }
 }

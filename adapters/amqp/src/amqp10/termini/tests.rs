@@ -1,4 +1,4 @@
-//! What a link finds when it comes back, and who has its messages when it does not.
+//! Tests of resuming, expiring and deleting durable links.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,70 +10,74 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::store::KeyRange;
 use weida_bridge::{Envelope, MemoryStore, Principal, Store, Topic};
 
-use super::registry::{Asked, Found, Lease, Termini, Unkept};
+use super::registry::{LinkLease, OpenError, OpenRequest, StoredMessage, TerminusRegistry};
 use super::rows::{LinkKey, MessageRow, all_termini};
 use crate::amqp10::codec::Role;
 
-/// One run of a process over a store.
-struct World {
-    termini: Arc<Termini>,
-    keeping: JoinSet<()>,
-    over: CancellationToken,
+/// One run of a process on a store.
+struct Harness {
+    termini: Arc<TerminusRegistry>,
+    tasks: JoinSet<()>,
+    stop: CancellationToken,
 }
 
-impl World {
+impl Harness {
     async fn start(store: &Arc<MemoryStore>) -> Self {
         let store = Arc::clone(store) as Arc<dyn Store>;
-        let termini = Termini::load(store).await.unwrap();
-        let (mut keeping, over) = (JoinSet::new(), CancellationToken::new());
-        let (keeper, token) = (Arc::clone(&termini), over.clone());
-        keeping.spawn(async move { keeper.keep(token).await });
+        let termini = TerminusRegistry::load(store).await.unwrap();
+        let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
+        let (registry, token) = (Arc::clone(&termini), stop.clone());
+        tasks.spawn(async move { registry.run(token).await });
         Self {
             termini,
-            keeping,
-            over,
+            tasks,
+            stop,
         }
     }
 
-    async fn open(&self, name: &str, life_secs: Option<u32>) -> (Lease, Vec<Found>) {
-        self.ask(name, life_secs, false).await.unwrap()
-    }
-
-    async fn ask(
+    async fn open(
         &self,
         name: &str,
-        life_secs: Option<u32>,
-        goes_on: bool,
-    ) -> Result<(Lease, Vec<Found>), Unkept> {
+        lifetime_secs: Option<u32>,
+    ) -> (LinkLease, Vec<StoredMessage>) {
+        self.try_open(name, lifetime_secs, false).await.unwrap()
+    }
+
+    async fn try_open(
+        &self,
+        name: &str,
+        lifetime_secs: Option<u32>,
+        is_resuming: bool,
+    ) -> Result<(LinkLease, Vec<StoredMessage>), OpenError> {
         let principal = Principal::user("ann");
-        let asked = Asked {
-            key: LinkKey::of("amqp", &principal, "c", name, Role::Receiver),
+        let request = OpenRequest {
+            key: LinkKey::new("amqp", &principal, "c", name, Role::Receiver),
             listener: "amqp",
             principal: &principal,
             container_id: "c",
             name,
             address: "out",
-            life_secs,
-            goes_on,
-            most: 3,
+            lifetime_secs,
+            is_resuming,
+            max_links: 3,
         };
-        self.termini.open(asked).await
+        self.termini.open(request).await
     }
 
-    /// The next message that is for whoever comes.
-    async fn inherit(&self) -> Found {
+    /// Returns the next orphaned message.
+    async fn next_orphan(&self) -> StoredMessage {
         loop {
-            let mut left = self.termini.heirless("amqp", "out").await;
-            if let Some(found) = self.termini.inherit(&mut left).await.unwrap() {
-                return found;
+            let mut cursor = self.termini.next_orphans("amqp", "out").await;
+            if let Some(stored) = self.termini.next_orphan(&mut cursor).await.unwrap() {
+                return stored;
             }
         }
     }
 
-    /// Everything is written, and the process ends.
-    async fn end(mut self) {
-        self.over.cancel();
-        self.keeping.join_next().await.unwrap().unwrap();
+    /// Flushes all writes and ends the run.
+    async fn shutdown(mut self) {
+        self.stop.cancel();
+        self.tasks.join_next().await.unwrap().unwrap();
     }
 }
 
@@ -84,148 +88,155 @@ fn store() -> Arc<MemoryStore> {
 fn message(payload: &'static str) -> impl FnOnce((&str, &str)) -> MessageRow {
     let payload = Bytes::from_static(payload.as_bytes());
     let envelope = Envelope::new(Topic::default(), payload, Instant::now());
-    move |place| MessageRow::new(&envelope, "", place, (0, 0))
+    move |location| MessageRow::new(&envelope, "", location, (0, 0))
 }
 
-fn payloads<'a>(found: impl IntoIterator<Item = &'a Found>) -> Vec<Bytes> {
-    let payloads = found.into_iter().map(|it| it.envelope.payload.clone());
+fn payloads<'a>(stored: impl IntoIterator<Item = &'a StoredMessage>) -> Vec<Bytes> {
+    let payloads = stored
+        .into_iter()
+        .map(|message| message.envelope.payload.clone());
     payloads.collect()
 }
 
-/// What was settled is gone, whoever looks for it and when; the rest is there in its order, also in the next process.
-/// [amqp 21 B-11]
+/// Settled messages never reappear. The others are restored in order, also after a restart.
 #[tokio::test(start_paused = true)]
-async fn amqp_b11_a_link_finds_what_it_had_not_settled() {
+async fn resumed_link_gets_its_unsettled_messages() {
     let store = store();
-    let world = World::start(&store).await;
-    let (mut lease, found) = world.open("l", None).await;
-    assert!(found.is_empty());
+    let harness = Harness::start(&store).await;
+    let (mut lease, stored) = harness.open("l", None).await;
+    assert!(stored.is_empty());
     let mut rows = Vec::new();
     for payload in ["a", "b", "c"] {
         rows.push(lease.put(message(payload)).1.await.unwrap());
     }
-    rows.remove(1).forget();
+    rows.remove(1).delete();
     drop((rows, lease));
-    // At once, whether the store has heard of it or not.
-    let (lease, found) = world.ask("l", None, true).await.unwrap();
-    assert_eq!(payloads(&found), ["a", "c"]);
-    drop((lease, found));
-    world.end().await;
+    // This holds immediately, even before the deletion is flushed.
+    let (lease, stored) = harness.try_open("l", None, true).await.unwrap();
+    assert_eq!(payloads(&stored), ["a", "c"]);
+    drop((lease, stored));
+    harness.shutdown().await;
 
-    let world = World::start(&store).await;
-    let shown = world.termini.links().remove(0);
-    assert_eq!((&*shown.container_id, shown.messages), ("c", 2));
-    assert!(!shown.is_attached && shown.bytes > 2);
-    let (mut lease, found) = world.ask("l", None, true).await.unwrap();
-    let last = found.last().unwrap().number;
-    assert_eq!(payloads(&found), ["a", "c"]);
+    let harness = Harness::start(&store).await;
+    let info = harness.termini.links().remove(0);
+    assert_eq!((&*info.container_id, info.messages), ("c", 2));
+    assert!(!info.is_attached && info.bytes > 2);
+    let (mut lease, stored) = harness.try_open("l", None, true).await.unwrap();
+    let last = stored.last().unwrap().number;
+    assert_eq!(payloads(&stored), ["a", "c"]);
     assert!(
         lease.put(message("d")).0 > last,
         "message numbers are not reused"
     );
-    let unknown = world.ask("other", None, true).await;
-    assert!(matches!(unknown, Err(Unkept::Unknown)));
+    let unknown = harness.try_open("other", None, true).await;
+    assert!(matches!(unknown, Err(OpenError::Unknown)));
     drop(lease);
-    world.end().await;
+    harness.shutdown().await;
 }
 
-/// The time of a link runs while its client is away, and while the process is; then others get its messages. [amqp 8]
+/// The timeout runs only while the link is detached. When it expires, other receivers get the
+/// messages.
 #[tokio::test(start_paused = true)]
-async fn amqp_8_a_link_that_is_over_leaves_its_messages_to_others() {
+async fn deleted_link_leaves_its_messages_to_other_receivers() {
     let store = store();
-    let world = World::start(&store).await;
-    let (mut lease, _) = world.open("short", Some(60)).await;
+    let harness = Harness::start(&store).await;
+    let (mut lease, _) = harness.open("short", Some(60)).await;
     let row = lease.put(message("a")).1.await.unwrap();
     tokio::time::sleep(Duration::from_secs(600)).await;
     drop((row, lease));
-    let (mut ended, _) = world.open("ended", None).await;
+    let (mut ended, _) = harness.open("ended", None).await;
     let row = ended.put(message("b")).1.await.unwrap();
     drop(row);
-    ended.end();
-    let ended = world.inherit().await;
+    ended.close();
+    let ended = harness.next_orphan().await;
     assert_eq!(payloads([&ended]), ["b"]);
-    // Somebody has it now, and nobody else finds it.
-    let short = world.inherit().await;
+    // A checked-out message is not returned twice.
+    let short = harness.next_orphan().await;
     assert_eq!(payloads([&short]), ["a"]);
-    let unknown = world.ask("short", Some(60), true).await;
-    assert!(matches!(unknown, Err(Unkept::Unknown)));
-    // Whoever lets go of one leaves it to the next.
+    let unknown = harness.try_open("short", Some(60), true).await;
+    assert!(matches!(unknown, Err(OpenError::Unknown)));
+    // A released message is orphaned again.
     drop(ended);
-    let again = world.inherit().await;
+    let again = harness.next_orphan().await;
     assert_eq!(payloads([&again]), ["b"]);
     drop((short, again));
-    world.end().await;
+    harness.shutdown().await;
 
-    // And to the next process.
-    let world = World::start(&store).await;
-    let left = [world.inherit().await, world.inherit().await];
-    let mut left = payloads(&left);
-    left.sort();
-    assert_eq!(left, ["a", "b"]);
-    world.end().await;
+    // Orphans survive a restart.
+    let harness = Harness::start(&store).await;
+    let remaining = [harness.next_orphan().await, harness.next_orphan().await];
+    let mut remaining = payloads(&remaining);
+    remaining.sort();
+    assert_eq!(remaining, ["a", "b"]);
+    harness.shutdown().await;
 }
 
-/// A row that cannot be read costs its link, which hears of it, and no other; its messages go to others. [amqp 8]
+/// A corrupt row affects only its own link, whose messages go to other receivers.
 #[tokio::test(start_paused = true)]
-async fn amqp_8_a_damaged_link_is_refused_alone() {
+async fn corrupt_link_does_not_affect_other_links() {
     let store = store();
-    let world = World::start(&store).await;
-    let (mut bad, _) = world.open("bad", None).await;
+    let harness = Harness::start(&store).await;
+    let (mut bad, _) = harness.open("bad", None).await;
     drop(bad.put(message("a")).1.await.unwrap());
     let rows = store.scan(all_termini(), 10).await.unwrap();
-    let (good, _) = world.open("good", None).await;
+    let (good, _) = harness.open("good", None).await;
     drop((bad, good));
-    world.end().await;
+    harness.shutdown().await;
     let (key, value) = rows.into_iter().next().unwrap();
-    let mut damaged = value.to_vec();
-    damaged[3] ^= 1;
-    let written = store.put(key, damaged.into()).await.unwrap();
+    let mut corrupt = value.to_vec();
+    corrupt[3] ^= 1;
+    let written = store.put(key, corrupt.into()).await.unwrap();
     written.await.unwrap();
 
-    let world = World::start(&store).await;
+    let harness = Harness::start(&store).await;
     assert!(matches!(
-        world.ask("bad", None, false).await,
-        Err(Unkept::Damaged)
+        harness.try_open("bad", None, false).await,
+        Err(OpenError::Corrupt)
     ));
-    let (good, _) = world.ask("good", None, true).await.unwrap();
-    assert_eq!(payloads([&world.inherit().await]), ["a"]);
+    let (good, _) = harness.try_open("good", None, true).await.unwrap();
+    assert_eq!(payloads([&harness.next_orphan().await]), ["a"]);
     drop(good);
-    world.end().await;
-    let aside = store.scan(KeyRange::prefix("X"), 10).await.unwrap();
-    assert_eq!(aside.len(), 1, "the row is quarantined");
+    harness.shutdown().await;
+    let quarantined = store.scan(KeyRange::prefix("X"), 10).await.unwrap();
+    assert_eq!(quarantined.len(), 1, "the row is quarantined");
 }
 
-/// A client has so many links that are kept, and no more. [amqp 8]
 #[tokio::test(start_paused = true)]
-async fn amqp_8_a_client_keeps_so_many_links() {
+async fn durable_links_are_limited_per_principal() {
     let store = store();
-    let world = World::start(&store).await;
+    let harness = Harness::start(&store).await;
     for name in ["a", "b", "c"] {
-        drop(world.open(name, None).await);
+        drop(harness.open(name, None).await);
     }
     assert!(matches!(
-        world.ask("d", None, false).await,
-        Err(Unkept::TooMany)
+        harness.try_open("d", None, false).await,
+        Err(OpenError::TooMany)
     ));
-    let (lease, _) = world.open("a", None).await;
-    lease.end();
-    drop(world.open("d", None).await);
-    world.end().await;
+    let (lease, _) = harness.open("a", None).await;
+    lease.close();
+    drop(harness.open("d", None).await);
+    harness.shutdown().await;
 }
 
-/// An operator ends what nobody comes back for; a link whose client is there is its own. [amqp 8]
+/// An operator can delete a detached link, but not an attached one.
 #[tokio::test(start_paused = true)]
-async fn amqp_8_a_forgotten_link_can_be_ended() {
+async fn only_detached_links_can_be_deleted() {
     let store = store();
-    let world = World::start(&store).await;
-    let (mut away, _) = world.open("away", None).await;
-    drop(away.put(message("a")).1.await.unwrap());
-    drop(away);
-    let (here, _) = world.open("here", None).await;
-    assert_eq!((world.termini.end("other"), world.termini.end("c")), (0, 1));
-    assert_eq!(payloads([&world.inherit().await]), ["a"]);
-    let left = world.termini.links();
-    assert_eq!((left.len(), &*left[0].name), (1, "here"));
-    drop(here);
-    world.end().await;
+    let harness = Harness::start(&store).await;
+    let (mut detached, _) = harness.open("away", None).await;
+    drop(detached.put(message("a")).1.await.unwrap());
+    drop(detached);
+    let (attached, _) = harness.open("here", None).await;
+    assert_eq!(
+        (
+            harness.termini.delete_container("other"),
+            harness.termini.delete_container("c")
+        ),
+        (0, 1)
+    );
+    assert_eq!(payloads([&harness.next_orphan().await]), ["a"]);
+    let remaining = harness.termini.links();
+    assert_eq!((remaining.len(), &*remaining[0].name), (1, "here"));
+    drop(attached);
+    harness.shutdown().await;
 }

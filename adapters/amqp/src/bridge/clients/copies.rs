@@ -1,4 +1,4 @@
-//! Copies of messages that wait for a client, and what may wait for it altogether. [amqp 10]
+//! The queues of fan-out copies, and the byte budget for messages that wait for a client's credit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -6,36 +6,36 @@ use std::task::{Context, Poll};
 
 use tokio::sync::mpsc;
 
-use super::owed::Owed;
-use crate::amqp10::config::HELD_BYTES;
+use super::unsettled::UnsettledDelivery;
+use crate::amqp10::config::MAX_BUFFERED_BYTES;
 use crate::bridge::names::AMQP;
 
-/// Copies that wait for one link.
-const COPIES: usize = 256;
-/// The share of one link in its client's budget, so that a stalled link leaves room for others.
-const LINK_BYTES: usize = HELD_BYTES / 2;
-/// What a copy weighs beside its payload.
+/// The maximum number of queued copies per link.
+const MAX_QUEUED_COPIES: usize = 256;
+/// The share of one link in its client's budget, so that a stalled link cannot block the others.
+const LINK_BYTES: usize = MAX_BUFFERED_BYTES / 2;
+/// The size that a copy is charged in addition to its payload.
 const OVERHEAD: usize = 256;
 
-/// Bytes that wait for a client without credit, all its links together.
+/// The bytes that wait for credit on all links of one client.
 #[derive(Debug, Default)]
-pub(crate) struct Budget(AtomicUsize);
+pub(crate) struct ByteBudget(AtomicUsize);
 
-impl Budget {
-    /// Takes room for so many bytes, if there is some. A single message always has it.
-    pub(crate) fn take(&self, bytes: usize) -> bool {
-        self.take_up_to(bytes, HELD_BYTES)
+impl ByteBudget {
+    /// Reserves `bytes` if they fit. An empty budget admits a message of any size.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
+        self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES)
     }
 
-    fn take_up_to(&self, bytes: usize, limit: usize) -> bool {
-        let more = |taken: usize| {
-            let fits = taken == 0 || taken.saturating_add(bytes) <= limit;
-            fits.then_some(taken.saturating_add(bytes))
+    fn try_reserve_up_to(&self, bytes: usize, limit: usize) -> bool {
+        let add = |used: usize| {
+            let fits = used == 0 || used.saturating_add(bytes) <= limit;
+            fits.then_some(used.saturating_add(bytes))
         };
-        self.0.fetch_update(Relaxed, Relaxed, more).is_ok()
+        self.0.fetch_update(Relaxed, Relaxed, add).is_ok()
     }
 
-    pub(crate) fn free(&self, bytes: usize) {
+    pub(crate) fn release(&self, bytes: usize) {
         self.0.fetch_sub(bytes, Relaxed);
     }
 }
@@ -43,61 +43,64 @@ impl Budget {
 /// The bytes that wait for one link, counted toward its own limit and its client's.
 #[derive(Debug)]
 struct LinkBudget {
-    link: Budget,
-    client: Arc<Budget>,
+    link: ByteBudget,
+    client: Arc<ByteBudget>,
 }
 
 impl LinkBudget {
-    fn take(&self, bytes: usize) -> bool {
-        if !self.link.take_up_to(bytes, LINK_BYTES) {
+    fn try_reserve(&self, bytes: usize) -> bool {
+        if !self.link.try_reserve_up_to(bytes, LINK_BYTES) {
             return false;
         }
-        let fits = self.client.take(bytes);
+        let fits = self.client.try_reserve(bytes);
         if !fits {
-            self.link.free(bytes);
+            self.link.release(bytes);
         }
         fits
     }
 
-    fn free(&self, bytes: usize) {
-        self.link.free(bytes);
-        self.client.free(bytes);
+    fn release(&self, bytes: usize) {
+        self.link.release(bytes);
+        self.client.release(bytes);
     }
 }
 
-/// Where copies for one link are put.
+/// The sending half of a link's queue of copies.
 #[derive(Debug)]
-pub(super) struct Copier {
-    sender: mpsc::Sender<Arc<Owed>>,
+pub(super) struct CopySender {
+    sender: mpsc::Sender<Arc<UnsettledDelivery>>,
     /// The link's subject filter.
     topics: Option<Box<str>>,
     budget: Arc<LinkBudget>,
 }
 
-/// Where one link finds its copies.
+/// The receiving half of a link's queue of copies.
 #[derive(Debug)]
-pub(crate) struct Copies {
-    receiver: mpsc::Receiver<Arc<Owed>>,
+pub(crate) struct CopyReceiver {
+    receiver: mpsc::Receiver<Arc<UnsettledDelivery>>,
     budget: Arc<LinkBudget>,
 }
 
-/// Both ends for one link of a client.
-pub(super) fn copies(topics: Option<Box<str>>, client: &Arc<Budget>) -> (Copier, Copies) {
+/// Creates the queue of copies for one link of a client.
+pub(super) fn copy_channel(
+    topics: Option<Box<str>>,
+    client: &Arc<ByteBudget>,
+) -> (CopySender, CopyReceiver) {
     let budget = Arc::new(LinkBudget {
-        link: Budget::default(),
+        link: ByteBudget::default(),
         client: Arc::clone(client),
     });
-    let (sender, receiver) = mpsc::channel(COPIES);
-    let copier = Copier {
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_COPIES);
+    let copy_sender = CopySender {
         sender,
         topics,
         budget: Arc::clone(&budget),
     };
-    (copier, Copies { receiver, budget })
+    (copy_sender, CopyReceiver { receiver, budget })
 }
 
-impl Copier {
-    /// Whether the link is gone.
+impl CopySender {
+    /// Returns whether the link is detached.
     pub(super) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
@@ -109,40 +112,43 @@ impl Copier {
             .is_none_or(|topics| AMQP.matches(topics, subject))
     }
 
-    /// Puts a copy there; false when there is no room for it.
-    pub(super) fn put(&self, message: &Arc<Owed>) -> bool {
-        let bytes = weight(message);
-        if !self.budget.take(bytes) {
+    /// Queues a copy. Returns `false` if the queue or the budget is full.
+    pub(super) fn try_send(&self, message: &Arc<UnsettledDelivery>) -> bool {
+        let bytes = charged_bytes(message);
+        if !self.budget.try_reserve(bytes) {
             return false;
         }
-        let put = self.sender.try_send(Arc::clone(message)).is_ok();
-        if !put {
-            self.budget.free(bytes);
+        let is_sent = self.sender.try_send(Arc::clone(message)).is_ok();
+        if !is_sent {
+            self.budget.release(bytes);
         }
-        put
+        is_sent
     }
 }
 
-impl Copies {
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Arc<Owed>>> {
+impl CopyReceiver {
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Arc<UnsettledDelivery>>> {
         let next = self.receiver.poll_recv(cx);
         if let Poll::Ready(Some(message)) = &next {
-            self.budget.free(weight(message));
+            self.budget.release(charged_bytes(message));
         }
         next
     }
 }
 
-impl Drop for Copies {
+impl Drop for CopyReceiver {
     fn drop(&mut self) {
         self.receiver.close();
         while let Ok(message) = self.receiver.try_recv() {
-            self.budget.free(weight(&message));
+            self.budget.release(charged_bytes(&message));
         }
     }
 }
 
-fn weight(message: &Owed) -> usize {
+fn charged_bytes(message: &UnsettledDelivery) -> usize {
     message.bytes() + OVERHEAD
 }
 
@@ -151,12 +157,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_link_leaves_room_for_the_other_links_of_its_client() {
-        let client = Arc::new(Budget::default());
-        let links: Vec<_> = (0..3).map(|_| copies(None, &client)).collect();
-        let fill = |(copier, _): &(Copier, Copies)| {
+    fn stalled_link_does_not_exhaust_its_clients_budget() {
+        let client = Arc::new(ByteBudget::default());
+        let links: Vec<_> = (0..3).map(|_| copy_channel(None, &client)).collect();
+        let fill = |(copy_sender, _): &(CopySender, CopyReceiver)| {
             (0..8)
-                .filter(|_| copier.budget.take(HELD_BYTES / 4))
+                .filter(|_| copy_sender.budget.try_reserve(MAX_BUFFERED_BYTES / 4))
                 .count()
         };
         assert_eq!(Vec::from_iter(links.iter().map(fill)), [2, 2, 0]);

@@ -1,19 +1,19 @@
-//! Routes to and from clients of our AMQP 1.0 listener.
+//! The sources and sinks for clients of the AMQP 1.0 listener.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `inlets` | what a client sends, into its routes |
-//! | `outlets`, `owed`, `copies` | what clients read, out of its routes |
-//! | `questions` | requests to clients, and their answers |
+//! | `incoming` | pushes the messages of a client into routes |
+//! | `outgoing`, `unsettled`, `copies` | delivers the messages of routes to clients |
+//! | `requests` | matches the replies of clients to requests |
 
 mod copies;
-mod inlets;
-mod outlets;
-mod owed;
-mod questions;
+mod incoming;
+mod outgoing;
+mod requests;
+mod unsettled;
 
-pub(crate) use copies::{Budget, Copies};
-pub(crate) use inlets::{Inlet, Inlets, Sender, Settled};
-pub(crate) use outlets::Outflow;
-pub(crate) use owed::{Owed, Said};
-pub(crate) use questions::Questions;
+pub(crate) use copies::{ByteBudget, CopyReceiver};
+pub(crate) use incoming::{IncomingAddress, IncomingLinks, SenderInfo, Settlement};
+pub(crate) use outgoing::OutgoingAddress;
+pub(crate) use requests::PendingRequests;
+pub(crate) use unsettled::{DeliveryResult, UnsettledDelivery};

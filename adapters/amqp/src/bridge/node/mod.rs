@@ -1,8 +1,8 @@
 //! Routes whose source or destination is an address at an AMQP 1.0 broker.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `reader`, `reading` | the source: receives from an address and settles with the broker |
+//! | `reader`, `receiving_link` | the source: receives from an address and settles with the broker |
 //! | `replies` | sends replies to requesters at the broker |
 //! | `writer` | the sink: sends to an address and reports the broker's outcomes |
 //! | `outcomes` | maps the broker's outcomes and errors to route outcomes |
@@ -10,7 +10,7 @@
 
 mod outcomes;
 mod reader;
-mod reading;
+mod receiving_link;
 mod replies;
 mod reserved;
 mod writer;
@@ -18,7 +18,7 @@ mod writer;
 use tracing::warn;
 use weida_bridge::{ConnectionState, RouteId};
 
-use crate::amqp10::client::Fault;
+use crate::amqp10::client::ClientError;
 use crate::amqp10::codec::Condition;
 use crate::metrics::BrokerMetrics;
 
@@ -27,7 +27,7 @@ pub(crate) use writer::{NodeWriter, rabbitmq_queue_address};
 
 /// How a route stopped using a connection without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Served {
+pub(crate) enum ServeEnd {
     /// The route is shutting down.
     Stopped,
     /// The route waits until an operator reconnects it.
@@ -38,37 +38,37 @@ pub(crate) enum Served {
 
 /// Reports the end of a route's link, and halts the route if another connection took it over.
 fn link_ended(
-    served: Result<Served, Fault>,
+    result: Result<ServeEnd, ClientError>,
     (route, address): (&RouteId, &str),
     metrics: &BrokerMetrics,
     set_state: impl FnOnce(ConnectionState),
-) -> Result<Served, Fault> {
-    let Err(fault @ (Fault::Detached(_) | Fault::Silent)) = &served else {
-        return served;
+) -> Result<ServeEnd, ClientError> {
+    let Err(cause @ (ClientError::Detached(_) | ClientError::Timeout)) = &result else {
+        return result;
     };
-    let error = fault.to_string();
+    let error = cause.to_string();
     // Some brokers detach idle links.
-    if !fault.is(Condition::DetachForced) && metrics.set_problem(route, Some(&error)) {
+    if !cause.is(Condition::DetachForced) && metrics.set_problem(route, Some(&error)) {
         warn!(%route, address, error, "link failed");
     }
     let reason = format!("address {address:?}: {error}");
-    if fault.is(Condition::Stolen) {
+    if cause.is(Condition::Stolen) {
         let help = "give each gateway its own amqp.container_id";
         set_state(ConnectionState::Failed(format!("{reason}; {help}").into()));
-        // Attaching again would take the link from the other connection, and so on for ever.
-        return Ok(Served::Halted);
+        // Attaching again would steal the link back, and the two would alternate forever.
+        return Ok(ServeEnd::Halted);
     }
-    set_state(match is_missing_or_denied(fault) {
+    set_state(match is_missing_or_denied(cause) {
         true => ConnectionState::Failed(reason.into()),
         false => ConnectionState::Reconnecting(reason.into()),
     });
-    served
+    result
 }
 
 /// Returns whether the address does not exist or the login may not use it.
-fn is_missing_or_denied(fault: &Fault) -> bool {
-    fault.is(Condition::NotFound)
-        || fault.is(Condition::ResourceDeleted)
-        || fault.is(Condition::UnauthorizedAccess)
-        || fault.is(Condition::NotAllowed)
+fn is_missing_or_denied(cause: &ClientError) -> bool {
+    cause.is(Condition::NotFound)
+        || cause.is(Condition::ResourceDeleted)
+        || cause.is(Condition::UnauthorizedAccess)
+        || cause.is(Condition::NotAllowed)
 }

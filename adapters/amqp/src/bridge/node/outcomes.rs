@@ -4,7 +4,7 @@ use weida_bridge::{DropCause, Outcome, Refusal};
 
 use super::is_missing_or_denied;
 use super::reserved::subject_selects_node;
-use crate::amqp10::client::Fault;
+use crate::amqp10::client::ClientError;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody};
 
 /// Returns the outcome of a message to `address` that the broker did not accept.
@@ -15,7 +15,7 @@ pub(super) fn not_accepted(
 ) -> Outcome {
     match state {
         Some(DeliveryState::Rejected(Some(error))) => rejected(error, address),
-        // RabbitMQ gives no error when a full queue refuses a message.
+        // RabbitMQ sends no error when a full queue rejects a message.
         Some(DeliveryState::Rejected(None)) if is_rabbitmq => Outcome::Refused(Refusal::QueueFull),
         // An `undeliverable-here` message must not be sent on this link again. [AMQP10 3.4.5]
         Some(
@@ -58,17 +58,17 @@ fn rejected(error: &ErrorBody, address: &str) -> Outcome {
     }
 }
 
-/// Returns whether the broker ended the link because it cannot take any message at the address.
-/// The messages in flight are then not suspected of being poison.
-pub(super) fn is_unavailable(fault: &Fault) -> bool {
-    is_missing_or_denied(fault)
-        || fault.is(Condition::ResourceLocked)
-        || (matches!(fault, Fault::Detached(_)) && fault.is(Condition::ResourceLimitExceeded))
+/// Returns whether the broker ended the link because the address accepts no messages at all. The
+/// messages in flight are then not suspected of being poison.
+pub(super) fn is_unavailable(cause: &ClientError) -> bool {
+    is_missing_or_denied(cause)
+        || cause.is(Condition::ResourceLocked)
+        || (matches!(cause, ClientError::Detached(_)) && cause.is(Condition::ResourceLimitExceeded))
 }
 
 /// Returns the routing key over which RabbitMQ ended the session because of a topic permission.
-pub(super) fn denied_topic(fault: &Fault) -> Option<&str> {
-    let error = fault.error()?;
+pub(super) fn denied_topic(cause: &ClientError) -> Option<&str> {
+    let error = cause.error()?;
     let description = error.description.as_deref()?;
     let (_, rest) = description.split_once("access to topic '")?;
     let (topic, _) = rest.rsplit_once("' in exchange '")?;

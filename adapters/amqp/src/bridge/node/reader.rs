@@ -7,13 +7,13 @@ use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::{
-    ComponentContext, ConnectionState, DeliveryClass, FabricError, SessionRef, SourceHandle,
+    ComponentContext, ConnectionState, DeliveryClass, RouteTableError, SessionRef, SourceHandle,
 };
 
-use super::reading::Reading;
+use super::receiving_link::ReceivingLink;
 use super::reserved::is_management;
-use super::{Served, link_ended};
-use crate::amqp10::client::{Fault, NodeSource, Wire};
+use super::{ServeEnd, link_ended};
+use crate::amqp10::client::{BrokerConnection, ClientError, NodeSource};
 use crate::amqp10::codec::{
     Attach, Condition, ReceiverSettleMode, Role, SenderSettleMode, Source, Target, Value,
 };
@@ -53,7 +53,7 @@ impl NodeReader {
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         session: &Arc<SessionRef>,
-    ) -> Result<Self, FabricError> {
+    ) -> Result<Self, RouteTableError> {
         let id = &config.route.id;
         Ok(Self {
             source: cx.source(id)?,
@@ -73,56 +73,56 @@ impl NodeReader {
     /// to finish.
     pub(crate) async fn serve(
         &mut self,
-        wire: &mut Wire,
+        connection: &mut BrokerConnection,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<Served, Fault> {
+    ) -> Result<ServeEnd, ClientError> {
         if let Some(queue) = &self.config.table.queue {
-            self.config.address = wire.queue_address(queue);
+            self.config.address = connection.queue_address(queue);
         }
-        let served = self.read(wire, stop, drain).await;
-        if let Err(Fault::Detached(_) | Fault::Silent) = served {
+        let result = self.read(connection, stop, drain).await;
+        if let Err(ClientError::Detached(_) | ClientError::Timeout) = result {
             self.metrics.consumer_cancelled.inc();
         }
         let link = (&self.config.route.id, &*self.config.address);
-        link_ended(served, link, &self.metrics, |state| self.set_state(state))
+        link_ended(result, link, &self.metrics, |state| self.set_state(state))
     }
 
     async fn read(
         &mut self,
-        wire: &mut Wire,
+        connection: &mut BrokerConnection,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<Served, Fault> {
+    ) -> Result<ServeEnd, ClientError> {
         loop {
-            let Some(link) = stop.run_until_cancelled(self.attach(wire)).await else {
-                return Ok(Served::Stopped);
+            let Some(link) = stop.run_until_cancelled(self.attach(connection)).await else {
+                return Ok(ServeEnd::Stopped);
             };
             // A stream that is created again starts at offset 0.
             if link
                 .as_ref()
-                .is_err_and(|fault| fault.is(Condition::NotFound))
+                .is_err_and(|error| error.is(Condition::NotFound))
             {
                 self.position = StreamPosition::default();
             }
             let link = link?;
             let mut position = std::mem::take(&mut self.position);
-            let served = Reading::new(self, link, &mut position)
-                .run(wire, stop, drain)
+            let result = ReceivingLink::new(self, link, &mut position)
+                .run(connection, stop, drain)
                 .await;
             self.position = position;
-            if let Some(served) = served? {
-                return Ok(served);
+            if let Some(result) = result? {
+                return Ok(result);
             }
         }
     }
 
-    /// Waits until the route takes messages, then attaches the link.
-    async fn attach(&mut self, wire: &mut Wire) -> Result<LinkId, Fault> {
+    /// Waits until the route accepts messages, then attaches the link.
+    async fn attach(&mut self, connection: &mut BrokerConnection) -> Result<LinkId, ClientError> {
         let mut no_acks = Vec::new();
         loop {
             // These events belong to the previous link.
-            while wire.receive()?.is_some() {}
+            while connection.receive()?.is_some() {}
             // The flag is only updated by a poll.
             self.source.acks(&mut no_acks).now_or_never();
             if !self.source.is_suspended() {
@@ -131,7 +131,7 @@ impl NodeReader {
             self.set_state(ConnectionState::Connected);
             tokio::select! {
                 () = self.source.acks(&mut no_acks) => {}
-                stepped = wire.step() => stepped?,
+                progress = connection.poll_io() => progress?,
             }
         }
         let filter = self.position.rewind().map_or(Value::Null, offset_filter);
@@ -154,8 +154,10 @@ impl NodeReader {
             target: Some(Target::node(Some(config.route.id.as_str()))),
             ..Attach::new(&self.link_name, 0, Role::Receiver)
         };
-        let (link, _) = wire.attach(attach, config.table.credit.as_u32()).await?;
-        wire.hold_up_to(link, config.route.max_message_bytes);
+        let (link, _) = connection
+            .attach(attach, config.table.credit.as_u32())
+            .await?;
+        connection.raise_discard_threshold(link, config.route.max_message_bytes);
         self.metrics.set_problem(&config.route.id, None);
         self.set_state(ConnectionState::Connected);
         info!(route = %config.route.id, address = %config.address, "source ready");
@@ -172,11 +174,11 @@ impl NodeReader {
             address: &self.config.address,
             default_topic: &self.config.default_topic,
             text_body: self.config.table.body == Body::Text,
-            drop_meta: &self.config.drop_meta,
+            removed_headers: &self.config.removed_headers,
             session: &self.session,
             origin: Origin::Broker { is_management },
-            reserved_meta_removed: &self.metrics.reserved_meta_removed,
-            meta_left_out: &self.metrics.meta_left_out,
+            reserved_headers_removed: &self.metrics.reserved_headers_removed,
+            headers_dropped: &self.metrics.headers_dropped,
         }
     }
 }

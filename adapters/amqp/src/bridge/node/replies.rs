@@ -1,225 +1,236 @@
-//! Answers on their way to those who asked through a node: a link to each address that somebody wants an answer at. [amqp 7]
+//! Sends replies to requesters at an AMQP 1.0 broker, over one link per reply address.
 //!
-//! Each has a session of its own, because some brokers end the whole session over an address that is not there: whoever makes one up
-//! takes nobody else's answer.
+//! Each link has its own session, because some brokers end the whole session if an address does not
+//! exist. An invalid `reply-to` therefore cannot affect other replies.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::amqp10::client::Wire;
+use crate::amqp10::client::BrokerConnection;
 use crate::amqp10::codec::{Attach, DeliveryState, Role, Source, Target};
 use crate::amqp10::state::{Event, LinkId};
 
-/// Requesters with a link. One more takes the place of whoever was answered longest ago, or waits for one. Brokers have about 64
-/// sessions for a connection.
+/// The maximum number of reply links. A new one evicts the least recently used idle link, or waits.
+/// Brokers allow about 64 sessions per connection.
 const MAX_LINKS: usize = 32;
 
-/// The answers of one route.
+/// The outgoing replies of one route.
 #[derive(Debug)]
-pub(super) struct Replies {
-    /// What the names of the links begin with.
-    name: Box<str>,
-    /// How many links there were.
-    named: u64,
-    links: BTreeMap<LinkId, Requester>,
-    waiting: VecDeque<Answer>,
-    /// Sent, and not settled: the request that each answers.
+pub(super) struct ReplySender {
+    /// The prefix of the link names.
+    link_prefix: Box<str>,
+    /// A counter for link names and for least-recently-used order.
+    sequence: u64,
+    links: BTreeMap<LinkId, ReplyLink>,
+    queued: VecDeque<QueuedReply>,
+    /// The request of each reply that is sent but not settled.
     sent: HashMap<(LinkId, u32), u64>,
-    /// Requests whose answer is on its way.
-    open: HashSet<u64>,
-    /// When each is given up, in the order in which they came.
-    due: VecDeque<(Instant, u64)>,
-    ended: VecDeque<(u64, bool)>,
+    /// The requests whose reply is pending.
+    pending: HashSet<u64>,
+    /// The deadline of each reply, in arrival order.
+    deadlines: VecDeque<(Instant, u64)>,
+    finished: VecDeque<(u64, bool)>,
 }
 
 #[derive(Debug)]
-struct Requester {
+struct ReplyLink {
     address: Box<str>,
     session: u16,
-    /// The broker has it.
+    /// Whether the broker has responded to the `attach`.
     attached: bool,
-    /// When the last answer went, by the count of links and answers.
-    used: u64,
+    /// The value of `sequence` when the link was last used.
+    last_used: u64,
 }
 
 #[derive(Debug)]
-struct Answer {
+struct QueuedReply {
     request: u64,
     address: Box<str>,
     message: Bytes,
 }
 
-impl Replies {
+impl ReplySender {
     pub(super) fn new(name: &str) -> Self {
         Self {
-            name: name.into(),
-            named: 0,
+            link_prefix: name.into(),
+            sequence: 0,
             links: BTreeMap::new(),
-            waiting: VecDeque::new(),
+            queued: VecDeque::new(),
             sent: HashMap::new(),
-            open: HashSet::new(),
-            due: VecDeque::new(),
-            ended: VecDeque::new(),
+            pending: HashSet::new(),
+            deadlines: VecDeque::new(),
+            finished: VecDeque::new(),
         }
     }
 
-    /// An answer for this address, of use until then.
-    pub(super) fn push(&mut self, request: u64, address: Box<str>, message: Bytes, until: Instant) {
-        self.open.insert(request);
-        self.due.push_back((until, request));
-        self.waiting.push_back(Answer {
+    /// Queues a reply for `address`, which is dropped at `deadline`.
+    pub(super) fn push(
+        &mut self,
+        request: u64,
+        address: Box<str>,
+        message: Bytes,
+        deadline: Instant,
+    ) {
+        self.pending.insert(request);
+        self.deadlines.push_back((deadline, request));
+        self.queued.push_back(QueuedReply {
             request,
             address,
             message,
         });
     }
 
-    /// The next request whose answer came to its end, and whether somebody has it.
-    pub(super) fn ended(&mut self) -> Option<(u64, bool)> {
-        self.ended.pop_front()
+    /// Returns the next request whose reply has finished, and whether it was delivered.
+    pub(super) fn next_finished(&mut self) -> Option<(u64, bool)> {
+        self.finished.pop_front()
     }
 
-    /// How many answers are on their way.
+    /// Returns the number of pending replies.
     pub(super) fn len(&self) -> usize {
-        self.open.len()
+        self.pending.len()
     }
 
-    fn end(&mut self, request: u64, heard: bool) {
-        if self.open.remove(&request) {
-            self.ended.push_back((request, heard));
+    fn finish(&mut self, request: u64, is_delivered: bool) {
+        if self.pending.remove(&request) {
+            self.finished.push_back((request, is_delivered));
         }
     }
 
-    /// Sends what can go, and asks for the links that are missing.
-    pub(super) fn advance(&mut self, wire: &mut Wire) {
-        let mut has_place = true;
-        for _ in 0..self.waiting.len() {
-            let Some(answer) = self.waiting.pop_front() else {
+    /// Sends the queued replies that have credit, and attaches missing links.
+    pub(super) fn advance(&mut self, connection: &mut BrokerConnection) {
+        let mut can_attach = true;
+        for _ in 0..self.queued.len() {
+            let Some(reply) = self.queued.pop_front() else {
                 return;
             };
-            let known = self.links.iter_mut();
-            let known = known.map(|(link, it)| (*link, it));
-            let mut known = known.filter(|(_, it)| it.address == answer.address);
-            let Some((link, requester)) = known.next() else {
-                has_place = has_place && self.attach(&answer.address, wire);
-                self.waiting.push_back(answer);
+            let links = self.links.iter_mut();
+            let links = links.map(|(link, entry)| (*link, entry));
+            let mut links = links.filter(|(_, entry)| entry.address == reply.address);
+            let Some((link, reply_link)) = links.next() else {
+                can_attach = can_attach && self.attach(&reply.address, connection);
+                self.queued.push_back(reply);
                 continue;
             };
-            let machine = wire.machine();
-            if requester.attached && !machine.fits(link, answer.message.len()) {
-                self.end(answer.request, false);
+            let machine = connection.machine();
+            if reply_link.attached && !machine.fits(link, reply.message.len()) {
+                self.finish(reply.request, false);
                 continue;
             }
-            match machine.send(link, answer.message.clone(), false) {
+            match machine.send(link, reply.message.clone(), false) {
                 Some(id) => {
-                    self.named += 1;
-                    requester.used = self.named;
-                    self.sent.insert((link, id), answer.request);
+                    self.sequence += 1;
+                    reply_link.last_used = self.sequence;
+                    self.sent.insert((link, id), reply.request);
                 }
-                None => self.waiting.push_back(answer),
+                None => self.queued.push_back(reply),
             }
         }
     }
 
-    /// Asks for a link to this address; false when there is no place for one now.
-    fn attach(&mut self, address: &str, wire: &mut Wire) -> bool {
-        let machine = wire.machine();
-        // A channel is about to be free: nobody else loses a link over it.
-        if !machine.can_begin() && machine.is_leaving() {
+    /// Attaches a link to `address`. Returns `false` if no session is available now.
+    fn attach(&mut self, address: &str, connection: &mut BrokerConnection) -> bool {
+        let machine = connection.machine();
+        // A channel is about to become free, so do not evict another link.
+        if !machine.can_begin() && machine.has_ending_sessions() {
             return false;
         }
         if self.links.len() >= MAX_LINKS || !machine.can_begin() {
-            let is_idle = |link: &LinkId, requester: &Requester| {
-                let waits = |answer: &Answer| answer.address == requester.address;
-                let sends = self.sent.keys().any(|(it, _)| it == link);
-                !sends && !self.waiting.iter().any(waits)
+            let is_idle = |link: &LinkId, reply_link: &ReplyLink| {
+                let is_queued = |reply: &QueuedReply| reply.address == reply_link.address;
+                let is_sending = self.sent.keys().any(|(id, _)| id == link);
+                !is_sending && !self.queued.iter().any(is_queued)
             };
-            let idle = self.links.iter().filter(|(link, it)| is_idle(link, it));
-            let oldest = idle.min_by_key(|(_, it)| it.used).map(|(link, _)| *link);
-            // Somebody's answer goes first, or is given up.
-            let Some(requester) = oldest.and_then(|it| self.links.remove(&it)) else {
+            let idle = self
+                .links
+                .iter()
+                .filter(|(link, entry)| is_idle(link, entry));
+            let oldest = idle
+                .min_by_key(|(_, entry)| entry.last_used)
+                .map(|(link, _)| *link);
+            // All links are busy, so wait until a reply finishes or times out.
+            let Some(reply_link) = oldest.and_then(|id| self.links.remove(&id)) else {
                 return false;
             };
-            machine.leave_session(requester.session);
+            machine.close_session(reply_link.session);
         }
         let Some(session) = machine.begin() else {
             return false;
         };
-        self.named += 1;
-        let name = format!("{}.answers.{}", self.name, self.named);
+        self.sequence += 1;
+        let name = format!("{}.answers.{}", self.link_prefix, self.sequence);
         let attach = Attach {
             source: Some(Source::default()),
             target: Some(Target::node(Some(address))),
             ..Attach::new(&name, 0, Role::Sender)
         };
         if let Some(link) = machine.attach(session, attach, 0) {
-            let requester = Requester {
+            let reply_link = ReplyLink {
                 address: address.into(),
                 session,
                 attached: false,
-                used: self.named,
+                last_used: self.sequence,
             };
-            self.links.insert(link, requester);
+            self.links.insert(link, reply_link);
         }
         true
     }
 
-    /// The broker said something about one of these links.
-    pub(super) fn on_event(&mut self, event: &Event, wire: &mut Wire) {
+    /// Handles an event for one of the reply links.
+    pub(super) fn on_event(&mut self, event: &Event, connection: &mut BrokerConnection) {
         match event {
             Event::Attached(link, _) => {
-                if let Some(requester) = self.links.get_mut(link) {
-                    requester.attached = true;
+                if let Some(reply_link) = self.links.get_mut(link) {
+                    reply_link.attached = true;
                 }
             }
             Event::Settled(link, id, state) => {
                 if let Some(request) = self.sent.remove(&(*link, *id)) {
-                    self.end(request, *state == Some(DeliveryState::Accepted));
+                    self.finish(request, *state == Some(DeliveryState::Accepted));
                 }
             }
             Event::Detached(link) => {
-                let Some(requester) = self.links.remove(link) else {
+                let Some(reply_link) = self.links.remove(link) else {
                     return;
                 };
-                wire.machine().leave_session(requester.session);
-                // The address is gone, and whoever waited there with it.
-                let mut gone = Vec::new();
-                self.waiting.retain(|answer| {
-                    let stays = answer.address != requester.address;
-                    gone.extend((!stays).then_some(answer.request));
-                    stays
+                connection.machine().close_session(reply_link.session);
+                // The address is gone, so its replies cannot be delivered.
+                let mut failed = Vec::new();
+                self.queued.retain(|reply| {
+                    let is_retained = reply.address != reply_link.address;
+                    failed.extend((!is_retained).then_some(reply.request));
+                    is_retained
                 });
-                let sent = self.sent.extract_if(|(it, _), _| it == link);
-                gone.extend(sent.map(|(_, request)| request));
-                for request in gone {
-                    self.end(request, false);
+                let sent = self.sent.extract_if(|(id, _), _| id == link);
+                failed.extend(sent.map(|(_, request)| request));
+                for request in failed {
+                    self.finish(request, false);
                 }
             }
             _ => {}
         }
     }
 
-    /// When [`check_time`](Self::check_time) is due.
+    /// Returns when to call [`check_time`](Self::check_time) next.
     pub(super) fn next_deadline(&mut self) -> Option<Instant> {
-        while let Some((until, request)) = self.due.front() {
-            if self.open.contains(request) {
-                return Some(*until);
+        while let Some((deadline, request)) = self.deadlines.front() {
+            if self.pending.contains(request) {
+                return Some(*deadline);
             }
-            self.due.pop_front();
+            self.deadlines.pop_front();
         }
         None
     }
 
-    /// Gives up answers that are of no use any more.
+    /// Drops the replies whose deadline has passed.
     pub(super) fn check_time(&mut self, now: Instant) {
-        while self.next_deadline().is_some_and(|until| until <= now)
-            && let Some((_, late)) = self.due.pop_front()
+        while self.next_deadline().is_some_and(|deadline| deadline <= now)
+            && let Some((_, expired)) = self.deadlines.pop_front()
         {
-            self.waiting.retain(|answer| answer.request != late);
-            self.sent.retain(|_, request| *request != late);
-            self.end(late, false);
+            self.queued.retain(|reply| reply.request != expired);
+            self.sent.retain(|_, request| *request != expired);
+            self.finish(expired, false);
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn check_destination(
     literal_prefix: impl Fn() -> String,
 ) -> Result<(), ReservedNameError> {
     let address = match address {
-        // With these, RabbitMQ takes the subject as the name of a queue.
+        // With these, RabbitMQ uses the subject as the name of a queue.
         "/queue" | "/exchange/" | "/exchange/amq.default" => SUBJECT,
         address => address,
     };
@@ -57,7 +57,7 @@ pub(super) fn subject_selects_node(address: &str) -> bool {
 /// Returns whether a requester's `reply-to` address names a management node.
 pub(super) fn is_management(address: &str) -> bool {
     let address = address.replace("%24", "$");
-    element_starts(&address).any(|start| MANAGEMENT.space_of(&address[start..]).is_some())
+    element_starts(&address).any(|start| MANAGEMENT.namespace_of(&address[start..]).is_some())
 }
 
 /// Returns whether `fixed` already names a RabbitMQ exchange other than the default one.
@@ -76,7 +76,7 @@ fn is_followed_by_routing_key(fixed: &str) -> bool {
 }
 
 fn element_starts(address: &str) -> impl Iterator<Item = usize> {
-    std::iter::once(0).chain(address.match_indices('/').map(|(at, _)| at + 1))
+    std::iter::once(0).chain(address.match_indices('/').map(|(index, _)| index + 1))
 }
 
 #[cfg(test)]

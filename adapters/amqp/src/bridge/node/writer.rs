@@ -1,7 +1,8 @@
 //! The sink for an address at an AMQP 1.0 broker.
 //!
-//! The writer takes as many messages as the link has credit for, sends each once, and reports the
-//! broker's outcome. It has no timeout for outcomes: the idle timeout detects a dead connection.
+//! The writer receives as many messages as the link has credit for, sends each once, and reports
+//! the broker's outcome. It has no timeout for outcomes: the idle timeout detects a dead
+//! connection.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt::Write as _;
@@ -12,20 +13,20 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::{
-    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
-    FabricError, Outcome, Refusal, Reply, ReservedNames, SinkHandle,
+    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope, Outcome,
+    Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
 
 use super::outcomes::{denied_topic, is_unavailable, not_accepted};
 use super::reserved::check_destination;
-use super::{Served, link_ended};
-use crate::amqp10::client::{Fault, NodeSink, ReplyVia, SUBJECT, Wire};
+use super::{ServeEnd, link_ended};
+use crate::amqp10::client::{BrokerConnection, ClientError, NodeSink, ReplyVia, SUBJECT};
 use crate::amqp10::codec::{
-    Attach, DeliveryState, Expiry, Message, Role, SenderSettleMode, Source, Target, Value,
+    Attach, DeliveryState, ExpiryPolicy, Message, Role, SenderSettleMode, Source, Target, Value,
 };
 use crate::amqp10::state::{Event, LinkId};
-use crate::bridge::clients::Questions;
-use crate::bridge::message::{allow_long_subjects, describe, encoded, is_sent_once, of_envelope};
+use crate::bridge::clients::PendingRequests;
+use crate::bridge::message::{allow_long_subjects, describe, encoded, from_envelope, is_sent_once};
 use crate::metrics::{BrokerMetrics, add, gauge_value};
 
 /// Maximum number of messages taken from the route at once.
@@ -58,19 +59,19 @@ pub(crate) struct NodeWriter {
 }
 
 /// The writer's state on one connection.
-struct Writing<'a> {
+struct SendingLink<'a> {
     writer: &'a mut NodeWriter,
     link: LinkId,
     is_rabbitmq: bool,
     /// The requests that wait for a reply.
-    replies: Option<Questions>,
+    replies: Option<PendingRequests>,
     /// Taken from the route; waiting for the session window or the socket.
     unsent: VecDeque<Delivery>,
     /// Sent and unsettled, by AMQP delivery ID.
     in_flight: BTreeMap<u32, InFlight>,
     /// Outcomes to report in the next batch.
     completed: Vec<(DeliveryId, Outcome)>,
-    /// Since when the broker has granted no credit and settled nothing.
+    /// The time since which the broker has granted no credit and settled nothing.
     starved_since: Option<Instant>,
     is_blocked: bool,
 }
@@ -89,7 +90,7 @@ impl NodeWriter {
         container_id: &str,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
-    ) -> Result<Self, FabricError> {
+    ) -> Result<Self, RouteTableError> {
         allow_long_subjects(&mut config.route);
         let id = &config.route.id;
         Ok(Self {
@@ -109,29 +110,32 @@ impl NodeWriter {
     /// Sends on this connection until it ends. After `stop`, waits up to `drain` for outcomes.
     pub(crate) async fn serve(
         &mut self,
-        wire: &mut Wire,
+        connection: &mut BrokerConnection,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<Served, Fault> {
+    ) -> Result<ServeEnd, ClientError> {
         if let Some(queue) = &self.config.table.queue {
-            self.config.address = wire.queue_address(queue);
+            self.config.address = connection.queue_address(queue);
         }
-        let served = match stop.run_until_cancelled(self.attach(wire)).await {
-            None => Ok(Served::Stopped),
-            Some(Err(fault)) => Err(fault),
-            Some(Ok(mut writing)) => {
-                let served = writing.run(wire, stop, drain).await;
-                writing.end(served)
+        let result = match stop.run_until_cancelled(self.attach(connection)).await {
+            None => Ok(ServeEnd::Stopped),
+            Some(Err(error)) => Err(error),
+            Some(Ok(mut sending)) => {
+                let result = sending.run(connection, stop, drain).await;
+                sending.end(result)
             }
         };
         let link = (&self.config.route.id, &*self.config.address);
-        link_ended(served, link, &self.metrics, |state| self.set_state(state))
+        link_ended(result, link, &self.metrics, |state| self.set_state(state))
     }
 
-    async fn attach(&mut self, wire: &mut Wire) -> Result<Writing<'_>, Fault> {
+    async fn attach(
+        &mut self,
+        connection: &mut BrokerConnection,
+    ) -> Result<SendingLink<'_>, ClientError> {
         let (route, address) = (&self.config.route, &*self.config.address);
         let replies = match self.config.table.reply.unwrap_or(ReplyVia::Dynamic) {
-            ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(wire).await?),
+            ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(connection).await?),
             ReplyVia::Dynamic | ReplyVia::None => None,
         };
         // Without a target address, each message names its own in `to`.
@@ -144,15 +148,15 @@ impl NodeWriter {
             target: Some(Target::node(target)),
             ..Attach::new(&self.link_name, 0, Role::Sender)
         };
-        let (link, _) = wire.attach(attach, 0).await?;
+        let (link, _) = connection.attach(attach, 0).await?;
         self.metrics.set_problem(&route.id, None);
         self.sink.set_state(ConnectionState::Connected);
         self.sink.retry_now();
         info!(route = %route.id, address, "destination ready");
-        Ok(Writing {
+        Ok(SendingLink {
             writer: self,
             link,
-            is_rabbitmq: wire.is_rabbitmq(),
+            is_rabbitmq: connection.is_rabbitmq(),
             replies,
             unsent: VecDeque::new(),
             in_flight: BTreeMap::new(),
@@ -163,23 +167,28 @@ impl NodeWriter {
     }
 
     /// Attaches to a reply address that the broker creates for the lifetime of the link.
-    async fn attach_replies(&self, wire: &mut Wire) -> Result<Questions, Fault> {
+    async fn attach_replies(
+        &self,
+        connection: &mut BrokerConnection,
+    ) -> Result<PendingRequests, ClientError> {
         let attach = Attach {
             snd_settle_mode: SenderSettleMode::Settled,
             source: Some(Source {
                 dynamic: true,
-                expiry: Expiry::LinkDetach,
+                expiry: ExpiryPolicy::LinkDetach,
                 capabilities: vec![VOLATILE.into()],
                 ..Source::default()
             }),
             target: Some(Target::node(None)),
             ..Attach::new(&format!("{}.answers", self.link_name), 0, Role::Receiver)
         };
-        let (link, attach) = wire.attach(attach, REPLY_CREDIT).await?;
-        wire.hold_up_to(link, self.config.route.max_message_bytes);
+        let (link, attach) = connection.attach(attach, REPLY_CREDIT).await?;
+        connection.raise_discard_threshold(link, self.config.route.max_message_bytes);
         // Some brokers accept the link without creating an address.
         let address = attach.source.and_then(|source| source.address);
-        Ok(Questions::at(address.ok_or(Fault::Detached(None))?))
+        Ok(PendingRequests::with_address(
+            address.ok_or(ClientError::Detached(None))?,
+        ))
     }
 
     /// Returns the subject of a message, or the outcome and reason if it cannot be sent.
@@ -209,66 +218,66 @@ impl NodeWriter {
         }
     }
 
-    fn reason(&self, subject: &str, what: impl std::fmt::Display) -> String {
+    fn reason(&self, subject: &str, detail: impl std::fmt::Display) -> String {
         let address = address_of(&self.config.address, subject);
-        format!("address {address:?}: {what}")
+        format!("address {address:?}: {detail}")
     }
 }
 
-impl Writing<'_> {
+impl SendingLink<'_> {
     async fn run(
         &mut self,
-        wire: &mut Wire,
+        connection: &mut BrokerConnection,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<Served, Fault> {
-        let mut drain_until = None;
+    ) -> Result<ServeEnd, ClientError> {
+        let mut drain_deadline = None;
         let mut batch = Vec::new();
         loop {
-            while let Some(event) = wire.receive()? {
-                self.on_event(event, wire)?;
+            while let Some(event) = connection.receive()? {
+                self.on_event(event, connection)?;
             }
             let now = Instant::now();
-            while self.credit(wire).min(self.window()) > 0
+            while self.credit(connection).min(self.window()) > 0
                 && let Some(delivery) = self.unsent.pop_front()
             {
-                self.send(delivery, wire, now);
+                self.send(delivery, connection, now);
             }
             if !self.completed.is_empty() {
                 self.writer.sink.complete(self.completed.drain(..));
             }
-            if let Some(until) = drain_until
+            if let Some(until) = drain_deadline
                 && (until <= now || self.is_idle())
             {
                 debug!(unsettled = self.in_flight.len(), "destination drained");
-                return Ok(Served::Stopped);
+                return Ok(ServeEnd::Stopped);
             }
-            let credit = self.credit(wire);
-            let room = credit.min(self.window());
+            let credit = self.credit(connection);
+            let limit = credit.min(self.window());
             let blocked_at = self.check_blocked(credit == 0, now);
-            let due = blocked_at.into_iter().chain(drain_until).min();
+            let deadline = blocked_at.into_iter().chain(drain_deadline).min();
             let sink = &mut self.writer.sink;
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if drain_until.is_none() => {
-                    drain_until = Some(Instant::now() + drain);
+                () = stop.cancelled(), if drain_deadline.is_none() => {
+                    drain_deadline = Some(Instant::now() + drain);
                 }
-                taken = sink.recv_many(&mut batch, room), if room > 0 && drain_until.is_none() => {
+                received = sink.recv_many(&mut batch, limit), if limit > 0 && drain_deadline.is_none() => {
                     self.unsent.extend(batch.drain(..));
-                    if taken.is_none() {
-                        drain_until = Some(Instant::now() + drain);
+                    if received.is_none() {
+                        drain_deadline = Some(Instant::now() + drain);
                     }
                 }
-                stepped = wire.step() => stepped?,
-                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
+                progress = connection.poll_io() => progress?,
+                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             }
         }
     }
 
-    /// Returns how many messages the broker and the socket take now.
-    fn credit(&self, wire: &mut Wire) -> usize {
-        match wire.has_room() && wire.machine().is_open(self.link) {
-            true => wire.machine().credit(self.link) as usize,
+    /// Returns how many messages the link and the socket can accept now.
+    fn credit(&self, connection: &mut BrokerConnection) -> usize {
+        match connection.has_room() && connection.machine().has_window(self.link) {
+            true => connection.machine().credit(self.link) as usize,
             false => 0,
         }
     }
@@ -284,14 +293,14 @@ impl Writing<'_> {
     fn is_idle(&self) -> bool {
         self.unsent.is_empty()
             && self.in_flight.is_empty()
-            && self.replies.as_ref().is_none_or(Questions::is_empty)
+            && self.replies.as_ref().is_none_or(PendingRequests::is_empty)
     }
 
-    /// Reports whether the broker takes messages. Returns when to check again.
+    /// Reports whether the broker accepts messages. Returns when to check again.
     fn check_blocked(&mut self, is_starved: bool, now: Instant) -> Option<Instant> {
         self.starved_since = is_starved.then(|| self.starved_since.unwrap_or(now));
         let blocked_at = self.starved_since.map(|since| since + BLOCKED_AFTER);
-        let is_blocked = blocked_at.is_some_and(|at| at <= now);
+        let is_blocked = blocked_at.is_some_and(|deadline| deadline <= now);
         if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
             let address = &self.writer.config.address;
             let reason = format!("address {address:?}: the broker is not granting link credit");
@@ -304,7 +313,11 @@ impl Writing<'_> {
         blocked_at.filter(|_| !is_blocked)
     }
 
-    fn on_event(&mut self, event: Event, wire: &mut Wire) -> Result<(), Fault> {
+    fn on_event(
+        &mut self,
+        event: Event,
+        connection: &mut BrokerConnection,
+    ) -> Result<(), ClientError> {
         match event {
             Event::Settled(link, id, state) if link == self.link => {
                 if let Some(sent) = self.in_flight.remove(&id) {
@@ -315,21 +328,22 @@ impl Writing<'_> {
                 }
             }
             Event::Delivered(link, delivery) => {
-                wire.machine()
+                connection
+                    .machine()
                     .settle(link, &delivery, DeliveryState::Accepted);
                 let reply = Message::decode(&delivery.message).ok();
                 let reply = reply.zip(self.replies.as_ref());
-                if !reply.is_some_and(|(reply, requests)| requests.answered(reply)) {
+                if !reply.is_some_and(|(reply, requests)| requests.complete(reply)) {
                     self.writer.metrics.reply_orphan.inc();
                 }
             }
-            Event::Detached(_) => return Err(wire.detached()),
+            Event::Detached(_) => return Err(connection.detached()),
             _ => {}
         }
         Ok(())
     }
 
-    fn send(&mut self, delivery: Delivery, wire: &mut Wire, now: Instant) {
+    fn send(&mut self, delivery: Delivery, connection: &mut BrokerConnection, now: Instant) {
         let writer = &*self.writer;
         let (config, envelope) = (&writer.config, &*delivery.envelope);
         if config.route.is_request && !writer.sink.is_pending(delivery.id) {
@@ -342,7 +356,7 @@ impl Writing<'_> {
             Ok(subject) => subject,
             Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
-        let mut message = of_envelope(envelope, &subject, 0, now);
+        let mut message = from_envelope(envelope, &subject, 0, now);
         message.header.durable |= config.table.durable;
         if config.address.contains(SUBJECT) {
             message.properties.to = Some(address_of(&config.address, &subject).into());
@@ -356,20 +370,20 @@ impl Writing<'_> {
         let bytes = encoded(&message);
         let size = bytes.len();
         let presettled = config.route.ack_on == AckOn::Sent && !config.route.is_request;
-        // The link has credit, so only the size can be in the way.
-        let Some(id) = wire.machine().send(self.link, bytes, presettled) else {
-            let what = format!("a message of {size} bytes exceeds the link's max-message-size");
+        // The link has credit, so only the size can prevent the send.
+        let Some(id) = connection.machine().send(self.link, bytes, presettled) else {
+            let detail = format!("a message of {size} bytes exceeds the link's max-message-size");
             let outcome = Outcome::Refused(Refusal::TooLarge);
             return writer
                 .sink
-                .fail(delivery.id, outcome, writer.reason(&subject, what));
+                .fail(delivery.id, outcome, writer.reason(&subject, detail));
         };
         add(&writer.metrics.republished, delivery.attempt > 0);
         if presettled {
             let (copies, dropped) = (1, 0);
             return self
                 .completed
-                .push((delivery.id, Outcome::Fanned { copies, dropped }));
+                .push((delivery.id, Outcome::Published { copies, dropped }));
         }
         if let Some((requests, correlation)) = requests.zip(correlation.clone()) {
             let request = (writer.sink.completer(), delivery.id);
@@ -390,12 +404,13 @@ impl Writing<'_> {
         if state == Some(&DeliveryState::Accepted) {
             // A request is completed by its reply.
             if sent.correlation.is_none() {
-                let outcome = match config.table.stores() && sent.is_durable {
+                let outcome = match config.table.is_durable() && sent.is_durable {
                     true => Outcome::Stored,
                     false => Outcome::Accepted,
                 };
                 let outcome = match config.route.is_request {
-                    // Without a reply address, the requester learns how far its request got.
+                    // Without a reply address, the requester gets the level that its request
+                    // reached.
                     true => Outcome::Reply(Box::new(Reply {
                         achieved: outcome.reached(),
                         ..Reply::default()
@@ -422,8 +437,8 @@ impl Writing<'_> {
             Outcome::Unavailable | Outcome::Refused(Refusal::QueueFull)
         );
         let is_retried = (is_unroutable || is_waiting) && !config.route.is_request;
-        let what = format_args!("the broker {}", describe(state));
-        self.fail(&sent, outcome, self.writer.reason(&sent.subject, what));
+        let detail = format_args!("the broker {}", describe(state));
+        self.fail(&sent, outcome, self.writer.reason(&sent.subject, detail));
         if is_retried {
             // Later messages of the same key must not overtake it.
             self.unsent.retain(|later| {
@@ -445,10 +460,13 @@ impl Writing<'_> {
     }
 
     /// Completes every message that is still outstanding when the link ends.
-    fn end(mut self, served: Result<Served, Fault>) -> Result<Served, Fault> {
+    fn end(mut self, result: Result<ServeEnd, ClientError>) -> Result<ServeEnd, ClientError> {
         let now = Instant::now();
-        let fault = served.as_ref().err();
-        let what = fault.map_or_else(|| "the gateway is shutting down".into(), Fault::to_string);
+        let error = result.as_ref().err();
+        let detail = error.map_or_else(
+            || "the gateway is shutting down".into(),
+            ClientError::to_string,
+        );
         self.writer.metrics.set_blocked(false, now);
         self.writer
             .metrics
@@ -456,8 +474,8 @@ impl Writing<'_> {
             .in_flight()
             .dec_by(gauge_value(self.in_flight.len()));
         self.writer.sink.complete(self.completed.drain(..));
-        let denied = fault.and_then(denied_topic);
-        let is_unavailable = denied.is_none() && fault.is_some_and(is_unavailable);
+        let denied = error.and_then(denied_topic);
+        let is_unavailable = denied.is_none() && error.is_some_and(is_unavailable);
         let mut has_culprit = false;
         for sent in self.in_flight.values() {
             let is_once = is_sent_once(&self.writer.config.route, &sent.delivery.envelope);
@@ -470,7 +488,7 @@ impl Writing<'_> {
             } else {
                 Outcome::Indeterminate
             };
-            self.fail(sent, outcome, self.writer.reason(&sent.subject, &what));
+            self.fail(sent, outcome, self.writer.reason(&sent.subject, &detail));
         }
         let unsent = self
             .unsent
@@ -481,16 +499,16 @@ impl Writing<'_> {
             requests.abandon();
         }
         let Some(subject) = denied.filter(|_| has_culprit) else {
-            return served;
+            return result;
         };
-        let entry = (now + DENIED_FOR, self.writer.reason(subject, &what));
+        let entry = (now + DENIED_FOR, self.writer.reason(subject, &detail));
         self.writer.serial = SERIAL_MESSAGES;
         let denied = &mut self.writer.denied;
         denied.retain(|_, (until, _)| now < *until);
         if denied.len() < MAX_DENIED {
             denied.insert(subject.to_owned(), entry);
         }
-        Ok(Served::Interrupted)
+        Ok(ServeEnd::Interrupted)
     }
 }
 
@@ -528,7 +546,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amqp_4_a_subject_in_an_address_is_percent_encoded() {
+    fn subject_in_an_address_is_percent_encoded() {
         for (subject, address) in [
             ("eu.new", "/exchanges/events/eu.new"),
             ("a/b c%é", "/exchanges/events/a%2Fb%20c%25%C3%A9"),

@@ -1,16 +1,16 @@
 //! Route sources and sinks on an AMQP 0-9-1 broker.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! | --- | --- |
 //! | `source` | consumes a queue |
-//! | `side_publisher` | publishes the replies to requests from a queue |
+//! | `reply_publisher` | publishes the replies to requests from a queue |
 //! | `sink` | publishes to an exchange |
 //! | `requests` | receives the replies to requests that a sink published |
 //! | `properties` | converts between message properties and headers |
 
 mod properties;
+mod reply_publisher;
 mod requests;
-mod side_publisher;
 mod sink;
 mod source;
 
@@ -22,17 +22,17 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{Backoff, ConnectionState};
 
-pub(crate) use self::side_publisher::SidePublisher;
-pub(crate) use self::sink::Sink;
-pub(crate) use self::source::Source;
-use crate::amqp091::{Connection, Fault, LinkState};
+pub(crate) use self::reply_publisher::ReplyPublisher;
+pub(crate) use self::sink::ExchangePublisher;
+pub(crate) use self::source::QueueConsumer;
+use crate::amqp091::{ClientError, Connection, ConnectionSnapshot};
 
 /// Longest delay before a failed channel is opened again.
 const MAX_REOPEN_DELAY: Duration = Duration::from_secs(5);
 
 /// A route's use of a connection that several routes share.
 struct SharedConnection {
-    link: watch::Receiver<LinkState>,
+    snapshot: watch::Receiver<ConnectionSnapshot>,
     /// The generation of the connection that `next` returned last.
     generation: u64,
     /// The delay before a failed channel is opened again.
@@ -40,15 +40,15 @@ struct SharedConnection {
 }
 
 impl SharedConnection {
-    fn new(link: watch::Receiver<LinkState>) -> Self {
+    fn new(snapshot: watch::Receiver<ConnectionSnapshot>) -> Self {
         Self {
-            link,
+            snapshot,
             generation: 0,
             backoff: Backoff::new(Backoff::BASE, MAX_REOPEN_DELAY, Backoff::JITTER),
         }
     }
 
-    /// Waits for a usable connection, and reports the link's state until there is one.
+    /// Waits for a usable connection, and reports the connection state until there is one.
     ///
     /// Returns `None` on shutdown.
     async fn next(
@@ -57,13 +57,15 @@ impl SharedConnection {
         report: impl Fn(ConnectionState),
     ) -> Option<Arc<Connection>> {
         while !stop.is_cancelled() {
-            let current = self.link.borrow_and_update().clone();
+            let current = self.snapshot.borrow_and_update().clone();
             if let Some(connection) = current.usable() {
                 self.generation = current.generation;
                 return Some(Arc::clone(connection));
             }
             report(current.state);
-            stop.run_until_cancelled(self.link.changed()).await?.ok()?;
+            stop.run_until_cancelled(self.snapshot.changed())
+                .await?
+                .ok()?;
         }
         None
     }
@@ -73,18 +75,25 @@ impl SharedConnection {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    async fn changed(&mut self) -> Result<ConnectionState, Fault> {
-        self.link.changed().await.map_err(|_closed| Fault::Lost)?;
-        let link = self.link.borrow();
-        match link.connection.is_some() && link.generation == self.generation {
-            true => Ok(link.state.clone()),
-            false => Err(Fault::Lost),
+    async fn changed(&mut self) -> Result<ConnectionState, ClientError> {
+        self.snapshot
+            .changed()
+            .await
+            .map_err(|_closed| ClientError::Lost)?;
+        let snapshot = self.snapshot.borrow();
+        match snapshot.connection.is_some() && snapshot.generation == self.generation {
+            true => Ok(snapshot.state.clone()),
+            false => Err(ClientError::Lost),
         }
     }
 
     /// Returns the open connection.
-    fn current(&self) -> Result<Arc<Connection>, Fault> {
-        self.link.borrow().connection.clone().ok_or(Fault::Lost)
+    fn current(&self) -> Result<Arc<Connection>, ClientError> {
+        self.snapshot
+            .borrow()
+            .connection
+            .clone()
+            .ok_or(ClientError::Lost)
     }
 
     /// Waits for the next backoff delay, or until `stop`.
@@ -94,7 +103,7 @@ impl SharedConnection {
     }
 }
 
-/// Sleeps until `deadline`, or for ever if there is none.
+/// Sleeps until `deadline`, or forever if it is `None`.
 async fn sleep_until_some(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
@@ -103,9 +112,9 @@ async fn sleep_until_some(deadline: Option<Instant>) {
 }
 
 /// Returns the state of a route whose channel failed. `action` names the queue or exchange.
-fn failure_state(action: &str, fault: &Fault) -> ConnectionState {
-    let reason = format!("cannot {action}: {fault}").into();
-    match fault.code() {
+fn failure_state(action: &str, error: &ClientError) -> ConnectionState {
+    let reason = format!("cannot {action}: {error}").into();
+    match error.code() {
         // Access refused, not found, or declared with other properties: an operator has to act.
         Some(403 | 404 | 406) => ConnectionState::Failed(reason),
         Some(_) | None => ConnectionState::Reconnecting(reason),

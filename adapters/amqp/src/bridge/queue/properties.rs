@@ -1,17 +1,17 @@
-//! Properties and headers of a 0-9-1 message to metadata and back. [amqp 6]
+//! Converts the properties of an AMQP 0-9-1 message to an envelope's headers and back.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
-use weida_bridge::{DropCause, Envelope, HeaderType, Meta, MetaError, Reply, Trace, Via};
+use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
-use crate::amqp091::{NO_TEXT, Properties, Received, Table, Value};
+use crate::amqp091::{INVALID_UTF8_MARKER, Properties, ReceivedMessage, Table, Value};
 use crate::bridge::names::{ERROR, PEER, VIA, is_forged};
-use crate::bridge::text::{TAG, read, spell};
+use crate::bridge::text::{LEGACY_TYPE_PREFIX, from_text, to_text};
 
 const CONTENT_ENCODING: &str = "content-encoding";
 const MESSAGE_ID: &str = "message-id";
@@ -21,34 +21,35 @@ const KIND: &str = "amqp.type";
 const APP_ID: &str = "amqp.app-id";
 const TIMESTAMP: &str = "amqp.timestamp";
 
-/// What of a message crosses a route beside its payload and its name.
-pub(super) struct Crossing<'a> {
-    pub(super) message: &'a Received,
-    /// The routing key says more than the topic, because the route makes its own.
+/// Maps an incoming message's properties into an envelope.
+pub(super) struct PropertyMapper<'a> {
+    pub(super) message: &'a ReceivedMessage,
+    /// Whether the route replaces the topic, so that the routing key must be kept as a header.
     pub(super) renamed: bool,
-    /// Claims about the publisher cross too.
+    /// Whether to add the publisher's `user-id` as a header.
     pub(super) labels: bool,
 }
 
-/// What did not cross, to be counted.
+/// The number of headers that were dropped, for metrics.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct LeftOut {
-    /// Headers with names that only gateways write.
+pub(super) struct DroppedHeaders {
+    /// Headers with reserved names.
     pub(super) reserved: u64,
-    /// Properties and headers without a spelling here, or without room.
+    /// Properties and headers that cannot be represented.
     pub(super) others: u64,
 }
 
-impl Crossing<'_> {
+impl PropertyMapper<'_> {
     /// Fills the envelope.
     ///
     /// # Errors
-    /// The cause that ends the message: more than crosses a route, or a header whose name is no text.
-    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<LeftOut, DropCause> {
+    ///
+    /// Returns the drop cause if the headers are too large, or if a header name is not UTF-8.
+    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<DroppedHeaders, DropCause> {
         let properties = &self.message.properties;
-        let mut left_out = LeftOut::default();
+        let mut dropped = DroppedHeaders::default();
         envelope.content_type = self
-            .text(properties.content_type.as_deref(), &mut left_out)
+            .valid_text(properties.content_type.as_deref(), &mut dropped)
             .map(Into::into);
         if let Some(text) = &properties.expiration
             && let Ok(millis) = text.parse()
@@ -57,9 +58,9 @@ impl Crossing<'_> {
                 .received_at
                 .checked_add(Duration::from_millis(millis));
         }
-        // What comes back out as it was comes before what has to give way where there is too much.
-        let number = |it: Option<u64>| it.map(|it| it.to_string());
-        let text = |it: &Option<Box<str>>| it.as_deref().map(str::to_owned);
+        // Add the properties that round-trip before the informational headers, which are optional.
+        let number = |value: Option<u64>| value.map(|value| value.to_string());
+        let text = |value: &Option<Box<str>>| value.as_deref().map(str::to_owned);
         for (name, value) in [
             (CONTENT_ENCODING, text(&properties.content_encoding)),
             (MESSAGE_ID, text(&properties.message_id)),
@@ -69,24 +70,28 @@ impl Crossing<'_> {
             (APP_ID, text(&properties.app_id)),
             (TIMESTAMP, number(properties.timestamp)),
         ] {
-            if let Some(value) = self.text(value.as_deref(), &mut left_out) {
-                let pushed = envelope.meta.push(name, value);
-                pushed.map_err(|_too_large| DropCause::MetaTooLarge)?;
+            if let Some(value) = self.valid_text(value.as_deref(), &mut dropped) {
+                let pushed = envelope.headers.push(name, value);
+                pushed.map_err(|_too_large| DropCause::HeadersTooLarge)?;
             }
         }
-        self.headers(envelope, &mut left_out)?;
-        self.inform(&mut envelope.meta);
-        Ok(left_out)
+        self.copy_headers(envelope, &mut dropped)?;
+        self.add_origin_headers(&mut envelope.headers);
+        Ok(dropped)
     }
 
-    fn headers(&self, envelope: &mut Envelope, left_out: &mut LeftOut) -> Result<(), DropCause> {
+    fn copy_headers(
+        &self,
+        envelope: &mut Envelope,
+        dropped: &mut DroppedHeaders,
+    ) -> Result<(), DropCause> {
         let (mut parent, mut state) = (None, None);
         for (name, value) in &self.message.properties.headers {
-            if name.contains(NO_TEXT) {
+            if name.contains(INVALID_UTF8_MARKER) {
                 return Err(DropCause::BadPayload);
             }
             match (&**name, value) {
-                // Whether a mark lets the message pass is decided in the route.
+                // The route performs the loop check.
                 (VIA, Value::Text(text)) => envelope.via = Via::parse(text).unwrap_or_default(),
                 ("traceparent", Value::Text(text))
                     if TraceContext::parse_traceparent(text).is_ok() =>
@@ -96,13 +101,13 @@ impl Crossing<'_> {
                 ("tracestate", Value::Text(text)) => {
                     state = fit_tracestate(text).map(str::to_owned);
                 }
-                // The broker's own, told below.
+                // The broker sets these. `add_origin_headers` adds them under other names.
                 ("x-delivery-count" | "x-death", _) => {}
-                (name, _) if is_forged(name) => left_out.reserved += 1,
+                (name, _) if is_forged(name) => dropped.reserved += 1,
                 (name, value) => {
-                    let (text, value_type) = spell(value);
-                    let pushed = envelope.meta.push_typed(name, text, value_type);
-                    pushed.map_err(|_too_large| DropCause::MetaTooLarge)?;
+                    let (text, value_type) = to_text(value);
+                    let pushed = envelope.headers.push_typed(name, text, value_type);
+                    pushed.map_err(|_too_large| DropCause::HeadersTooLarge)?;
                 }
             }
         }
@@ -110,17 +115,19 @@ impl Crossing<'_> {
         Ok(())
     }
 
-    /// What only tells where the message comes from; it gives way to the publisher's own headers.
-    fn inform(&self, meta: &mut Meta) {
+    /// Adds informational headers about the message's origin, as far as the size limit allows.
+    fn add_origin_headers(&self, headers: &mut Headers) {
         let message = self.message;
         let properties = &message.properties;
         let header = |name| {
             properties
                 .header(name)
-                .map(|value| spell(value).0.into_owned())
+                .map(|value| to_text(value).0.into_owned())
         };
-        let text = |it: &str| (!it.is_empty() && !it.contains(NO_TEXT)).then(|| it.to_owned());
-        let owned = |it: &Option<Box<str>>| it.as_deref().and_then(text);
+        let text = |value: &str| {
+            (!value.is_empty() && !value.contains(INVALID_UTF8_MARKER)).then(|| value.to_owned())
+        };
+        let owned = |value: &Option<Box<str>>| value.as_deref().and_then(text);
         let user_id = owned(&properties.user_id).filter(|_| self.labels);
         let key = text(&message.routing_key).filter(|_| self.renamed);
         for (name, value) in [
@@ -137,38 +144,42 @@ impl Crossing<'_> {
             ("amqp.death", header("x-death")),
         ] {
             if let Some(value) = value {
-                let _: Result<(), MetaError> = meta.push(name, value);
+                let _: Result<(), HeadersError> = headers.push(name, value);
             }
         }
     }
 
-    fn text<'t>(&self, text: Option<&'t str>, left_out: &mut LeftOut) -> Option<&'t str> {
-        let odd = text.is_some_and(|text| text.contains(NO_TEXT));
-        left_out.others += u64::from(odd);
-        text.filter(|_| !odd)
+    fn valid_text<'t>(
+        &self,
+        text: Option<&'t str>,
+        dropped: &mut DroppedHeaders,
+    ) -> Option<&'t str> {
+        let is_invalid = text.is_some_and(|text| text.contains(INVALID_UTF8_MARKER));
+        dropped.others += u64::from(is_invalid);
+        text.filter(|_| !is_invalid)
     }
 }
 
-/// Ten years: RabbitMQ closes the channel over a longer lifetime.
-const LONGEST_MILLIS: u128 = 315_360_000_000;
+/// Ten years. RabbitMQ closes the channel if `expiration` is longer.
+const MAX_EXPIRATION_MILLIS: u128 = 315_360_000_000;
 
-/// How a route's messages are spelled for an exchange.
+/// Builds the properties of outgoing messages.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Spelling {
+pub(super) struct PropertyBuilder {
     pub(super) persistent: bool,
-    /// `CC` and `BCC` add routing keys, so a weida peer may write them only where the operator says so.
+    /// Whether `CC` and `BCC` are forwarded. They add routing keys, so the operator must opt in.
     pub(super) allow_cc: bool,
 }
 
-impl Spelling {
-    /// The properties of a message that comes from weida, and how many headers stayed out.
-    pub(super) fn of_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
-        let (mut properties, left_out) = self.of_meta(&envelope.meta);
+impl PropertyBuilder {
+    /// Returns the properties for an envelope, and the number of dropped headers.
+    pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
+        let (mut properties, dropped) = self.for_headers(&envelope.headers);
         properties.content_type = envelope.content_type.clone();
         properties.expiration = envelope.expires_at.and_then(|at| {
-            // 0 would expire it at once, unless somebody waits for it right now.
-            let left = at.saturating_duration_since(now).as_millis().max(1);
-            (left <= LONGEST_MILLIS).then(|| left.to_string().into())
+            // With 0, the message would expire unless a consumer is ready immediately.
+            let remaining = at.saturating_duration_since(now).as_millis().max(1);
+            (remaining <= MAX_EXPIRATION_MILLIS).then(|| remaining.to_string().into())
         });
         let mut push = |name: &str, value: &str| {
             properties.headers.push((name.into(), value.into()));
@@ -185,25 +196,26 @@ impl Spelling {
         if !envelope.via.is_empty() {
             push(VIA, &envelope.via.to_string());
         }
-        (properties, left_out)
+        (properties, dropped)
     }
 
-    fn of_meta(self, meta: &Meta) -> (Properties, u64) {
+    fn for_headers(self, headers: &Headers) -> (Properties, u64) {
         let mut properties = Properties {
-            persistent: self.persistent && meta.get(PERSISTENT) != Some("0"),
+            persistent: self.persistent && headers.get(PERSISTENT) != Some("0"),
             ..Properties::default()
         };
-        let mut left_out = 0;
-        let mut headers = Table::new();
-        // Version 0.2 put a header's type in a second entry. Its spools and gateways still have them.
-        let tags = meta.iter().filter_map(|(name, code)| {
+        let mut dropped = 0;
+        let mut table = Table::new();
+        // Version 0.2 put a header's type in a second entry. Its spools and gateways still have
+        // them.
+        let tags = headers.iter().filter_map(|(name, code)| {
             Some((
-                name.strip_prefix(TAG)?,
+                name.strip_prefix(LEGACY_TYPE_PREFIX)?,
                 HeaderType::from_code(*code.as_bytes().first()?),
             ))
         });
         let tags: HashMap<&str, HeaderType> = tags.collect();
-        for (name, value, value_type) in meta.iter_typed() {
+        for (name, value, value_type) in headers.iter_typed() {
             let owned = || Some(Box::from(value));
             match name {
                 CONTENT_ENCODING => properties.content_encoding = owned(),
@@ -212,21 +224,21 @@ impl Spelling {
                 KIND => properties.kind = owned(),
                 APP_ID => properties.app_id = owned(),
                 TIMESTAMP => properties.timestamp = value.parse().ok(),
-                "CC" | "BCC" if !self.allow_cc => left_out += 1,
-                _ if is_reserved(name, Toward::Foreign) || is_of_one_protocol(name) => {}
+                "CC" | "BCC" if !self.allow_cc => dropped += 1,
+                _ if is_reserved(name, Toward::External) || is_protocol_field(name) => {}
                 _ => {
-                    let typed = read(value, tags.get(name).copied().unwrap_or(value_type));
-                    headers.push((name.into(), typed.unwrap_or_else(|| value.into())));
+                    let typed = from_text(value, tags.get(name).copied().unwrap_or(value_type));
+                    table.push((name.into(), typed.unwrap_or_else(|| value.into())));
                 }
             }
         }
-        properties.headers = headers;
-        (properties, left_out)
+        properties.headers = table;
+        (properties, dropped)
     }
 
-    /// The properties of an answer to a 0-9-1 requester.
-    pub(super) fn of_reply(self, reply: &Reply) -> Properties {
-        let (mut properties, _) = self.of_meta(&reply.meta);
+    /// Returns the properties of a reply to a 0-9-1 requester.
+    pub(super) fn for_reply(self, reply: &Reply) -> Properties {
+        let (mut properties, _) = self.for_headers(&reply.headers);
         properties.content_type = reply.content_type.clone();
         if let Some(peer) = &reply.peer {
             let peer = peer.to_string();
@@ -236,27 +248,27 @@ impl Spelling {
     }
 }
 
-/// The properties of the empty answer that says why there is none.
-pub(super) fn of_error(word: &str) -> Properties {
+/// Returns the properties of the empty reply that reports a failed request.
+pub(super) fn error_properties(error: &str) -> Properties {
     Properties {
-        headers: vec![(ERROR.into(), word.into())],
+        headers: vec![(ERROR.into(), error.into())],
         ..Properties::default()
     }
 }
 
-/// The answer of a 0-9-1 responder as weida sees it; headers past the bound stay out.
-pub(super) fn to_reply(message: Received) -> Reply {
+/// Converts a 0-9-1 responder's reply. Headers beyond the size limit are dropped.
+pub(super) fn to_reply(message: ReceivedMessage) -> Reply {
     let mut reply = Reply {
         content_type: message.properties.content_type.clone(),
         payload: message.payload,
         ..Reply::default()
     };
     for (name, value) in &message.properties.headers {
-        if &**name == VIA || is_forged(name) || name.contains(NO_TEXT) {
+        if &**name == VIA || is_forged(name) || name.contains(INVALID_UTF8_MARKER) {
             continue;
         }
-        let (text, value_type) = spell(value);
-        if reply.meta.push_typed(name, text, value_type).is_err() {
+        let (text, value_type) = to_text(value);
+        if reply.headers.push_typed(name, text, value_type).is_err() {
             break;
         }
     }
@@ -284,7 +296,7 @@ mod tests {
 
     use super::*;
 
-    const SPELLING: Spelling = Spelling {
+    const BUILDER: PropertyBuilder = PropertyBuilder {
         persistent: true,
         allow_cc: false,
     };
@@ -304,18 +316,18 @@ mod tests {
     }
 
     #[test]
-    fn s8_32_a_message_from_the_disk_names_its_peer() {
+    fn stored_message_keeps_its_peer_header() {
         let mut spilled = envelope();
-        spilled.peer_was = Some("sha256:ab".into());
-        let (properties, _) = SPELLING.of_envelope(&spilled, Instant::now());
+        spilled.stored_peer_id = Some("sha256:ab".into());
+        let (properties, _) = BUILDER.for_envelope(&spilled, Instant::now());
         assert_eq!(
             properties.headers,
             [(PEER.into(), Value::from("sha256:ab"))]
         );
     }
 
-    fn received(properties: Properties) -> Received {
-        Received {
+    fn received(properties: Properties) -> ReceivedMessage {
+        ReceivedMessage {
             exchange: "orders".into(),
             routing_key: "eu.new".into(),
             redelivered: false,
@@ -324,20 +336,20 @@ mod tests {
         }
     }
 
-    fn cross(message: &Received) -> Result<(Envelope, LeftOut), DropCause> {
+    fn convert(message: &ReceivedMessage) -> Result<(Envelope, DroppedHeaders), DropCause> {
         let mut envelope = envelope();
-        let crossing = Crossing {
+        let mapper = PropertyMapper {
             message,
             renamed: false,
             labels: false,
         };
-        let left_out = crossing.fill(&mut envelope)?;
-        Ok((envelope, left_out))
+        let dropped = mapper.fill(&mut envelope)?;
+        Ok((envelope, dropped))
     }
 
-    /// From queue to weida to exchange: what a publisher wrote arrives as it was, its types too.
+    /// Properties and their types survive a route from a queue to an exchange.
     #[test]
-    fn amqp_6_every_property_crosses_and_comes_back() {
+    fn every_property_round_trips() {
         let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let sent = Properties {
             content_type: Some("text/plain".into()),
@@ -357,96 +369,97 @@ mod tests {
             app_id: Some("shop".into()),
             ..Properties::default()
         };
-        let (crossed, left_out) = cross(&received(sent.clone())).unwrap();
-        assert_eq!(left_out, LeftOut::default());
-        assert_eq!(crossed.meta.get("count"), Some("5"));
-        assert_eq!(crossed.meta.get("amqp.t.count"), None);
-        assert_eq!(crossed.meta.get("amqp.exchange"), Some("orders"));
-        assert_eq!(crossed.trace.as_ref().unwrap().parent, trace);
-        let (back, left_out) = SPELLING.of_envelope(&crossed, crossed.received_at);
-        assert_eq!((back, left_out), (sent, 0));
+        let (converted, dropped) = convert(&received(sent.clone())).unwrap();
+        assert_eq!(dropped, DroppedHeaders::default());
+        assert_eq!(converted.headers.get("count"), Some("5"));
+        assert_eq!(converted.headers.get("amqp.t.count"), None);
+        assert_eq!(converted.headers.get("amqp.exchange"), Some("orders"));
+        assert_eq!(converted.trace.as_ref().unwrap().parent, trace);
+        let (restored, dropped) = BUILDER.for_envelope(&converted, converted.received_at);
+        assert_eq!((restored, dropped), (sent, 0));
     }
 
-    /// The login that a publisher claims never reaches a sink, and reaches weida only where the route asks for it.
+    /// A publisher's `user-id` becomes a header only if the route enables it, and is never
+    /// forwarded as a property.
     #[test]
-    fn s8_31_a_user_id_stays_a_claim() {
+    fn user_id_is_not_an_identity() {
         let message = received(Properties {
             user_id: Some("root".into()),
             ..Properties::default()
         });
-        let (crossed, _) = cross(&message).unwrap();
-        assert_eq!(crossed.meta.get("amqp.user-id"), None);
+        let (converted, _) = convert(&message).unwrap();
+        assert_eq!(converted.headers.get("amqp.user-id"), None);
         let mut labelled = envelope();
-        let crossing = Crossing {
+        let mapper = PropertyMapper {
             message: &message,
             renamed: false,
             labels: true,
         };
-        crossing.fill(&mut labelled).unwrap();
-        assert_eq!(labelled.meta.get("amqp.user-id"), Some("root"));
+        mapper.fill(&mut labelled).unwrap();
+        assert_eq!(labelled.headers.get("amqp.user-id"), Some("root"));
         assert!(labelled.peer.is_none());
-        let (back, _) = SPELLING.of_envelope(&labelled, labelled.received_at);
-        assert_eq!(back.user_id, None);
+        let (restored, _) = BUILDER.for_envelope(&labelled, labelled.received_at);
+        assert_eq!(restored.user_id, None);
     }
 
-    /// What only gateways write is removed from a publisher and from a weida peer.
+    /// Reserved headers are removed in both directions.
     #[test]
-    fn gateway_8_3_reserved_headers_are_removed_and_counted() {
+    fn reserved_headers_are_removed_and_counted() {
         let names = ["X-Weida-Peer", "gateway.principal", "mqtt.retain", "ok"];
         let headers = names.map(|name| (Box::from(name), Value::from("x")));
-        let (crossed, left_out) = cross(&received(Properties {
+        let (converted, dropped) = convert(&received(Properties {
             headers: headers.into(),
             persistent: true,
             ..Properties::default()
         }))
         .unwrap();
-        assert_eq!(left_out.reserved, 3);
-        assert_eq!(crossed.meta.get("ok"), Some("x"));
+        assert_eq!(dropped.reserved, 3);
+        assert_eq!(converted.headers.get("ok"), Some("x"));
         let mut from_peer = envelope();
         for name in ["x-weida-peer", "gateway.principal", "mqtt.qos", "CC", "ok"] {
-            from_peer.meta.push(name, "x").unwrap();
+            from_peer.headers.push(name, "x").unwrap();
         }
-        let (back, left_out) = SPELLING.of_envelope(&from_peer, from_peer.received_at);
-        assert_eq!(back.headers, vec![("ok".into(), "x".into())]);
-        assert_eq!(left_out, 1, "CC would add a routing key");
+        let (restored, dropped) = BUILDER.for_envelope(&from_peer, from_peer.received_at);
+        assert_eq!(restored.headers, vec![("ok".into(), "x".into())]);
+        assert_eq!(dropped, 1, "CC would add a routing key");
     }
 
     #[test]
-    fn amqp_17_headers_beyond_the_size_limit_or_names_that_are_no_text_end_the_message() {
+    fn oversized_headers_and_invalid_names_are_rejected() {
         let with = |count: usize, name: &str| {
             let header = |n: usize| (format!("{name}{n}").into(), Value::I32(7));
-            cross(&received(Properties {
+            convert(&received(Properties {
                 headers: (0..count).map(header).collect(),
                 persistent: true,
                 ..Properties::default()
             }))
-            .map(|(crossed, _)| crossed.meta.len())
+            .map(|(converted, _)| converted.headers.len())
         };
         assert_eq!(with(1000, "k"), Ok(1001), "and `amqp.exchange`");
-        assert_eq!(with(20_000, "k"), Err(DropCause::MetaTooLarge));
+        assert_eq!(with(20_000, "k"), Err(DropCause::HeadersTooLarge));
         assert_eq!(with(1, "\u{1a}"), Err(DropCause::BadPayload));
     }
 
     #[test]
     fn type_entries_of_older_gateways_are_understood() {
         let mut old = envelope();
-        old.meta.push("count", "5").unwrap();
-        old.meta.push("amqp.t.count", "I").unwrap();
-        let (properties, _) = SPELLING.of_envelope(&old, old.received_at);
+        old.headers.push("count", "5").unwrap();
+        old.headers.push("amqp.t.count", "I").unwrap();
+        let (properties, _) = BUILDER.for_envelope(&old, old.received_at);
         assert_eq!(properties.headers, [("count".into(), Value::I32(5))]);
     }
 
     #[test]
-    fn amqp_6_a_lifetime_is_told_in_milliseconds() {
-        let mut crossed = envelope();
-        let now = crossed.received_at;
-        for (left, expected) in [(1500, "1500"), (0, "1")] {
-            crossed.expires_at = Some(now + Duration::from_millis(left));
-            let (spelled, _) = SPELLING.of_envelope(&crossed, now);
-            assert_eq!(spelled.expiration.as_deref(), Some(expected));
+    fn expiration_is_in_milliseconds() {
+        let mut converted = envelope();
+        let now = converted.received_at;
+        for (remaining, expected) in [(1500, "1500"), (0, "1")] {
+            converted.expires_at = Some(now + Duration::from_millis(remaining));
+            let (properties, _) = BUILDER.for_envelope(&converted, now);
+            assert_eq!(properties.expiration.as_deref(), Some(expected));
         }
-        crossed.expires_at = Some(now + Duration::from_secs(u32::MAX.into()));
-        let (spelled, _) = SPELLING.of_envelope(&crossed, now);
-        assert_eq!(spelled.expiration, None, "the broker would reject it");
+        converted.expires_at = Some(now + Duration::from_secs(u32::MAX.into()));
+        let (properties, _) = BUILDER.for_envelope(&converted, now);
+        assert_eq!(properties.expiration, None, "the broker would reject it");
     }
 }

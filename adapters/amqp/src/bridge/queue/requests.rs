@@ -1,4 +1,4 @@
-//! Requests of weida peers to 0-9-1 responders, and the answers that come back. [amqp 7]
+//! Matches the replies of AMQP 0-9-1 responders to the requests that a sink published.
 
 use std::collections::HashMap;
 use std::task::{Context, Poll};
@@ -7,21 +7,21 @@ use weida_bridge::{Completer, DeliveryId, Outcome, Refusal};
 
 use super::properties::to_reply;
 use crate::amqp091::{
-    Channel, Consume, Consumer, Delivered, Fault, Properties, Queue, Received, ReplyMode, Topology,
-    Value,
+    Channel, ChannelDelivery, ClientError, ConsumeOptions, Consumer, Properties, Queue,
+    ReceivedMessage, ReplyMode, Topology, Value,
 };
 use crate::bridge::names::{ERROR, outcome_of_error};
-use crate::bridge::text::unguessable;
+use crate::bridge::text::random_id;
 
-/// RabbitMQ's name for "back to this channel": no queue is made for it.
-const DIRECT: &str = "amq.rabbitmq.reply-to";
+/// RabbitMQ's direct reply-to pseudo-queue.
+const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
 /// The smallest number of pending requests at which the timed-out ones are removed.
 const MIN_PRUNE_AT: usize = 64;
 
 /// The reply consumer of one channel, and the requests that wait for it.
 #[derive(Debug)]
-pub(super) struct Replies {
+pub(super) struct ReplyConsumer {
     consumer: Consumer,
     /// The `reply-to` of requests.
     address: Box<str>,
@@ -30,29 +30,32 @@ pub(super) struct Replies {
     prune_at: usize,
 }
 
-impl Replies {
-    /// Reads the address of answers; `None` for a route whose requests have none.
-    pub(super) async fn open(channel: &Channel, via: &ReplyMode) -> Result<Option<Self>, Fault> {
-        let address: Box<str> = match via {
+impl ReplyConsumer {
+    /// Starts to consume the reply address. Returns `None` if the route expects no replies.
+    pub(super) async fn open(
+        channel: &Channel,
+        mode: &ReplyMode,
+    ) -> Result<Option<Self>, ClientError> {
+        let address: Box<str> = match mode {
             ReplyMode::None => return Ok(None),
-            ReplyMode::Direct => DIRECT.into(),
+            ReplyMode::Direct => DIRECT_REPLY_TO.into(),
             ReplyMode::Queue(name) => name.clone(),
             ReplyMode::Exclusive => {
-                let queue = Queue::of_connection();
-                let topology = Topology::Declare(crate::amqp091::Declared {
+                let queue = Queue::temporary();
+                let topology = Topology::Declare(crate::amqp091::Declarations {
                     queues: vec![queue],
-                    ..crate::amqp091::Declared::default()
+                    ..crate::amqp091::Declarations::default()
                 });
                 topology.prepare_queue(channel, "").await?
             }
         };
-        let how = Consume {
-            // The broker refuses anything else for its direct address, and an answer that we lose has no second reader.
+        let options = ConsumeOptions {
+            // Direct reply-to requires `no_ack`, and a redelivered reply would have no requester.
             no_ack: true,
-            exclusive: !matches!(via, ReplyMode::Direct),
-            ..Consume::default()
+            exclusive: !matches!(mode, ReplyMode::Direct),
+            ..ConsumeOptions::default()
         };
-        let consumer = channel.consume(&address, how).await?;
+        let consumer = channel.consume(&address, options).await?;
         Ok(Some(Self {
             consumer,
             address,
@@ -71,7 +74,7 @@ impl Replies {
         if self.pending.len() >= self.prune_at {
             self.prune_at = MIN_PRUNE_AT.max(2 * self.prune(route));
         }
-        let correlation_id = unguessable();
+        let correlation_id = random_id();
         properties.reply_to = Some(self.address.clone());
         properties.correlation_id = Some(correlation_id.clone());
         self.pending.insert(correlation_id.clone(), id);
@@ -85,16 +88,19 @@ impl Replies {
     }
 
     /// Polls for the next reply. Fails if the broker has cancelled the consumer.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Delivered, Fault>> {
+    pub(super) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<ChannelDelivery, ClientError>> {
         self.consumer
             .poll_next(cx)
-            .map(|next| next.unwrap_or(Err(Fault::Lost)))
+            .map(|next| next.unwrap_or(Err(ClientError::Lost)))
     }
 
     /// Matches a reply to its request. The first reply wins.
     pub(super) fn take(
         &mut self,
-        reply: Received,
+        reply: ReceivedMessage,
         max_bytes: usize,
     ) -> Option<(DeliveryId, Outcome)> {
         let id = self
@@ -114,15 +120,15 @@ impl Replies {
     }
 }
 
-fn outcome(answer: Received, max_bytes: usize) -> Outcome {
-    if answer.payload.len() > max_bytes {
+fn outcome(reply: ReceivedMessage, max_bytes: usize) -> Outcome {
+    if reply.payload.len() > max_bytes {
         return Outcome::Refused(Refusal::TooLarge);
     }
-    // Another gateway says so that it has no answer.
-    if let Some(Value::Text(word)) = answer.properties.header(ERROR) {
-        return outcome_of_error(word);
+    // Another gateway reports a failed request with this header.
+    if let Some(Value::Text(error)) = reply.properties.header(ERROR) {
+        return outcome_of_error(error);
     }
-    Outcome::Reply(Box::new(to_reply(answer)))
+    Outcome::Reply(Box::new(to_reply(reply)))
 }
 
 #[cfg(test)]
@@ -131,8 +137,8 @@ mod tests {
 
     use super::*;
 
-    fn answer(headers: crate::amqp091::Table, payload: &'static [u8]) -> Received {
-        Received {
+    fn reply_message(headers: crate::amqp091::Table, payload: &'static [u8]) -> ReceivedMessage {
+        ReceivedMessage {
             exchange: "".into(),
             routing_key: "".into(),
             redelivered: false,
@@ -144,19 +150,19 @@ mod tests {
         }
     }
 
-    /// The words of another gateway are no answers. [reconciled R6]
     #[test]
-    fn reconciled_r6_an_error_word_is_no_reply() {
-        let word = |word: &str| outcome(answer(vec![(ERROR.into(), word.into())], b""), 10);
-        assert_eq!(word("rejected"), Outcome::Refused(Refusal::Rejected));
+    fn error_header_is_not_a_reply() {
+        let outcome_for =
+            |error: &str| outcome(reply_message(vec![(ERROR.into(), error.into())], b""), 10);
+        assert_eq!(outcome_for("rejected"), Outcome::Refused(Refusal::Rejected));
         assert_eq!(
-            word("unknown-endpoint"),
+            outcome_for("unknown-endpoint"),
             Outcome::Dropped(DropCause::NoSubscriber)
         );
-        assert_eq!(word("no-reply"), Outcome::Indeterminate);
-        let long = outcome(answer(Vec::new(), b"12345678901"), 10);
+        assert_eq!(outcome_for("no-reply"), Outcome::Indeterminate);
+        let long = outcome(reply_message(Vec::new(), b"12345678901"), 10);
         assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
-        let Outcome::Reply(reply) = outcome(answer(Vec::new(), b"4.2"), 10) else {
+        let Outcome::Reply(reply) = outcome(reply_message(Vec::new(), b"4.2"), 10) else {
             panic!("expected a reply");
         };
         assert_eq!(&*reply.payload, b"4.2");

@@ -7,7 +7,7 @@
 //! flight moves to a connection of its own. Otherwise a poison message would keep ending the
 //! connection under the messages of other routes, which would then be dead-lettered too.
 
-mod closure;
+mod close_cause;
 mod message;
 mod pacing;
 mod session;
@@ -19,26 +19,28 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::{ComponentContext, ConnectionState, FabricError, SinkHandle};
+use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SinkHandle};
 
 use self::pacing::Pacing;
-use self::session::{End, Session};
-use super::requests::Replies;
+use self::session::{PublishSession, SessionEnd};
+use super::requests::ReplyConsumer;
 use super::{SharedConnection, failure_state};
-use crate::amqp091::{Broker, Channel, Connection, ExchangeSink, Fault, Link, LinkState};
+use crate::amqp091::{
+    Broker, Channel, ClientError, Connection, ConnectionSnapshot, ExchangeSink, ManagedConnection,
+};
 use crate::metrics::BrokerMetrics;
 
-/// How long a route waits for a connection of its own before it returns to the shared one.
-const OWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a route waits for a dedicated connection before it returns to the shared one.
+const DEDICATED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sink of one route.
-pub(crate) struct Sink {
+pub(crate) struct ExchangePublisher {
     config: ExchangeSink,
     handle: SinkHandle,
     metrics: Arc<BrokerMetrics>,
     connection: SharedConnection,
-    /// The link to move to. `None` if no other route publishes on `connection`.
-    own_link: Option<Link>,
+    /// The dedicated connection to move to. `None` if no other route publishes on `connection`.
+    dedicated: Option<ManagedConnection>,
     /// Whether a connection has ended with a resent message in flight.
     has_suspect: bool,
     /// The login to put in `user-id`, if configured.
@@ -46,42 +48,43 @@ pub(crate) struct Sink {
     /// Whether `CC` and `BCC` headers are forwarded.
     allow_cc: bool,
     pacing: Pacing,
-    /// Whether the broker closed the last channel over a publish. A new channel then proves nothing.
-    was_refused: bool,
+    /// Whether the broker closed the last channel because of a publish. Opening a new channel then
+    /// does not clear the route's problem.
+    was_rejected: bool,
 }
 
-impl Sink {
+impl ExchangePublisher {
     /// Attaches to the route in `cx`.
     pub(crate) fn new(
         config: ExchangeSink,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
-        link: watch::Receiver<LinkState>,
-        own_link: Option<Link>,
+        snapshot: watch::Receiver<ConnectionSnapshot>,
+        dedicated: Option<ManagedConnection>,
         broker: &Broker,
-    ) -> Result<Self, FabricError> {
+    ) -> Result<Self, RouteTableError> {
         Ok(Self {
             handle: cx.sink(&config.route.id)?,
             metrics: Arc::clone(metrics),
-            connection: SharedConnection::new(link),
-            own_link,
+            connection: SharedConnection::new(snapshot),
+            dedicated,
             has_suspect: false,
             user_id: broker.amqp.set_user_id.then(|| broker.user_name().into()),
             allow_cc: broker.amqp.allow_cc,
             pacing: Pacing::default(),
-            was_refused: false,
+            was_rejected: false,
             config,
         })
     }
 
     /// Publishes until `stop`. Unconfirmed messages then have `drain` to be confirmed.
     pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
-        let own_link = self.own_link.take();
+        let dedicated = self.dedicated.take();
         while let Some(connection) = self.next_connection(&stop).await
             && self.publish(connection, &stop, drain).await.is_continue()
         {
-            if let Some(link) = own_link.as_ref().filter(|_| self.has_suspect)
-                && Box::pin(self.publish_alone(link, &stop, drain))
+            if let Some(managed) = dedicated.as_ref().filter(|_| self.has_suspect)
+                && Box::pin(self.publish_dedicated(managed, &stop, drain))
                     .await
                     .is_break()
             {
@@ -90,24 +93,26 @@ impl Sink {
         }
     }
 
-    /// Publishes on connections of `link`. Returns `Continue` if the broker refuses one, as it does
-    /// at its connection limit, or none opens in time. The sink is then back on the shared one.
-    async fn publish_alone(
+    /// Publishes on a dedicated connection. Returns `Continue` if the broker rejects it, as it does
+    /// at its connection limit, or it does not open in time. The sink is then back on the shared
+    /// one.
+    async fn publish_dedicated(
         &mut self,
-        link: &Link,
+        managed: &ManagedConnection,
         stop: &CancellationToken,
         drain: Duration,
     ) -> ControlFlow<()> {
         info!(route = %self.config.route.id, "opening a connection for this route alone");
-        let mut state = link.subscribe();
+        let mut state = managed.subscribe();
         let shared = std::mem::replace(&mut self.connection, SharedConnection::new(state.clone()));
-        let is_refused = |link: &LinkState| matches!(link.state, ConnectionState::Failed(_));
+        let is_refused =
+            |snapshot: &ConnectionSnapshot| matches!(snapshot.state, ConnectionState::Failed(_));
         let publish = async {
             loop {
                 let connection = tokio::select! {
                     connection = self.next_connection(stop) => connection,
                     _ = state.wait_for(is_refused) => return ControlFlow::Continue(()),
-                    () = tokio::time::sleep(OWN_LINK_TIMEOUT) => return ControlFlow::Continue(()),
+                    () = tokio::time::sleep(DEDICATED_CONNECT_TIMEOUT) => return ControlFlow::Continue(()),
                 };
                 match connection {
                     Some(connection) => self.publish(connection, stop, drain).await?,
@@ -115,7 +120,7 @@ impl Sink {
                 }
             }
         };
-        let flow = Box::pin(link.run_during(publish)).await;
+        let flow = Box::pin(managed.run_during(publish)).await;
         (self.connection, self.has_suspect) = (shared, false);
         flow
     }
@@ -138,25 +143,30 @@ impl Sink {
         drop(connection);
         let end = match opened {
             Ok((channel, replies)) => {
-                let end = Session::new(self, &channel, replies).run(stop, drain).await;
+                let end = PublishSession::new(self, &channel, replies)
+                    .run(stop, drain)
+                    .await;
                 channel.close().await;
                 end
             }
-            Err(fault) => {
-                self.report_failure(&fault);
-                End::Failed
+            Err(cause) => {
+                self.report_failure(&cause);
+                SessionEnd::Failed
             }
         };
         match end {
-            End::Stopped => return ControlFlow::Break(()),
-            End::MessageRefused => {}
-            End::Failed => self.connection.back_off(stop).await,
+            SessionEnd::Stopped => return ControlFlow::Break(()),
+            SessionEnd::MessageRejected => {}
+            SessionEnd::Failed => self.connection.back_off(stop).await,
         }
         ControlFlow::Continue(())
     }
 
     /// Opens a channel in confirm mode, and the reply consumer of a request route.
-    async fn open(&self, connection: &Connection) -> Result<(Channel, Option<Replies>), Fault> {
+    async fn open(
+        &self,
+        connection: &Connection,
+    ) -> Result<(Channel, Option<ReplyConsumer>), ClientError> {
         let config = &self.config;
         config.topology.declare_missing(connection).await?;
         let channel = connection.channel().await?;
@@ -166,10 +176,10 @@ impl Sink {
             .await?;
         channel.confirm().await?;
         let replies = match config.route.is_request {
-            true => Replies::open(&channel, &config.reply).await?,
+            true => ReplyConsumer::open(&channel, &config.reply).await?,
             false => None,
         };
-        if !self.was_refused {
+        if !self.was_rejected {
             self.metrics.set_problem(&config.route.id, None);
             info!(route = %config.route.id, exchange = %config.exchange, "destination ready");
         }
@@ -178,7 +188,7 @@ impl Sink {
     }
 
     /// Declares the route's queue and bindings again, after a message reached no queue.
-    async fn redeclare(&self, channel: &Channel) -> Result<(), Fault> {
+    async fn redeclare(&self, channel: &Channel) -> Result<(), ClientError> {
         let (topology, connection) = (&self.config.topology, self.connection.current()?);
         topology.declare_missing(&connection).await?;
         topology
@@ -186,14 +196,14 @@ impl Sink {
             .await
     }
 
-    fn report_failure(&self, fault: &Fault) {
+    fn report_failure(&self, cause: &ClientError) {
         let action = match &self.config.queue {
             Some(queue) => format!("publish to queue {queue:?}"),
             None => format!("publish to exchange {:?}", self.config.exchange),
         };
-        self.handle.set_state(failure_state(&action, fault));
-        let (route, error) = (&self.config.route.id, fault.to_string());
-        if *fault != Fault::Lost && self.metrics.set_problem(route, Some(&error)) {
+        self.handle.set_state(failure_state(&action, cause));
+        let (route, error) = (&self.config.route.id, cause.to_string());
+        if *cause != ClientError::Lost && self.metrics.set_problem(route, Some(&error)) {
             warn!(%route, error, "cannot publish to exchange");
         }
     }

@@ -14,56 +14,56 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
-    AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, FabricError,
+    AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
     SessionRef, SourceHandle, Topic,
 };
 
-use self::session::{End, Session};
-use super::properties::{Crossing, LeftOut};
-use super::side_publisher::SidePublisher;
+use self::session::{ConsumeSession, SessionEnd};
+use super::properties::{DroppedHeaders, PropertyMapper};
+use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
 use crate::amqp091::{
-    Channel, Connection, Consume, Fault, LinkState, NO_TEXT, Queue, QueueSource, Received,
-    StreamOffset, Value,
+    Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
+    Queue, QueueSource, ReceivedMessage, StreamOffset, Value,
 };
 use crate::bridge::names::AMQP;
 use crate::bridge::stream::{STREAM_OFFSET, StreamPosition};
 use crate::metrics::BrokerMetrics;
 
 /// The source of one route.
-pub(crate) struct Source {
+pub(crate) struct QueueConsumer {
     config: QueueSource,
     handle: SourceHandle,
     metrics: Arc<BrokerMetrics>,
     connection: SharedConnection,
-    side_publisher: Arc<SidePublisher>,
+    reply_publisher: Arc<ReplyPublisher>,
     origin: Arc<SessionRef>,
     /// The topic of the previous message, which the next one usually shares.
     last_topic: Topic,
     position: StreamPosition,
     /// The generation of the last connection on which the queue existed.
-    found_in: u64,
+    found_in_generation: u64,
 }
 
-impl Source {
+impl QueueConsumer {
     /// Attaches to the route in `cx`.
     pub(crate) fn new(
         config: QueueSource,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
-        link: watch::Receiver<LinkState>,
-        side_publisher: Arc<SidePublisher>,
+        snapshot: watch::Receiver<ConnectionSnapshot>,
+        reply_publisher: Arc<ReplyPublisher>,
         origin: Arc<SessionRef>,
-    ) -> Result<Self, FabricError> {
+    ) -> Result<Self, RouteTableError> {
         Ok(Self {
             handle: cx.source(&config.route.id)?,
             metrics: Arc::clone(metrics),
-            connection: SharedConnection::new(link),
-            side_publisher,
+            connection: SharedConnection::new(snapshot),
+            reply_publisher,
             origin,
             last_topic: Topic::new(&AMQP, ""),
             position: StreamPosition::default(),
-            found_in: 0,
+            found_in_generation: 0,
             config,
         })
     }
@@ -78,21 +78,21 @@ impl Source {
             let end = self.consume(&connection, &stop, drain).await;
             drop(connection);
             match end {
-                Ok(End::Stopped) => break,
-                Ok(End::Released) | Err(Fault::Lost) => {}
-                Ok(End::Cancelled) => {
+                Ok(SessionEnd::Stopped) => break,
+                Ok(SessionEnd::Released) | Err(ClientError::Lost) => {}
+                Ok(SessionEnd::Cancelled) => {
                     self.metrics.consumer_cancelled.inc();
                     let queue = &self.config.queue;
                     let reason = format!("the broker cancelled the consumer of queue {queue:?}");
                     self.report(ConnectionState::Reconnecting(reason.into()));
                 }
-                Err(fault) => {
-                    // The queue no longer exists, or is no stream after all.
-                    if fault.code() == Some(404) || refuses_offset(&fault) {
+                Err(error) => {
+                    // The queue no longer exists, or is not a stream after all.
+                    if error.code() == Some(404) || rejects_offset(&error) {
                         self.position = StreamPosition::default();
                     }
                     let action = format!("consume from queue {:?}", self.config.queue);
-                    self.report(failure_state(&action, &fault));
+                    self.report(failure_state(&action, &error));
                 }
             }
             self.metrics
@@ -111,7 +111,9 @@ impl Source {
         let route = &self.config.route.id;
         let problem = match &state {
             ConnectionState::Connected => None,
-            ConnectionState::Reconnecting(why) | ConnectionState::Failed(why) => Some(&**why),
+            ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => {
+                Some(&**reason)
+            }
         };
         if self.metrics.set_problem(route, problem) && problem.is_some() {
             warn!(%route, error = problem, "cannot consume from queue");
@@ -125,12 +127,12 @@ impl Source {
         connection: &Connection,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<End, Fault> {
+    ) -> Result<SessionEnd, ClientError> {
         let Some(opened) = stop.run_until_cancelled(self.open(connection)).await else {
-            return Ok(End::Stopped);
+            return Ok(SessionEnd::Stopped);
         };
         let (channel, queue) = opened?;
-        let mut session = Session::new(self, &channel, &queue);
+        let mut session = ConsumeSession::new(self, &channel, &queue);
         let end = session.run(stop, drain).await;
         // Closing ends the consumer and returns its messages in one step, so the next consumer of
         // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
@@ -139,13 +141,16 @@ impl Source {
         end
     }
 
-    /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may choose.
-    async fn open(&mut self, connection: &Connection) -> Result<(Channel, Box<str>), Fault> {
+    /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may
+    /// choose.
+    async fn open(&mut self, connection: &Connection) -> Result<(Channel, Box<str>), ClientError> {
         let (config, generation) = (&self.config, self.connection.generation);
         // An operator who deletes a queue may be about to create it with other arguments. Only a
         // queue that the route binds is declared again at once, because it would miss messages.
         let mut declared = config.topology.declared().into_iter();
-        if self.found_in != generation || declared.any(|all| !all.bindings.is_empty()) {
+        if self.found_in_generation != generation
+            || declared.any(|declarations| !declarations.bindings.is_empty())
+        {
             config.topology.declare_missing(connection).await?;
         }
         let channel = connection.channel().await?;
@@ -153,13 +158,13 @@ impl Source {
             .topology
             .prepare_queue(&channel, &config.queue)
             .await?;
-        self.found_in = generation;
+        self.found_in_generation = generation;
         channel.prefetch(config.prefetch).await?;
         info!(route = %config.route.id, %queue, "source ready");
         Ok((channel, queue))
     }
 
-    fn consume_options(&mut self) -> Consume {
+    fn consume_options(&mut self) -> ConsumeOptions {
         let configured = self.config.stream_offset.map(|start| match start {
             StreamOffset::First => "first".into(),
             StreamOffset::Last => "last".into(),
@@ -167,9 +172,9 @@ impl Source {
             StreamOffset::At(offset) => Value::I64(i64::try_from(offset).unwrap_or(i64::MAX)),
         });
         let offset = self.position.rewind().map(Value::I64).or(configured);
-        Consume {
+        ConsumeOptions {
             arguments: Vec::from_iter(offset.map(|offset| (STREAM_OFFSET.into(), offset))),
-            ..Consume::default()
+            ..ConsumeOptions::default()
         }
     }
 
@@ -180,17 +185,17 @@ impl Source {
     /// Returns whether the source should stop consuming and return its messages to the queue.
     fn should_release(&self) -> bool {
         // The broker deletes an auto-delete queue, and its messages, with its last consumer.
-        let would_vanish = |queue: &Queue| queue.auto_delete || queue.name.is_empty();
+        let would_be_deleted = |queue: &Queue| queue.auto_delete || queue.name.is_empty();
         let config = &self.config;
         self.handle.is_suspended()
             && !config
                 .topology
                 .queue(&config.queue)
-                .is_some_and(would_vanish)
+                .is_some_and(would_be_deleted)
     }
 
     /// Converts a message and hands it to the route.
-    fn push(&mut self, tag: Option<AckTag>, message: &Received, now: Instant) {
+    fn push(&mut self, tag: Option<AckTag>, message: &ReceivedMessage, now: Instant) {
         if self.last_topic.as_str() != &*message.routing_key {
             self.last_topic = Topic::new(&AMQP, &*message.routing_key);
         }
@@ -208,30 +213,36 @@ impl Source {
     }
 
     /// Copies the properties and headers. On error, `envelope` has those that could be converted.
-    fn fill(&self, message: &Received, envelope: &mut Envelope) -> Result<(), (DropCause, String)> {
+    fn fill(
+        &self,
+        message: &ReceivedMessage,
+        envelope: &mut Envelope,
+    ) -> Result<(), (DropCause, String)> {
         let route = &self.config.route;
-        let crossing = Crossing {
+        let mapper = PropertyMapper {
             message,
             renamed: !route.topic.is_identity(),
-            labels: route.labels,
+            labels: route.add_client_headers,
         };
-        let left_out = crossing.fill(envelope).map_err(|cause| {
+        let dropped = mapper.fill(envelope).map_err(|cause| {
             let reason = match cause {
-                DropCause::MetaTooLarge => "the headers are too large",
+                DropCause::HeadersTooLarge => "the headers are too large",
                 _ => "the headers are malformed, or a header name is not UTF-8",
             };
             (cause, reason.to_owned())
         })?;
-        if left_out != LeftOut::default() {
-            self.metrics.reserved_meta_removed.inc_by(left_out.reserved);
-            self.metrics.meta_left_out.inc_by(left_out.others);
+        if dropped != DroppedHeaders::default() {
+            self.metrics
+                .reserved_headers_removed
+                .inc_by(dropped.reserved);
+            self.metrics.headers_dropped.inc_by(dropped.others);
         }
         let (size, limit) = (message.payload.len(), route.max_message_bytes);
         if size > limit {
             let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
             return Err((DropCause::TooLarge, reason));
         }
-        if message.routing_key.contains(NO_TEXT) {
+        if message.routing_key.contains(INVALID_UTF8_MARKER) {
             return Err((
                 DropCause::BadName,
                 "the routing key is not UTF-8".to_owned(),
@@ -241,8 +252,8 @@ impl Source {
     }
 }
 
-/// Returns whether the broker refused to consume from an offset. A message that was moved from a
-/// stream to another queue can still have its offset as a header.
-fn refuses_offset(fault: &Fault) -> bool {
-    matches!(fault, Fault::Refused { code: 406, text } if text.contains(STREAM_OFFSET))
+/// Returns whether the broker rejected the offset argument. A message that was moved from a stream
+/// to another queue can still have its offset as a header.
+fn rejects_offset(error: &ClientError) -> bool {
+    matches!(error, ClientError::Exception { code: 406, text } if text.contains(STREAM_OFFSET))
 }

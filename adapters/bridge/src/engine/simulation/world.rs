@@ -1,4 +1,5 @@
-//! The models around the route, and the invariants.
+//! Models of the source, the destination and the store, and the invariants that the simulation
+//! checks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
-use crate::engine::state::{Offer, RouteCore, SinkState, SourceId, SourceOptions};
+use crate::engine::state::{PendingMessage, RouteCore, SinkState, SourceId, SourceOptions};
 use crate::engine::store::{StoreEvent, StoreRequest};
 use crate::engine::{
     BreakerSettings, ConnectionState, DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings,
@@ -17,8 +18,8 @@ use crate::engine::{
 use crate::{AckAction, Delivery, DropCause, Envelope, Outcome, Refusal, Topic, WEIDA};
 
 const KEYS: usize = 3;
-/// The key whose consumer is the last to come back.
-const SLEEPER: usize = 0;
+/// The key whose consumer reconnects last.
+const ABSENT_KEY: usize = 0;
 
 /// A broken invariant. The numbers identify messages.
 #[derive(Debug)]
@@ -53,17 +54,17 @@ pub(super) enum Fault {
 struct Message {
     key: usize,
     kind: Kind,
-    at_broker: AtBroker,
+    broker_state: BrokerState,
     /// How often the broker has delivered it.
     deliveries: u32,
     arrivals: u32,
-    /// How many extra arrivals lost connections can explain.
-    excuses: u32,
+    /// The number of duplicates that lost connections can explain.
+    allowed_duplicates: u32,
     losses: u32,
-    /// Whether it has a reason of its own to end undelivered.
+    /// Whether the message has an expiry time.
     may_expire: bool,
     /// Whether the route has tried to dead-letter it. If that is interrupted, it may arrive late.
-    is_given_up: bool,
+    dead_letter_attempted: bool,
     /// Whether a stalled consumer has held it, so that later messages could overtake it.
     was_parked: bool,
     is_dead: bool,
@@ -82,7 +83,7 @@ enum Kind {
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum AtBroker {
+enum BrokerState {
     #[default]
     Ready,
     Unacked,
@@ -118,7 +119,7 @@ pub(super) struct World {
     recalled_at: Option<Instant>,
 
     connected: bool,
-    /// Whether the destination answers nothing, although it is connected.
+    /// Whether the destination is connected but does not respond.
     is_silent: bool,
     consumers: [Consumer; KEYS],
     was_absent: [bool; KEYS],
@@ -130,14 +131,14 @@ pub(super) struct World {
     rows: BTreeMap<u64, Arc<Envelope>>,
     calls: Vec<StoreRequest>,
     store_fails: bool,
-    letters_full: bool,
+    dead_letters_full: bool,
 }
 
 fn number(envelope: &Envelope) -> usize {
     usize::from_be_bytes(envelope.payload[..].try_into().unwrap())
 }
 
-fn draw_settings(random: &mut StdRng) -> RouteSettings {
+fn random_settings(random: &mut StdRng) -> RouteSettings {
     let spills = random.random_bool(0.5);
     RouteSettings {
         buffer_messages: random.random_range(4..40),
@@ -168,7 +169,7 @@ fn draw_settings(random: &mut StdRng) -> RouteSettings {
 impl World {
     pub(super) fn new(seed: u64, fault: Option<Fault>, trace: bool) -> Self {
         let (mut random, now) = (StdRng::seed_from_u64(seed), Instant::now());
-        let mut settings = draw_settings(&mut random);
+        let mut settings = random_settings(&mut random);
         if random.random_bool(0.15) {
             settings.on_unroutable = Unroutable::DeadLetter;
         }
@@ -200,7 +201,7 @@ impl World {
             rows: BTreeMap::new(),
             calls: Vec::new(),
             store_fails: false,
-            letters_full: false,
+            dead_letters_full: false,
             random,
         };
         world.start();
@@ -252,7 +253,7 @@ impl World {
             189 => self.set_connected(true),
             190 => self.is_silent = self.random.random_bool(0.4),
             191..193 => self.store_fails = self.random.random_bool(0.4),
-            193 => self.letters_full = self.random.random_bool(0.4),
+            193 => self.dead_letters_full = self.random.random_bool(0.4),
             194..196 => {
                 self.paused = self.random.random_bool(0.4);
                 self.disruptions += 1;
@@ -267,18 +268,18 @@ impl World {
         self.settle()
     }
 
-    /// Ends all faults, except that one consumer may stay away.
-    pub(super) fn repair(&mut self, with_sleeper: bool) {
+    /// Ends all faults. With `keep_one_absent`, one consumer stays disconnected.
+    pub(super) fn repair(&mut self, keep_one_absent: bool) {
         self.log(format_args!(
-            "repair, keep one consumer absent: {with_sleeper}"
+            "repair, keep one consumer absent: {keep_one_absent}"
         ));
-        (self.store_fails, self.letters_full, self.is_silent) = (false, false, false);
+        (self.store_fails, self.dead_letters_full, self.is_silent) = (false, false, false);
         self.consumers = [Consumer::Present; KEYS];
         self.wake_stalled_consumer();
         // Without a spool, a route that has been stalled for long waits for its oldest messages.
         let can_pass = self.settings.can_spool || !self.core.is_suspended();
-        if with_sleeper && can_pass && !self.settings.fixed_destination {
-            self.consumers[SLEEPER] = Consumer::Absent;
+        if keep_one_absent && can_pass && !self.settings.fixed_destination {
+            self.consumers[ABSENT_KEY] = Consumer::Absent;
         }
         if !self.settings.can_spool {
             // The route evicts a waiting message only for one that it has been offered.
@@ -325,12 +326,12 @@ impl World {
         let mut healthy = self
             .messages
             .iter()
-            .filter(|message| message.key != SLEEPER);
+            .filter(|message| message.key != ABSENT_KEY);
         healthy.all(Self::is_done)
     }
 
     pub(super) fn has_finished(&self) -> bool {
-        let is_settled = |message: &Message| message.at_broker == AtBroker::Settled;
+        let is_settled = |message: &Message| message.broker_state == BrokerState::Settled;
         let counters = self.core.counters();
         self.messages.iter().all(is_settled)
             && counters.queued + counters.in_flight == 0
@@ -372,8 +373,8 @@ impl World {
         while self.core.has_store_requests()
             && let Some(call) = self.core.poll_store()
         {
-            if let StoreRequest::DeadLetter(_, letter) = &call {
-                self.messages[number(&letter.envelope)].is_given_up = true;
+            if let StoreRequest::DeadLetter(_, dead_letter) = &call {
+                self.messages[number(&dead_letter.envelope)].dead_letter_attempted = true;
             }
             self.calls.push(call);
         }
@@ -421,11 +422,11 @@ impl World {
         self.settings = RouteSettings {
             on_unroutable: self.settings.on_unroutable,
             fixed_destination: self.settings.fixed_destination,
-            ..draw_settings(&mut self.random)
+            ..random_settings(&mut self.random)
         };
         let old = self.epoch;
         self.activate();
-        self.cut_wire();
+        self.drop_connection();
         self.core.abandon_deliveries(old, self.now);
     }
 
@@ -452,9 +453,9 @@ impl World {
             }
         }
         for row in self.rows.values() {
-            self.messages[number(row)].excuses += 1;
+            self.messages[number(row)].allowed_duplicates += 1;
         }
-        self.cut_wire();
+        self.drop_connection();
         self.lose_acks();
         self.close_consumer();
         self.disruptions += 1;
@@ -484,7 +485,7 @@ impl World {
     fn unacked(&self) -> usize {
         let messages = self.messages.iter();
         messages
-            .filter(|message| message.at_broker == AtBroker::Unacked)
+            .filter(|message| message.broker_state == BrokerState::Unacked)
             .count()
     }
 
@@ -499,7 +500,7 @@ impl World {
             if self.connected && !self.paused {
                 // A stalled route keeps the first message of each key as a probe.
                 self.disruptions += 1;
-                self.excuse(|message| message.at_broker == AtBroker::Unacked);
+                self.allow_duplicate(|message| message.broker_state == BrokerState::Unacked);
             }
             self.collect_acks()?;
         }
@@ -516,11 +517,11 @@ impl World {
         let mut room = self.prefetch.saturating_sub(self.unacked());
         let mut batch = VecDeque::new();
         for (id, message) in self.messages.iter_mut().enumerate() {
-            if room == 0 || message.at_broker != AtBroker::Ready {
+            if room == 0 || message.broker_state != BrokerState::Ready {
                 continue;
             }
             room -= 1;
-            message.at_broker = AtBroker::Unacked;
+            message.broker_state = BrokerState::Unacked;
             message.deliveries += 1;
             if message.deliveries > self.disruptions + 1 {
                 return Err(Violation::Requeued(id));
@@ -531,7 +532,7 @@ impl World {
             envelope.expires_at = message
                 .may_expire
                 .then(|| self.now + Duration::from_secs(1));
-            let mut offer = Offer::new(Some(id as u64), envelope);
+            let mut offer = PendingMessage::new(Some(id as u64), envelope);
             let verdict = (Outcome::Dropped(DropCause::BadPayload), "".into());
             offer.verdict = (message.kind == Kind::Unconvertible).then(|| Box::new(verdict));
             batch.push_back(offer);
@@ -552,23 +553,23 @@ impl World {
             self.log(format_args!("{ack:?}"));
             let id = usize::try_from(ack.tag).unwrap();
             assert_eq!(
-                self.messages[id].at_broker,
-                AtBroker::Unacked,
+                self.messages[id].broker_state,
+                BrokerState::Unacked,
                 "{id} was reported twice"
             );
             match (ack.action, ack.outcome) {
                 (AckAction::Requeue, _) => {
-                    self.messages[id].at_broker = AtBroker::Returned;
+                    self.messages[id].broker_state = BrokerState::Returned;
                     continue;
                 }
-                (AckAction::Reject, Outcome::DeadLettered(cause)) => self.bury(id, cause)?,
-                (AckAction::Reject, _) => self.bury(id, DropCause::Expired)?,
+                (AckAction::Reject, Outcome::DeadLettered(cause)) => self.dead_letter(id, cause)?,
+                (AckAction::Reject, _) => self.dead_letter(id, DropCause::Expired)?,
                 (AckAction::Acknowledge, _) => {}
             }
             // A message that expires in the spool has no source to be rejected to.
             let message = &mut self.messages[id];
             message.is_dead |= message.may_expire;
-            message.at_broker = AtBroker::Settled;
+            message.broker_state = BrokerState::Settled;
             self.check_safe(id)?;
         }
         Ok(())
@@ -594,22 +595,22 @@ impl World {
         self.core
             .poll_source(self.source, &mut acks, &mut Vec::new());
         for ack in acks.iter().filter(|ack| ack.action == AckAction::Reject) {
-            self.messages[usize::try_from(ack.tag).unwrap()].is_given_up = true;
+            self.messages[usize::try_from(ack.tag).unwrap()].dead_letter_attempted = true;
         }
     }
 
     fn close_consumer(&mut self) {
-        self.excuse(|message| message.at_broker == AtBroker::Unacked);
+        self.allow_duplicate(|message| message.broker_state == BrokerState::Unacked);
         for message in &mut self.messages {
-            if message.at_broker != AtBroker::Settled {
-                message.at_broker = AtBroker::Ready;
+            if message.broker_state != BrokerState::Settled {
+                message.broker_state = BrokerState::Ready;
             }
         }
     }
 
-    fn excuse(&mut self, is_affected: impl Fn(&Message) -> bool) {
+    fn allow_duplicate(&mut self, is_affected: impl Fn(&Message) -> bool) {
         for message in &mut self.messages {
-            message.excuses += u32::from(is_affected(message));
+            message.allowed_duplicates += u32::from(is_affected(message));
         }
     }
 
@@ -637,7 +638,7 @@ impl World {
         }
         if !connected {
             self.disruptions += 1;
-            for delivery in self.cut_wire() {
+            for delivery in self.drop_connection() {
                 self.core
                     .complete(delivery.id, Outcome::Indeterminate, None, self.now);
             }
@@ -647,7 +648,7 @@ impl World {
     }
 
     /// Ends the connection. The first message on it may have arrived.
-    fn cut_wire(&mut self) -> VecDeque<Delivery> {
+    fn drop_connection(&mut self) -> VecDeque<Delivery> {
         self.wake_stalled_consumer();
         let wire = std::mem::take(&mut self.wire);
         for delivery in &wire {
@@ -658,7 +659,7 @@ impl World {
             && self.consumers[self.messages[id].key] == Consumer::Present
             && self.random.random_bool(0.5)
         {
-            self.messages[id].excuses += 1;
+            self.messages[id].allowed_duplicates += 1;
             self.arrive(id)
                 .expect("a message that arrives before a connection loss violates no invariant");
         }
@@ -681,7 +682,7 @@ impl World {
         }
     }
 
-    fn run_sink(&mut self, answer_all: bool) -> Result<(), Violation> {
+    fn run_sink(&mut self, reply_to_all: bool) -> Result<(), Violation> {
         if !self.connected {
             return Ok(());
         }
@@ -694,12 +695,12 @@ impl World {
             "the sink would not have been woken"
         );
         self.wire.extend(taken);
-        let answers = if answer_all {
+        let replies = if reply_to_all {
             usize::MAX
         } else {
             self.random.random_range(0..8)
         };
-        for _ in 0..if self.is_silent { 0 } else { answers } {
+        for _ in 0..if self.is_silent { 0 } else { replies } {
             let Some(id) = self.wire.front().map(|delivery| number(&delivery.envelope)) else {
                 break;
             };
@@ -724,10 +725,10 @@ impl World {
             self.log(format_args!("{id} of key {key}: {outcome:?}"));
             // The later messages of the key meet the same consumer.
             let first = self.wire.pop_front().unwrap();
-            let is_turned_back = kind == Kind::Normal && self.consumers[key] != Consumer::Present;
+            let is_refused = kind == Kind::Normal && self.consumers[key] != Consumer::Present;
             let wire = std::mem::take(&mut self.wire).into_iter();
             let (later, others): (VecDeque<_>, _) =
-                wire.partition(|other| is_turned_back && other.key == first.key);
+                wire.partition(|other| is_refused && other.key == first.key);
             self.wire = others;
             for delivery in std::iter::once(first).chain(later) {
                 self.core
@@ -740,11 +741,13 @@ impl World {
     fn arrive(&mut self, id: usize) -> Result<(), Violation> {
         let message = &mut self.messages[id];
         message.arrivals += 1;
-        if message.arrivals > message.excuses + 1 {
+        if message.arrivals > message.allowed_duplicates + 1 {
             return Err(Violation::Duplicate(id));
         }
-        let may_be_late =
-            message.is_dead || message.is_given_up || message.may_expire || message.was_parked;
+        let may_be_late = message.is_dead
+            || message.dead_letter_attempted
+            || message.may_expire
+            || message.was_parked;
         if message.arrivals == 1 && !may_be_late {
             let newest = &mut self.newest_arrival[message.key];
             if let Some(newer) = newest.replace(id).filter(|newest| *newest > id) {
@@ -756,7 +759,7 @@ impl World {
 
     // The store.
 
-    fn bury(&mut self, id: usize, cause: DropCause) -> Result<(), Violation> {
+    fn dead_letter(&mut self, id: usize, cause: DropCause) -> Result<(), Violation> {
         let message = &mut self.messages[id];
         message.is_dead = true;
         let is_justified = match cause {
@@ -780,7 +783,9 @@ impl World {
             StoreRequest::Append(_) if self.fault == Some(Fault::AppendIsNotSynced) => {}
             StoreRequest::Append(rows) => self.rows.extend(rows.iter().cloned()),
             StoreRequest::Remove(seqs) => self.rows.retain(|seq, _| !seqs.contains(seq)),
-            StoreRequest::Read(_) | StoreRequest::DeadLetter(..) | StoreRequest::Remember(_) => {}
+            StoreRequest::Read(_)
+            | StoreRequest::DeadLetter(..)
+            | StoreRequest::AppendHistory(_) => {}
         }
     }
 
@@ -794,7 +799,7 @@ impl World {
             .swap_remove(self.random.random_range(0..self.calls.len()));
         let fails = match call {
             StoreRequest::Append(_) => self.store_fails,
-            StoreRequest::DeadLetter(..) => self.store_fails || self.letters_full,
+            StoreRequest::DeadLetter(..) => self.store_fails || self.dead_letters_full,
             _ => self.store_fails && self.random.random_bool(0.3),
         };
         // A write that reports an error may still have happened.
@@ -819,18 +824,18 @@ impl World {
                 self.log(format_args!("read {rows:?}: {result:?}"));
                 StoreEvent::Read(result.map(|()| self.read(rows)))
             }
-            StoreRequest::DeadLetter(seq, letter) => {
-                let id = number(&letter.envelope);
+            StoreRequest::DeadLetter(seq, dead_letter) => {
+                let id = number(&dead_letter.envelope);
                 self.log(format_args!(
                     "dead-letter {id}, {}: {result:?}",
-                    letter.cause
+                    dead_letter.cause
                 ));
                 if !fails {
-                    self.bury(id, letter.cause)?;
+                    self.dead_letter(id, dead_letter.cause)?;
                 }
                 StoreEvent::DeadLettered(seq, result)
             }
-            StoreRequest::Remember(_) => StoreEvent::Remembered,
+            StoreRequest::AppendHistory(_) => StoreEvent::HistoryAppended,
         };
         self.core.handle_store(event, self.now);
         Ok(())

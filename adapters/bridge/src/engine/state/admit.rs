@@ -5,15 +5,15 @@ use std::collections::{BTreeSet, VecDeque};
 use tokio::time::Instant;
 
 use super::{
-    Class, ENTRY_OVERHEAD, Entry, LetterStep, Offer, Phase, RouteCore, Row, Source, SourceId,
-    SourceOptions, State,
+    DeadLetterStep, ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row,
+    Source, SourceId, SourceOptions, State,
 };
 use crate::engine::settings::Overflow;
 use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome, Refusal};
 use crate::source::{Ack, AckAction};
 
-/// What to do with the first message of a backlog.
+/// The admission decision for the first message of a backlog.
 enum Admission {
     /// Leave it in the backlog.
     Wait,
@@ -40,10 +40,10 @@ impl RouteCore {
         now: Instant,
     ) {
         self.sources[id].options = options;
-        self.admit_out_of_turn(id, now);
+        self.admit_with_priority(id, now);
     }
 
-    /// Removes a source and gives up its backlog. Its admitted messages go on.
+    /// Removes a source and discards its backlog. Its admitted messages are still delivered.
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
         self.blocked.retain(|other| *other != id);
         let source = self.sources.remove(id);
@@ -64,7 +64,12 @@ impl RouteCore {
     }
 
     /// Moves `batch` to the end of a source's backlog, and admits what fits.
-    pub(crate) fn offer(&mut self, id: SourceId, batch: &mut VecDeque<Offer>, now: Instant) {
+    pub(crate) fn offer(
+        &mut self,
+        id: SourceId,
+        batch: &mut VecDeque<PendingMessage>,
+        now: Instant,
+    ) {
         if batch.is_empty() {
             return;
         }
@@ -78,7 +83,7 @@ impl RouteCore {
         } else {
             source.backlog.append(batch);
         }
-        self.admit_out_of_turn(id, now);
+        self.admit_with_priority(id, now);
         self.admit_backlogs(now);
     }
 
@@ -87,7 +92,7 @@ impl RouteCore {
         &mut self,
         id: SourceId,
         acks: &mut Vec<Ack>,
-        requests: &mut Vec<Offer>,
+        requests: &mut Vec<PendingMessage>,
     ) -> (usize, usize) {
         let source = &mut self.sources[id];
         source.notified = false;
@@ -109,7 +114,8 @@ impl RouteCore {
         self.counters.finish(payload_bytes, outcome);
     }
 
-    /// Drops the messages of a backlog that no window of the source limits, except the first `keep`.
+    /// Drops the messages of a backlog that no window of the source limits, except the first
+    /// `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
         let at_most_once = self.settings.at_most_once;
         let is_request = self.settings.requests.is_some();
@@ -133,7 +139,12 @@ impl RouteCore {
 
     /// Returns to a source the messages that it can redeliver. `batch` holds those that it has not
     /// offered yet.
-    pub(crate) fn recall(&mut self, id: SourceId, batch: &mut VecDeque<Offer>, now: Instant) {
+    pub(crate) fn recall(
+        &mut self,
+        id: SourceId,
+        batch: &mut VecDeque<PendingMessage>,
+        now: Instant,
+    ) {
         let source = &mut self.sources[id];
         if source.backlog.is_empty() {
             self.blocked.push_back(id);
@@ -167,7 +178,7 @@ impl RouteCore {
     }
 
     /// Returns the messages that a route keeps while it is suspended for a stall. Retrying them is
-    /// the only way to learn that the stall is over, and is worth a possible duplicate.
+    /// the only way to detect that the stall has ended, which justifies a possible duplicate.
     fn probes(&self) -> Vec<usize> {
         if !self.outage.is_stalled() {
             return Vec::new();
@@ -185,8 +196,8 @@ impl RouteCore {
     fn remove_from_backlog(
         &mut self,
         id: SourceId,
-        mut remove: impl FnMut(&Offer) -> bool,
-    ) -> VecDeque<Offer> {
+        mut remove: impl FnMut(&PendingMessage) -> bool,
+    ) -> VecDeque<PendingMessage> {
         let source = &mut self.sources[id];
         let backlog = std::mem::take(&mut source.backlog).into_iter();
         let (removed, kept): (VecDeque<_>, _) = backlog.partition(|offer| remove(offer));
@@ -199,7 +210,13 @@ impl RouteCore {
         removed
     }
 
-    fn report(&mut self, id: SourceId, offer: &Offer, action: AckAction, outcome: Outcome) {
+    fn report(
+        &mut self,
+        id: SourceId,
+        offer: &PendingMessage,
+        action: AckAction,
+        outcome: Outcome,
+    ) {
         if let Some(tag) = offer.tag {
             self.sources[id].acks.push(Ack {
                 tag,
@@ -216,8 +233,9 @@ impl RouteCore {
         }
     }
 
-    /// Moves a source to the front of the line if it may be admitted when others are not.
-    fn admit_out_of_turn(&mut self, id: SourceId, now: Instant) {
+    /// Moves a source to the front of the admission queue if it may be admitted while others are
+    /// blocked.
+    fn admit_with_priority(&mut self, id: SourceId, now: Instant) {
         let source = &self.sources[id];
         if source.options != SourceOptions::default() && !source.backlog.is_empty() {
             self.blocked.retain(|other| *other != id);
@@ -226,7 +244,7 @@ impl RouteCore {
         }
     }
 
-    /// Admits messages until one has to wait. Sources take turns, one message each.
+    /// Admits messages until one has to wait. Sources are served round-robin, one message each.
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
         while let Some(&id) = self.blocked.front() {
             let admission = self.admission(id, now);
@@ -268,17 +286,17 @@ impl RouteCore {
             return Admission::Wait;
         }
         let size = offer.size + ENTRY_OVERHEAD;
-        let has_room = self.has_room(size);
+        let has_room = self.has_capacity(size);
         if offer.verdict.is_some() {
             // It needs memory only while its dead letter is written.
-            let waits = self.letters.len() >= self.settings.max_in_flight.max(1);
+            let waits = self.dead_letters.len() >= self.settings.max_in_flight.max(1);
             return if waits {
                 Admission::Wait
             } else {
                 Admission::Queue
             };
         }
-        let is_in_turn = self.spool.cursor == self.next_seq;
+        let is_spool_drained = self.spool.cursor == self.next_seq;
         let spills = can_spill && self.settings.overflow == Overflow::Spill;
         let is_parked = !self.keys.states.is_empty() && {
             let key = self.keys.states.get(&self.key_of(&offer.envelope));
@@ -290,11 +308,11 @@ impl RouteCore {
         let prefers_spool = (spills || parks) && (is_held || !self.is_connected())
             || spills && self.settings.store_first
             || is_parked;
-        if is_in_turn && has_room && !prefers_spool && !is_held {
+        if is_spool_drained && has_room && !prefers_spool && !is_held {
             return Admission::Queue;
         }
         if spills || parks || is_parked {
-            let fits = self.spool.has_room(size, self.settings.buffer_bytes);
+            let fits = self.spool.has_capacity(size, self.settings.buffer_bytes);
             let whole_route = spills || parks;
             return if fits {
                 Admission::Spill { whole_route }
@@ -306,7 +324,8 @@ impl RouteCore {
         match overflow {
             _ if is_held || options.replay => Admission::Wait,
             Overflow::Block | Overflow::Spill => Admission::Wait,
-            // A source that never waits does not wait for what an earlier configuration spooled.
+            // A source that never blocks does not wait for messages that an earlier configuration
+            // spooled.
             _ if has_room => Admission::Queue,
             Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
             Overflow::DropOldest if self.drop_oldest(size, now) => Admission::Queue,
@@ -316,7 +335,13 @@ impl RouteCore {
         }
     }
 
-    fn admit(&mut self, id: SourceId, mut offer: Offer, admission: Admission, now: Instant) {
+    fn admit(
+        &mut self,
+        id: SourceId,
+        mut offer: PendingMessage,
+        admission: Admission,
+        now: Instant,
+    ) {
         self.counters.receive(offer.envelope.payload.len());
         let verdict = offer.verdict.take();
         if self.settings.requests.is_some() {
@@ -357,7 +382,7 @@ impl RouteCore {
     }
 
     /// Returns how many more messages fit into memory.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_slots(&self) -> usize {
         let settings = &self.settings;
         let limit = settings
             .buffer_messages
@@ -367,15 +392,15 @@ impl RouteCore {
         limit.saturating_sub(used.max(self.open_requests))
     }
 
-    pub(super) fn has_room(&self, size: usize) -> bool {
+    pub(super) fn has_capacity(&self, size: usize) -> bool {
         let bytes = self.bytes - self.spool.spilling_bytes - self.parked_bytes;
         let bytes = bytes.max(self.request_bytes);
-        self.room() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
+        self.free_slots() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
     }
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
     fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
-        while !self.has_room(size) && self.settings.requests.is_none() {
+        while !self.has_capacity(size) && self.settings.requests.is_none() {
             let waiting = self
                 .keys
                 .states
@@ -387,16 +412,24 @@ impl RouteCore {
             self.dequeue(index, now);
             self.finish(index, Outcome::Dropped(DropCause::QueueFull), now);
         }
-        self.has_room(size)
+        self.has_capacity(size)
     }
 
     pub(super) fn are_dead_letters_full(&self) -> bool {
-        let is_refused = |step| matches!(step, LetterStep::Refused | LetterStep::Rewriting);
-        !self.letters.is_empty() && self.letters.values().any(|letter| is_refused(letter.step))
+        let is_refused = |step| matches!(step, DeadLetterStep::Refused | DeadLetterStep::Rewriting);
+        !self.dead_letters.is_empty()
+            && self
+                .dead_letters
+                .values()
+                .any(|letter| is_refused(letter.step))
     }
 
     /// Queues one attempt of an admitted request. The returned source receives its outcome.
-    pub(crate) fn start_attempt(&mut self, offer: Offer, now: Instant) -> (SourceId, usize) {
+    pub(crate) fn start_attempt(
+        &mut self,
+        offer: PendingMessage,
+        now: Instant,
+    ) -> (SourceId, usize) {
         let id = self.add_source(SourceOptions::default());
         let seq = self.take_seq(false);
         let index = self.insert(offer, Some(id), seq, now);
@@ -428,8 +461,8 @@ impl RouteCore {
         self.refresh_key(key, now);
     }
 
-    pub(crate) fn count_request_retry(&mut self, class: Class, timed_out: bool) {
-        let is_unknown = class == Class::Indeterminate;
+    pub(crate) fn count_request_retry(&mut self, class: OutcomeClass, timed_out: bool) {
+        let is_unknown = class == OutcomeClass::Indeterminate;
         let cause = match (is_unknown, timed_out) {
             (_, true) => RetryCause::Timeout,
             (true, false) => RetryCause::Disconnected,
@@ -441,7 +474,12 @@ impl RouteCore {
     }
 
     /// Counts the outcome of an admitted request.
-    pub(crate) fn finish_request(&mut self, offer: &Offer, outcome: &Outcome, now: Instant) {
+    pub(crate) fn finish_request(
+        &mut self,
+        offer: &PendingMessage,
+        outcome: &Outcome,
+        now: Instant,
+    ) {
         self.open_requests -= 1;
         self.request_bytes -= offer.size;
         self.counters.finish(offer.envelope.payload.len(), outcome);

@@ -1,4 +1,4 @@
-//! What happens after an outcome: acknowledge, retry or dead-letter.
+//! Handles the sink's outcomes: acknowledges, retries or dead-letters each message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
-use super::keys::{KeyState, Keys, Queue, Wait, WaitCause};
-use super::{Entry, LetterStep, PendingLetter, Phase, RouteCore, Row, State};
+use super::keys::{KeyState, Keys, Queue, RetryWait, WaitCause};
+use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Unroutable};
 use crate::engine::store::{DeadLetter, StoreUnavailable};
 use crate::metrics::RetryCause;
@@ -19,17 +19,17 @@ use crate::source::{Ack, AckAction};
 pub(super) const SUSPECT_AFTER: u32 = 2;
 /// A message that is alone in flight at this loss is poison.
 const POISON_AFTER: u32 = 4;
-/// The same while nothing has been delivered since the last poison message, when a broken link is
-/// the more likely cause.
+/// Replaces [`POISON_AFTER`] while nothing has been delivered since the last poison message,
+/// because a broken link is then the more likely cause.
 const POISON_AGAIN_AFTER: u32 = 8;
 /// How long a key sends one message at a time after its destination was full.
-const CAUTION: Duration = Duration::from_secs(5);
-/// How long to wait before asking a full dead-letter store again.
-const LETTER_RETRY: Duration = Duration::from_millis(250);
+const SERIAL_SEND_PERIOD: Duration = Duration::from_secs(5);
+/// The delay before retrying a full dead-letter store.
+const DEAD_LETTER_RETRY: Duration = Duration::from_millis(250);
 
-/// The results of rule 2 in `docs/delivery.md`, and the two outcomes that are not failures.
+/// The failure classes of `docs/delivery.md`, and the two kinds of outcome that are not failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(crate) enum OutcomeClass {
     Delivered,
     Removed,
     Unavailable,
@@ -38,37 +38,37 @@ pub(crate) enum Class {
     Indeterminate,
 }
 
-pub(crate) const fn classify(outcome: &Outcome) -> Class {
+pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
     match outcome {
         Outcome::Receipt
         | Outcome::Accepted
         | Outcome::Stored
         | Outcome::Processed
         | Outcome::Reply(_)
-        | Outcome::Fanned { copies: 1.., .. } => Class::Delivered,
-        Outcome::Filtered | Outcome::Expired | Outcome::DeadLettered(_) => Class::Removed,
+        | Outcome::Published { copies: 1.., .. } => OutcomeClass::Delivered,
+        Outcome::Filtered | Outcome::Expired | Outcome::DeadLettered(_) => OutcomeClass::Removed,
         Outcome::Unavailable
-        | Outcome::Fanned { dropped: 1.., .. }
+        | Outcome::Published { dropped: 1.., .. }
         | Outcome::Dropped(DropCause::Shutdown)
         | Outcome::Refused(Refusal::QueueFull | Refusal::LimitExceeded(_) | Refusal::RateLimited) => {
-            Class::Unavailable
+            OutcomeClass::Unavailable
         }
-        Outcome::Fanned { .. }
+        Outcome::Published { .. }
         | Outcome::Dropped(DropCause::NoSubscriber | DropCause::Unroutable)
-        | Outcome::Refused(Refusal::UnknownEndpoint) => Class::NoSubscriber,
+        | Outcome::Refused(Refusal::UnknownEndpoint) => OutcomeClass::NoSubscriber,
         Outcome::Refused(
             refusal @ (Refusal::Rejected
             | Refusal::Unsupported
             | Refusal::NotAuthorized
             | Refusal::TooLarge
             | Refusal::BadName),
-        ) => Class::Rejected(refusal.cause()),
-        Outcome::Dropped(cause) => Class::Rejected(*cause),
-        Outcome::Indeterminate => Class::Indeterminate,
+        ) => OutcomeClass::Rejected(refusal.cause()),
+        Outcome::Dropped(cause) => OutcomeClass::Rejected(*cause),
+        Outcome::Indeterminate => OutcomeClass::Indeterminate,
     }
 }
 
-/// The table from a final outcome to what the source does (rule 1).
+/// Maps a final outcome to the source's action, as specified in `docs/delivery.md`.
 pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
     match outcome {
         Outcome::Receipt
@@ -76,7 +76,7 @@ pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
         | Outcome::Stored
         | Outcome::Processed
         | Outcome::Reply(_)
-        | Outcome::Fanned { .. }
+        | Outcome::Published { .. }
         | Outcome::Filtered
         | Outcome::DeadLettered(_) => AckAction::Acknowledge,
         Outcome::Refused(_) | Outcome::Expired => AckAction::Reject,
@@ -99,7 +99,7 @@ pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
             | DropCause::Expired
             | DropCause::AttemptsExhausted
             | DropCause::Loop
-            | DropCause::MetaTooLarge
+            | DropCause::HeadersTooLarge
             | DropCause::StoreFull
             | DropCause::Internal => AckAction::Reject,
         },
@@ -150,42 +150,50 @@ impl RouteCore {
         let (key, was_alone) = (self.entries[index].key, self.isolating);
         self.advance_clock(now);
         self.clock.sink_active(now);
-        self.leave_sink(index, class == Class::Delivered, now);
+        self.leave_sink(index, class == OutcomeClass::Delivered, now);
         if let Some(breaker) = &mut self.breaker {
             breaker.record(
-                matches!(class, Class::Unavailable | Class::Indeterminate),
+                matches!(
+                    class,
+                    OutcomeClass::Unavailable | OutcomeClass::Indeterminate
+                ),
                 now,
             );
         }
         let entry = &mut self.entries[index];
         let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
         self.attempt_time.record(took);
-        entry.attempts += u32::from(!matches!(class, Class::Unavailable | Class::NoSubscriber));
-        entry.may_have_arrived = class == Class::Indeterminate;
+        entry.attempts += u32::from(!matches!(
+            class,
+            OutcomeClass::Unavailable | OutcomeClass::NoSubscriber
+        ));
+        entry.may_have_arrived = class == OutcomeClass::Indeterminate;
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
         match class {
-            Class::Delivered => {
+            OutcomeClass::Delivered => {
                 self.last_delivery = Some(now);
                 self.after_poison = false;
                 self.note_progress();
                 let state = self.keys.states.get(&key);
-                self.keys.others_flow |= !state.is_some_and(KeyState::is_held_up);
+                self.keys.others_flow |= !state.is_some_and(KeyState::is_delayed);
                 self.end_wait(key);
-                if self.settings.remember {
+                if self.settings.keep_history {
                     let envelope = Arc::clone(&self.entries[index].envelope);
-                    self.spool.remember(envelope);
+                    self.spool.add_to_history(envelope);
                 }
                 self.finish(index, outcome, now);
             }
-            Class::Removed => self.finish(index, outcome, now),
-            Class::Rejected(cause) => {
+            OutcomeClass::Removed => self.finish(index, outcome, now),
+            OutcomeClass::Rejected(cause) => {
                 let reason = reason();
                 self.end_wait(key);
                 self.reject(index, outcome, cause, reason, now);
             }
-            Class::Unavailable | Class::NoSubscriber | Class::Indeterminate => {
+            OutcomeClass::Unavailable
+            | OutcomeClass::NoSubscriber
+            | OutcomeClass::Indeterminate => {
                 let reason = reason();
-                self.counters.indeterminate += u64::from(class == Class::Indeterminate);
+                self.counters.indeterminate += u64::from(class == OutcomeClass::Indeterminate);
                 self.handle_failure(index, outcome, reason, was_alone, now);
             }
         }
@@ -209,7 +217,7 @@ impl RouteCore {
             self.counters.indeterminate += 1;
             self.entries[index].attempts += 1;
             self.entries[index].may_have_arrived = true;
-            if self.is_final(index, Class::Indeterminate) {
+            if self.is_final(index, OutcomeClass::Indeterminate) {
                 self.finish(index, Outcome::Indeterminate, now);
             } else {
                 self.retry(index, None, now);
@@ -218,8 +226,8 @@ impl RouteCore {
         }
     }
 
-    /// Does the bookkeeping for an entry that is no longer in flight. The caller moves it on and
-    /// refreshes its key.
+    /// Updates the counters for an entry that is no longer in flight. The caller requeues or
+    /// finishes the entry and refreshes its key.
     pub(super) fn leave_sink(&mut self, index: usize, delivered: bool, now: Instant) {
         let entry = &mut self.entries[index];
         let State::InFlight {
@@ -245,7 +253,7 @@ impl RouteCore {
         }
     }
 
-    /// Ends a key's wait, unless the answer was to a message sent before the failure.
+    /// Ends a key's wait, unless the outcome belongs to a message sent before the failure.
     fn end_wait(&mut self, key: u64) {
         if let Some(state) = self.keys.states.get_mut(&key)
             && !state.settling
@@ -256,12 +264,12 @@ impl RouteCore {
     }
 
     /// Returns whether a failure ends a message that would otherwise be retried.
-    fn is_final(&self, index: usize, class: Class) -> bool {
+    fn is_final(&self, index: usize, class: OutcomeClass) -> bool {
         let envelope = &self.entries[index].envelope;
         self.settings.pass_through
             || self.settings.requests.is_some()
             || envelope.body.as_ref().is_some_and(|body| body.is_taken())
-            || (class == Class::Indeterminate && self.is_at_most_once(envelope))
+            || (class == OutcomeClass::Indeterminate && self.is_at_most_once(envelope))
     }
 
     fn handle_failure(
@@ -275,22 +283,22 @@ impl RouteCore {
         let class = classify(&outcome);
         let entry = &self.entries[index];
         // A fan-out never waits for one slow subscriber if the message may be lost.
-        let is_lost = matches!(outcome, Outcome::Fanned { dropped: 1.., .. })
+        let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
             && self.is_at_most_once(&entry.envelope);
         if is_lost || self.is_final(index, class) {
-            if self.settings.requests.is_some() && class == Class::NoSubscriber {
+            if self.settings.requests.is_some() && class == OutcomeClass::NoSubscriber {
                 self.note_failure(reason, now);
             }
             return self.finish(index, outcome, now);
         }
         let cause = match class {
-            Class::NoSubscriber => {
-                let is_owed = entry.row != Row::None || entry.retried;
-                let is_owed = is_owed && !self.is_at_most_once(&entry.envelope);
+            OutcomeClass::NoSubscriber => {
+                let must_deliver = entry.row != Row::None || entry.retried;
+                let must_deliver = must_deliver && !self.is_at_most_once(&entry.envelope);
                 let outcome = match self.settings.on_unroutable {
                     Unroutable::Retry => None,
-                    Unroutable::Filter if is_owed => None,
-                    Unroutable::Filter => Some(Outcome::Fanned {
+                    Unroutable::Filter if must_deliver => None,
+                    Unroutable::Filter => Some(Outcome::Published {
                         copies: 0,
                         dropped: 0,
                     }),
@@ -306,7 +314,7 @@ impl RouteCore {
                 }
                 WaitCause::NoSubscriber
             }
-            Class::Indeterminate => {
+            OutcomeClass::Indeterminate => {
                 let limit = if self.after_poison {
                     POISON_AGAIN_AFTER
                 } else {
@@ -325,12 +333,13 @@ impl RouteCore {
                 }
                 WaitCause::ConnectionLost
             }
-            Class::Unavailable if outcome == Outcome::Refused(Refusal::QueueFull) => {
+            OutcomeClass::Unavailable if outcome == Outcome::Refused(Refusal::QueueFull) => {
                 WaitCause::QueueFull
             }
-            Class::Unavailable | Class::Delivered | Class::Removed | Class::Rejected(_) => {
-                WaitCause::Unavailable
-            }
+            OutcomeClass::Unavailable
+            | OutcomeClass::Delivered
+            | OutcomeClass::Removed
+            | OutcomeClass::Rejected(_) => WaitCause::Unavailable,
         };
         self.retry(index, Some((cause, reason)), now);
     }
@@ -355,7 +364,7 @@ impl RouteCore {
             }
             Some((WaitCause::ConnectionLost, _)) | None => RetryCause::Disconnected,
         };
-        // The first connection loss says nothing about the destination, so it costs no backoff.
+        // A single connection loss is no evidence against the destination, so it causes no backoff.
         let wait = wait.filter(|(cause, _)| *cause != WaitCause::ConnectionLost || losses > 1);
         if let Some((cause, reason)) = wait.filter(|_| is_first_failure || state.wait.is_none()) {
             let previous = state.wait.take();
@@ -368,9 +377,9 @@ impl RouteCore {
             let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
             let until = now + (delay - jitter).max(Duration::from_millis(1));
             if matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && is_connected {
-                state.cautious_until = Some(until + CAUTION);
+                state.serial_until = Some(until + SERIAL_SEND_PERIOD);
             }
-            state.wait = Some(Wait {
+            state.wait = Some(RetryWait {
                 cause,
                 reason,
                 since: previous.map_or(now, |wait| wait.since),
@@ -383,15 +392,21 @@ impl RouteCore {
     }
 
     /// Ends a message that the filter or the source's adapter has ruled out.
-    pub(super) fn end_unsent(&mut self, index: usize, outcome: Outcome, why: Reason, now: Instant) {
+    pub(super) fn end_unsent(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        reason: Reason,
+        now: Instant,
+    ) {
         match classify(&outcome) {
-            Class::Rejected(DropCause::QueueFull)
-            | Class::Delivered
-            | Class::Removed
-            | Class::Unavailable
-            | Class::NoSubscriber
-            | Class::Indeterminate => self.finish(index, outcome, now),
-            Class::Rejected(cause) => self.reject(index, outcome, cause, why, now),
+            OutcomeClass::Rejected(DropCause::QueueFull)
+            | OutcomeClass::Delivered
+            | OutcomeClass::Removed
+            | OutcomeClass::Unavailable
+            | OutcomeClass::NoSubscriber
+            | OutcomeClass::Indeterminate => self.finish(index, outcome, now),
+            OutcomeClass::Rejected(cause) => self.reject(index, outcome, cause, reason, now),
         }
     }
 
@@ -423,7 +438,7 @@ impl RouteCore {
                 return self.finish(index, Outcome::Unavailable, now);
             }
             DeadLetterTarget::Source | DeadLetterTarget::Store => {
-                self.spool.exists.then_some(LetterStep::New)
+                self.spool.exists.then_some(DeadLetterStep::New)
             }
             DeadLetterTarget::Stop => {
                 if !std::mem::replace(&mut self.halted, true) {
@@ -436,7 +451,7 @@ impl RouteCore {
                     self.retry(index, None, now);
                     return self.refresh_key(key, now);
                 }
-                Some(LetterStep::Halted)
+                Some(DeadLetterStep::Halted)
             }
         };
         let Some(step) = step else {
@@ -451,12 +466,12 @@ impl RouteCore {
             attempts: entry.attempts,
             row: (entry.row == Row::Written).then_some(entry.seq),
         };
-        let pending = PendingLetter {
+        let pending = PendingDeadLetter {
             index,
             letter,
             step,
         };
-        self.letters.insert(entry.seq, pending);
+        self.dead_letters.insert(entry.seq, pending);
     }
 
     fn note_failure(&mut self, reason: Reason, now: Instant) {
@@ -472,12 +487,13 @@ impl RouteCore {
         result: Result<(), StoreUnavailable>,
         now: Instant,
     ) {
-        let Some(pending) = self.letters.get_mut(&seq) else {
+        let Some(pending) = self.dead_letters.get_mut(&seq) else {
             return;
         };
         let (index, cause) = (pending.index, pending.letter.cause);
         let entry = &self.entries[index];
-        // A sender that is never acknowledged cannot be told, but must not stop the route either.
+        // A sender that gets no acknowledgements cannot be notified, but must not stop the route
+        // either.
         let is_unacknowledged = self.settings.at_most_once && !entry.envelope.redeliverable;
         let can_refuse = entry.row == Row::None && (entry.source.is_some() || is_unacknowledged);
         let outcome = match result {
@@ -486,12 +502,13 @@ impl RouteCore {
                 Outcome::Dropped(DropCause::StoreFull)
             }
             Err(_) => {
-                pending.step = LetterStep::Refused;
-                self.letters_retry_at.get_or_insert(now + LETTER_RETRY);
+                pending.step = DeadLetterStep::Refused;
+                self.dead_letters_retry_at
+                    .get_or_insert(now + DEAD_LETTER_RETRY);
                 return;
             }
         };
-        self.letters.remove(&seq);
+        self.dead_letters.remove(&seq);
         self.note_progress();
         self.finish(index, outcome, now);
     }
@@ -500,9 +517,10 @@ impl RouteCore {
     pub(crate) fn resume(&mut self, now: Instant) {
         self.advance_clock(now);
         self.halted = false;
-        let is_halted = |_: &u64, letter: &mut PendingLetter| letter.step == LetterStep::Halted;
-        let halted: Vec<_> = self.letters.extract_if(.., is_halted).collect();
-        for (_, PendingLetter { index, letter, .. }) in halted {
+        let is_halted =
+            |_: &u64, letter: &mut PendingDeadLetter| letter.step == DeadLetterStep::Halted;
+        let halted: Vec<_> = self.dead_letters.extract_if(.., is_halted).collect();
+        for (_, PendingDeadLetter { index, letter, .. }) in halted {
             match letter.cause {
                 // The adapter still has it and can try again.
                 DropCause::AttemptsExhausted | DropCause::RefusedByDestination => {
@@ -511,7 +529,7 @@ impl RouteCore {
                 cause if self.settings.dead_letter == DeadLetterTarget::Stop => {
                     self.finish(index, Outcome::Dropped(cause), now);
                 }
-                // A reload has given dead letters a place to go.
+                // A reload has configured a dead-letter target.
                 cause => self.reject(index, Outcome::Dropped(cause), cause, letter.reason, now),
             }
         }
@@ -552,10 +570,12 @@ impl RouteCore {
         let mut action = action(&outcome, self.is_at_most_once(envelope));
         if let Some(body) = &envelope.body {
             match classify(&outcome) {
-                Class::Delivered => body.count_delivered(),
+                OutcomeClass::Delivered => body.count_delivered(),
                 // The route cannot read a streamed body twice, but its source can send it again.
-                Class::Unavailable | Class::Indeterminate => action = AckAction::Requeue,
-                Class::Removed | Class::NoSubscriber | Class::Rejected(_) => {}
+                OutcomeClass::Unavailable | OutcomeClass::Indeterminate => {
+                    action = AckAction::Requeue
+                }
+                OutcomeClass::Removed | OutcomeClass::NoSubscriber | OutcomeClass::Rejected(_) => {}
             }
         }
         if self.settings.requests.is_none() {
@@ -591,7 +611,7 @@ impl RouteCore {
         let skipped = keys.states.values().filter_map(|key| key.skipped.first());
         let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
         self.ready = Queue::default();
-        self.letters.clear();
+        self.dead_letters.clear();
         (self.in_flight, self.handover) = (0, None);
         (self.parked, self.parked_bytes) = (0, 0);
         (self.isolating, self.halted) = (false, false);
@@ -630,10 +650,10 @@ fn describe(outcome: &Outcome) -> Reason {
             "the destination has no matching path, queue or stream"
         }
         _ => match classify(outcome) {
-            Class::Rejected(cause) => cause.as_str(),
-            Class::NoSubscriber => "the destination has no matching subscriber",
-            Class::Indeterminate => "the connection to the destination was lost",
-            Class::Unavailable | Class::Delivered | Class::Removed => {
+            OutcomeClass::Rejected(cause) => cause.as_str(),
+            OutcomeClass::NoSubscriber => "the destination has no matching subscriber",
+            OutcomeClass::Indeterminate => "the connection to the destination was lost",
+            OutcomeClass::Unavailable | OutcomeClass::Delivered | OutcomeClass::Removed => {
                 "the destination is not accepting messages"
             }
         },

@@ -1,4 +1,4 @@
-//! Handing messages to the sink.
+//! Dispatches queued messages to the sink.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Queues for ordering keys that cannot simply be sent in turn.
+//! Per-key queues for ordering keys that cannot use the route's main queue.
 //!
 //! A key has a [`KeyState`] only while it waits for a retry, has rows that the spool reader
 //! skipped, or is limited to one message in flight. Other messages never touch this table.
@@ -59,7 +59,7 @@ pub(super) struct Keys {
     pub(super) states: BTreeMap<u64, KeyState>,
     /// Keys that can send now, by the sequence number of their first message.
     pub(super) runnable: BTreeSet<(u64, u64)>,
-    /// Keys whose backoff or caution ends at that time.
+    /// Keys by the time at which their backoff or serial sending ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
     /// Keys that need more of their skipped rows, by the first of those.
     pub(super) starved: BTreeSet<(u64, u64)>,
@@ -75,13 +75,13 @@ pub(super) struct KeyState {
     /// Rows that the spool reader left on disk while this key was waiting.
     pub(super) skipped: BTreeSet<u64>,
     pub(super) in_flight: usize,
-    /// Whether nothing is sent until the messages in flight have finished. Any of them may come
-    /// back and have to go first.
+    /// Whether sending is paused until the messages in flight have finished. Any of them may fail
+    /// and then has to be resent first.
     pub(super) settling: bool,
-    pub(super) wait: Option<Wait>,
-    /// Until then only one message is in flight. A destination that was just full may refuse one
-    /// message and accept the next, which would reorder them.
-    pub(super) cautious_until: Option<Instant>,
+    pub(super) wait: Option<RetryWait>,
+    /// The time until which only one message is in flight. A destination that was just full may
+    /// reject one message and accept the next, which would reorder them.
+    pub(super) serial_until: Option<Instant>,
     /// Whether the key's messages go to the spool so that they do not block other keys.
     pub(super) parked: bool,
     /// Whether all of the key's messages in memory have been given rows.
@@ -93,15 +93,15 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    /// Returns whether the destination has recently turned the key back.
-    pub(super) fn is_held_up(&self) -> bool {
-        self.wait.is_some() || self.cautious_until.is_some() || !self.skipped.is_empty()
+    /// Returns whether the destination has recently failed a message of this key.
+    pub(super) fn is_delayed(&self) -> bool {
+        self.wait.is_some() || self.serial_until.is_some() || !self.skipped.is_empty()
     }
 }
 
-/// Why a key waits. After `until`, one message is sent as a probe.
+/// The retry state of a key. After `until`, one message is sent as a probe.
 #[derive(Debug)]
-pub(super) struct Wait {
+pub(super) struct RetryWait {
     pub(super) cause: WaitCause,
     pub(super) reason: Reason,
     pub(super) since: Instant,
@@ -158,11 +158,11 @@ impl RouteCore {
             return;
         };
         state.settling &= state.in_flight > 0;
-        state.cautious_until.take_if(|until| *until <= now);
+        state.serial_until.take_if(|until| *until <= now);
         let backoff = state.wait.as_ref().map(|wait| wait.until);
         let backoff = backoff.filter(|until| *until > now);
         let is_limited =
-            strict || state.settling || state.wait.is_some() || state.cautious_until.is_some();
+            strict || state.settling || state.wait.is_some() || state.serial_until.is_some();
         let is_blocked = is_limited && state.in_flight > 0;
 
         let first_skipped = state.skipped.first().copied();
@@ -170,14 +170,14 @@ impl RouteCore {
         let first = first.filter(|seq| first_skipped.is_none_or(|skipped| *seq < skipped));
         let can_refill = state.wait.is_none() && state.queue.len() < REFILL_BELOW;
         let is_idle = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
-        let is_unused = is_idle && state.cautious_until.is_none();
+        let is_unused = is_idle && state.serial_until.is_none();
         state.wait.take_if(|_| is_idle);
 
         let sendable = first.filter(|_| !is_blocked && backoff.is_none());
         reindex(runnable, key, &mut state.runnable, sendable);
         let needed = first_skipped.filter(|_| first.is_none() || can_refill);
         reindex(starved, key, &mut state.starved, needed);
-        let timer = backoff.or(state.cautious_until).filter(|_| !is_unused);
+        let timer = backoff.or(state.serial_until).filter(|_| !is_unused);
         reindex(timers, key, &mut state.timer, timer);
         if is_unused {
             states.remove(&key);

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::{Queue, Wait, WaitCause};
-use super::{ENTRY_OVERHEAD, Entry, LetterStep, Offer, Phase, RouteCore, Row, State};
+use super::keys::{Queue, RetryWait, WaitCause};
+use super::{DeadLetterStep, ENTRY_OVERHEAD, Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Overflow};
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
@@ -71,7 +71,7 @@ pub(super) struct Spool {
     finished: Vec<u64>,
     removing: Option<Vec<u64>>,
     history: Vec<Arc<Envelope>>,
-    remembering: bool,
+    writing_history: bool,
     /// After a failure, no call that failed is repeated before this time.
     pub(super) retry_at: Option<Instant>,
     io_failed: bool,
@@ -83,7 +83,7 @@ enum Reading {
     Busy(Rows),
     /// The rows of at-most-once messages are removed before those messages are sent.
     Removing(Rows, Vec<SpoolRow>),
-    /// The cursor has moved back, so the result of the current read is of no use.
+    /// The cursor has moved back, so the result of the current read is discarded.
     Stale,
     /// The cursor has moved back over rows that are about to be removed.
     Rewound,
@@ -109,13 +109,13 @@ impl Spool {
             finished: Vec::new(),
             removing: None,
             history: Vec::new(),
-            remembering: false,
+            writing_history: false,
             retry_at: None,
             io_failed: false,
         }
     }
 
-    pub(super) fn has_room(&self, size: usize, max_bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, size: usize, max_bytes: usize) -> bool {
         let fits = self.spilling.len() < MAX_SPILLING && self.spilling_bytes + size <= max_bytes;
         fits || self.spilling.is_empty()
     }
@@ -129,7 +129,7 @@ impl Spool {
         self.finished.push(seq);
     }
 
-    pub(super) fn remember(&mut self, envelope: Arc<Envelope>) {
+    pub(super) fn add_to_history(&mut self, envelope: Arc<Envelope>) {
         if self.exists && self.history.len() < MAX_HISTORY {
             self.history.push(envelope);
         }
@@ -174,9 +174,10 @@ impl RouteCore {
         self.request_row(index);
     }
 
-    /// Writes the `wanted` messages in memory to the spool, and returns whether there are any.
-    pub(super) fn request_rows(&mut self, wanted: impl Fn(&Entry) -> bool) -> bool {
-        let indices = self.select(|entry| wanted(entry) && self.may_get_row(entry));
+    /// Writes the messages in memory that match `predicate` to the spool, and returns whether there
+    /// are any.
+    pub(super) fn request_rows(&mut self, predicate: impl Fn(&Entry) -> bool) -> bool {
+        let indices = self.select(|entry| predicate(entry) && self.may_get_row(entry));
         for &index in &indices {
             self.request_row(index);
         }
@@ -203,7 +204,7 @@ impl RouteCore {
     /// Returns whether the store has no calls running or to make.
     pub(crate) fn is_store_idle(&self) -> bool {
         let spool = &self.spool;
-        spool.is_flushed() && spool.history.is_empty() && !spool.remembering
+        spool.is_flushed() && spool.history.is_empty() && !spool.writing_history
     }
 
     /// Returns whether `poll_store` may return a request.
@@ -214,8 +215,8 @@ impl RouteCore {
         (may_retry && spool.appending.is_none() && !spool.unwritten.is_empty())
             || (may_use && self.can_remove())
             || (may_use && self.next_read().is_some())
-            || (!spool.remembering && !spool.history.is_empty())
-            || (!self.letters.is_empty() && self.next_letter().is_some())
+            || (!spool.writing_history && !spool.history.is_empty())
+            || (!self.dead_letters.is_empty() && self.next_dead_letter().is_some())
     }
 
     /// Returns the next operation for the store.
@@ -252,20 +253,20 @@ impl RouteCore {
             self.spool.reading = Reading::Busy(rows.clone());
             return Some(StoreRequest::Read(rows));
         }
-        if let Some(seq) = self.next_letter() {
-            let pending = self.letters.get_mut(&seq)?;
+        if let Some(seq) = self.next_dead_letter() {
+            let pending = self.dead_letters.get_mut(&seq)?;
             pending.step = match pending.step {
-                LetterStep::New => LetterStep::Writing,
-                LetterStep::Writing
-                | LetterStep::Refused
-                | LetterStep::Rewriting
-                | LetterStep::Halted => LetterStep::Rewriting,
+                DeadLetterStep::New => DeadLetterStep::Writing,
+                DeadLetterStep::Writing
+                | DeadLetterStep::Refused
+                | DeadLetterStep::Rewriting
+                | DeadLetterStep::Halted => DeadLetterStep::Rewriting,
             };
             return Some(StoreRequest::DeadLetter(seq, pending.letter.clone()));
         }
-        if !self.spool.remembering && !self.spool.history.is_empty() {
-            self.spool.remembering = true;
-            return Some(StoreRequest::Remember(std::mem::take(
+        if !self.spool.writing_history && !self.spool.history.is_empty() {
+            self.spool.writing_history = true;
+            return Some(StoreRequest::AppendHistory(std::mem::take(
                 &mut self.spool.history,
             )));
         }
@@ -284,13 +285,16 @@ impl RouteCore {
         !spool.appending.iter().flatten().any(is_gone)
     }
 
-    fn next_letter(&self) -> Option<u64> {
+    fn next_dead_letter(&self) -> Option<u64> {
         let is_due = |step| match step {
-            LetterStep::New => true,
-            LetterStep::Refused => self.letters_retry_at.is_none(),
-            LetterStep::Writing | LetterStep::Rewriting | LetterStep::Halted => false,
+            DeadLetterStep::New => true,
+            DeadLetterStep::Refused => self.dead_letters_retry_at.is_none(),
+            DeadLetterStep::Writing | DeadLetterStep::Rewriting | DeadLetterStep::Halted => false,
         };
-        let due = self.letters.iter().find(|(_, letter)| is_due(letter.step));
+        let due = self
+            .dead_letters
+            .iter()
+            .find(|(_, letter)| is_due(letter.step));
         due.map(|(seq, _)| *seq)
     }
 
@@ -317,7 +321,7 @@ impl RouteCore {
         let used = self.bytes - spool.spilling_bytes - self.parked_bytes;
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
         let limit = self
-            .room()
+            .free_slots()
             .min(fitting)
             .min(READ_ROWS)
             .max(usize::from(used == 0));
@@ -351,13 +355,13 @@ impl RouteCore {
                     self.spool.fail(now);
                 } else if self.spool.finished.is_empty() {
                     match std::mem::replace(&mut self.spool.reading, Reading::Idle) {
-                        Reading::Removing(asked, rows) => self.load(&asked, rows, now),
+                        Reading::Removing(requested, rows) => self.load(&requested, rows, now),
                         other => self.spool.reading = other,
                     }
                 }
             }
             StoreEvent::DeadLettered(seq, result) => self.dead_letter_written(seq, result, now),
-            StoreEvent::Remembered => self.spool.remembering = false,
+            StoreEvent::HistoryAppended => self.spool.writing_history = false,
         }
     }
 
@@ -393,7 +397,10 @@ impl RouteCore {
     }
 
     fn can_promote(&self, size: usize) -> bool {
-        self.phase == Phase::Running && !self.paused && self.is_connected() && self.has_room(size)
+        self.phase == Phase::Running
+            && !self.paused
+            && self.is_connected()
+            && self.has_capacity(size)
     }
 
     fn leave_spilling(&mut self, index: usize) {
@@ -402,8 +409,8 @@ impl RouteCore {
         self.spool.spilling_bytes -= entry.size;
     }
 
-    /// While the store refuses writes, sends messages from memory when their turn comes. The route
-    /// then behaves like one that blocks.
+    /// While the store rejects writes, sends the messages from memory in order. The route then
+    /// behaves like one that blocks.
     pub(super) fn promote_unwritten(&mut self, now: Instant) {
         while self.spool.append_failed
             && self.spool.appending.is_none()
@@ -432,7 +439,8 @@ impl RouteCore {
     }
 
     fn rows_read(&mut self, result: Result<Vec<SpoolRow>, StoreUnavailable>, now: Instant) {
-        let Reading::Busy(asked) = std::mem::replace(&mut self.spool.reading, Reading::Idle) else {
+        let Reading::Busy(requested) = std::mem::replace(&mut self.spool.reading, Reading::Idle)
+        else {
             self.spool.reading = Reading::Rewound;
             return;
         };
@@ -440,16 +448,20 @@ impl RouteCore {
         let Ok(rows) = result else {
             return self.spool.fail(now);
         };
-        let is_once = |row: &&SpoolRow| {
+        let is_at_most_once_row = |row: &&SpoolRow| {
             let envelope = row.envelope.as_ref();
             envelope.is_some_and(|envelope| self.is_expendable(envelope))
         };
-        let once: Vec<u64> = rows.iter().filter(is_once).map(|row| row.seq).collect();
+        let once: Vec<u64> = rows
+            .iter()
+            .filter(is_at_most_once_row)
+            .map(|row| row.seq)
+            .collect();
         if once.is_empty() {
-            self.load(&asked, rows, now);
+            self.load(&requested, rows, now);
         } else {
             self.spool.finished.extend(once);
-            self.spool.reading = Reading::Removing(asked, rows);
+            self.spool.reading = Reading::Removing(requested, rows);
         }
     }
 
@@ -467,10 +479,10 @@ impl RouteCore {
         self.refresh_key(key, now);
     }
 
-    fn load(&mut self, asked: &Rows, rows: Vec<SpoolRow>, now: Instant) {
+    fn load(&mut self, requested: &Rows, rows: Vec<SpoolRow>, now: Instant) {
         let mut lost = 0;
         let mut owner = None;
-        match asked {
+        match requested {
             Rows::Range(range, limit) => {
                 let last = rows.last().filter(|_| rows.len() >= *limit);
                 self.spool.cursor = last.map_or(range.end, |row| row.seq + 1);
@@ -503,7 +515,7 @@ impl RouteCore {
                 .bytes
                 .saturating_sub(envelope.payload.len() as u64);
             self.spool.oldest = envelope.received_at;
-            let index = self.insert(Offer::new(None, envelope), None, seq, now);
+            let index = self.insert(PendingMessage::new(None, envelope), None, seq, now);
             let entry = &mut self.entries[index];
             entry.key = key;
             entry.row = if once { Row::None } else { Row::Written };
@@ -572,7 +584,7 @@ impl RouteCore {
     }
 
     /// Returns whether a waiting key may be keeping others from their consumers.
-    fn may_block_others(&self, wait: &Wait, now: Instant) -> bool {
+    fn may_block_others(&self, wait: &RetryWait, now: Instant) -> bool {
         wait.since + PARK_AFTER <= now
             && self.is_connected()
             && match (wait.cause, self.sink.has_consumers) {
@@ -621,8 +633,8 @@ impl RouteCore {
         }
     }
 
-    /// Dead-letters the oldest messages that have no subscriber, if they block others and the spool
-    /// cannot take them out of the way (rule 4).
+    /// Dead-letters the oldest messages that have no subscriber, if they block others and cannot be
+    /// moved to the spool.
     pub(super) fn evict_unroutable(&mut self, now: Instant) {
         let cannot_skip = self.keys.skipped >= MAX_SKIPPED && self.spool.cursor < self.next_seq;
         let offered = self.blocked.front();
@@ -633,10 +645,11 @@ impl RouteCore {
             .into_iter()
             .chain(unread)
             .max();
-        let is_full = next.is_some_and(|size| !self.has_room(size.saturating_add(ENTRY_OVERHEAD)));
+        let is_full =
+            next.is_some_and(|size| !self.has_capacity(size.saturating_add(ENTRY_OVERHEAD)));
         let is_stuck = cannot_skip || is_full || self.spool.is_failing();
         let stops = self.settings.dead_letter == DeadLetterTarget::Stop;
-        if !is_stuck || stops || !self.letters.is_empty() {
+        if !is_stuck || stops || !self.dead_letters.is_empty() {
             return;
         }
         let mut oldest = Vec::new();

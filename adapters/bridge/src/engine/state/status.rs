@@ -1,4 +1,4 @@
-//! What a route reports about itself (rule 10).
+//! Derives a route's status and the reason for it.
 
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ const FAILING: Duration = Duration::from_secs(60);
 pub struct Status {
     /// The state.
     pub state: RouteState,
-    /// What the route waits for, or its last error. `None` if it is healthy.
+    /// The condition that the route waits for, or its last error. `None` if it is healthy.
     pub reason: Option<Reason>,
-    /// Since when it has been waiting, if that is known.
+    /// The start of the wait, if known.
     pub since: Option<Instant>,
 }
 
@@ -94,10 +94,10 @@ impl RouteCore {
             return Status::new(state, wait.reason.clone(), Some(wait.since));
         }
         let active_at = self.clock.active_at;
-        let awaits_answer = |(_, entry): (_, &super::Entry)| {
+        let awaits_ack = |(_, entry): (_, &super::Entry)| {
             matches!(entry.state, State::InFlight { .. }) && entry.envelope.body.is_none()
         };
-        if active_at + self.settings.silent_after <= now && self.entries.iter().any(awaits_answer) {
+        if active_at + self.settings.silent_after <= now && self.entries.iter().any(awaits_ack) {
             let reason = "the destination has not acknowledged the messages in flight";
             return Status::new(Blocked, reason, Some(active_at));
         }

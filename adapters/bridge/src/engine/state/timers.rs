@@ -1,4 +1,4 @@
-//! Everything that depends on time.
+//! Timers of the route state machine: expiry, timeouts, stall detection and suspension.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const SUSPEND_AFTER: Duration = Duration::from_secs(10);
 /// would requeue them again and again.
 const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 
-/// The clock for a route's `timeout`. It stands still while the destination takes no messages.
+/// The clock for a route's `timeout`. It is paused while the destination accepts no messages.
 #[derive(Debug)]
 pub(super) struct RouteClock {
     pub(super) elapsed: Duration,
@@ -45,7 +45,7 @@ impl RouteClock {
     }
 }
 
-/// Decides when sources that read a queue stop consuming (rule 3).
+/// The outage state, which decides when sources that read a queue stop consuming.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
     pub(super) disconnected_at: Option<Instant>,
@@ -61,9 +61,9 @@ pub(super) struct Outage {
 enum Suspension {
     /// Ends when the destination connects.
     Disconnected,
-    /// The route has spooled what it held. Ends when a message is delivered, or may be deliverable.
+    /// The route has spooled its messages. Ends when a message is delivered, or may be deliverable.
     Spooled,
-    /// The route could not spool what it held. Ends when a message is delivered.
+    /// The route could not spool its messages. Ends when a message is delivered.
     Stalled,
 }
 
@@ -93,7 +93,7 @@ impl RouteCore {
             self.permit.wait_until(now),
             self.breaker.as_ref().and_then(CircuitBreaker::poll_timeout),
             self.spool.retry_at,
-            self.letters_retry_at,
+            self.dead_letters_retry_at,
         ];
         timers.into_iter().flatten().min()
     }
@@ -109,7 +109,7 @@ impl RouteCore {
             breaker.handle_timeout(now);
         }
         self.spool.retry_at.take_if(|at| *at <= now);
-        self.letters_retry_at.take_if(|at| *at <= now);
+        self.dead_letters_retry_at.take_if(|at| *at <= now);
         if self.next_tick.take_if(|at| *at <= now).is_some() {
             self.tick(now);
         }
@@ -194,7 +194,7 @@ impl RouteCore {
             self.set_suspension(None);
         }
         for state in self.keys.states.values_mut() {
-            state.cautious_until = None;
+            state.serial_until = None;
         }
         self.retry_now(now);
     }
@@ -218,10 +218,10 @@ impl RouteCore {
 
     fn update_suspension(&mut self, now: Instant) {
         let can_spool = self.settings.can_spool && self.spool.exists && !self.spool.is_failing();
-        let can_go_on = self.entries.is_empty() || (can_spool && self.letters.is_empty());
+        let can_continue = self.entries.is_empty() || (can_spool && self.dead_letters.is_empty());
         let may_resume = match self.outage.suspension {
-            Some(Suspension::Spooled) => self.wants_more(),
-            Some(Suspension::Stalled) => can_go_on,
+            Some(Suspension::Spooled) => self.can_admit_more(),
+            Some(Suspension::Stalled) => can_continue,
             Some(Suspension::Disconnected) | None => false,
         };
         if may_resume {
@@ -243,9 +243,9 @@ impl RouteCore {
                 return self.set_suspension(Some(Suspension::Disconnected));
             }
             let is_spooling = can_spool && self.request_rows(|_| true);
-            if !is_spooling && !can_go_on {
+            if !is_spooling && !can_continue {
                 self.set_suspension(Some(Suspension::Stalled));
-            } else if self.wants_more() {
+            } else if self.can_admit_more() {
                 self.outage.stuck_since = None;
             } else {
                 self.set_suspension(Some(Suspension::Spooled));
@@ -254,9 +254,9 @@ impl RouteCore {
     }
 
     /// Returns whether a stalled route could admit, and perhaps deliver, its source's next message.
-    fn wants_more(&self) -> bool {
+    fn can_admit_more(&self) -> bool {
         let can_admit =
-            self.spool.cursor == self.next_seq && self.has_room(self.settings.buffer_bytes / 2);
+            self.spool.cursor == self.next_seq && self.has_capacity(self.settings.buffer_bytes / 2);
         (self.entries.is_empty() && self.spool.messages == 0)
             || self.spools_outages()
             || (can_admit && self.may_look_ahead())

@@ -1,8 +1,8 @@
-//! What an engine owes after a power cut, a flipped bit and a full disk.
+//! Fault tests for durable stores: power loss, a flipped bit and a full disk.
 //!
-//! An engine brings a [`Medium`]: what it writes to, with the power in the suite's hand. The suite writes numbered batches,
-//! takes the power away at a moment the engine does not choose, opens again and compares with what it was told. An engine
-//! whose sync does nothing fails [`power_cuts`]; its tests prove that with such an engine.
+//! An implementation provides a [`Medium`], a simulated disk that the tests control. They write
+//! numbered batches, cut the power at a random moment, reopen the store and compare its contents
+//! with the acknowledged writes. A store that does not sync fails [`power_cuts`].
 
 use std::time::Duration;
 
@@ -12,70 +12,69 @@ use rand::{Rng, SeedableRng};
 
 use super::super::{Batch, KeyRange, Store, StoreError, record};
 
-/// Something an engine keeps its bytes on.
+/// A simulated disk below a store.
 pub trait Medium {
-    /// The engine.
+    /// The store under test.
     type Store: Store;
 
-    /// Opens a store on what is there.
+    /// Opens a store on the medium's current contents.
     ///
     /// # Errors
-    /// As the engine says.
+    /// Returns the store's error.
     fn open(&mut self) -> Result<Self::Store, StoreError>;
 
-    /// Closes a store as a process that ends in order does.
+    /// Closes a store cleanly.
     fn close(&mut self, store: Self::Store) {
         drop(store);
     }
 
-    /// Lets the power go after so many more writes and syncs of the medium. A medium that cannot count them waits for
-    /// [`cut`](Self::cut).
+    /// Cuts the power after this many more writes and syncs. A medium that cannot count them waits
+    /// for [`cut`](Self::cut).
     fn fail_after(&mut self, operations: u32) {
         let _: u32 = operations;
     }
 
-    /// Takes the power away, if it is still there. What was written after the last completed sync is kept, lost or torn, as
-    /// the dice say.
-    fn cut(&mut self, store: Self::Store, dice: &mut StdRng);
+    /// Cuts the power. Data written after the last completed sync is randomly kept, lost or torn.
+    fn cut(&mut self, store: Self::Store, rng: &mut StdRng);
 
-    /// Flips one bit of what is stored; no store is open.
-    fn flip(&mut self, dice: &mut StdRng);
+    /// Flips one stored bit. No store is open.
+    fn flip(&mut self, rng: &mut StdRng);
 }
 
-/// A medium whose room the suite may take.
-pub trait Bounded: Medium {
-    /// From now on so many more bytes fit; `None` is as many as before.
-    fn room(&mut self, bytes: Option<u64>);
+/// A medium whose free space can be limited.
+pub trait BoundedMedium: Medium {
+    /// Limits the free space to `bytes`, or removes the limit.
+    fn set_free_space(&mut self, bytes: Option<u64>);
 }
 
-/// Cuts the power so many times, each time in the middle of writes, and compares what is there with what was told.
+/// Cuts the power `cuts` times during writes, and checks the store after each cut.
 ///
 /// # Panics
-/// When an acknowledged batch is gone, when half a batch is there, or when the store does not open.
+/// Panics if an acknowledged batch is lost, a batch is incomplete, or the store does not open.
 pub async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
-    let mut lanes = [Lane::new(0), Lane::new(1), Lane::new(2)];
+    let mut writers = [Writer::new(0), Writer::new(1), Writer::new(2)];
     for seed in 0..cuts {
-        let mut dice = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let store = reopen(medium);
-        for lane in &mut lanes {
-            lane.compare(&store).await;
+        for writer in &mut writers {
+            writer.compare(&store).await;
         }
-        medium.fail_after(dice.random_range(1..60));
-        let steps = dice.random_range(1..12);
-        let [one, two, three] = &mut lanes;
+        medium.fail_after(rng.random_range(1..60));
+        let steps = rng.random_range(1..12);
+        let [one, two, three] = &mut writers;
         tokio::join!(
             one.write(&store, steps),
             two.write(&store, steps + 3),
             three.write(&store, steps + 5)
         );
-        medium.cut(store, &mut dice);
+        medium.cut(store, &mut rng);
     }
     let store = reopen(medium);
-    for lane in &mut lanes {
-        lane.compare(&store).await;
+    for writer in &mut writers {
+        writer.compare(&store).await;
     }
-    let told: u64 = lanes.iter().map(|lane| lane.told).sum();
-    assert!(told >= cuts, "too few batches were acknowledged: {told}");
+    let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
+    assert!(acked >= cuts, "too few batches were acknowledged: {acked}");
 }
 
 fn reopen<M: Medium>(medium: &mut M) -> M::Store {
@@ -85,31 +84,32 @@ fn reopen<M: Medium>(medium: &mut M) -> M::Store {
     }
 }
 
-/// One writer with keys of its own. After its n-th batch three marks say n, and a queue holds the last few numbers.
+/// A writer with its own keys. After its n-th batch, three marker rows contain n, and a queue holds
+/// the last few numbers.
 #[derive(Debug)]
-struct Lane {
+struct Writer {
     number: u8,
-    /// Last batch whose token said that it is safe.
-    told: u64,
-    /// Last batch that was begun.
-    begun: u64,
+    /// The last batch whose token resolved.
+    acked: u64,
+    /// The last batch that was started.
+    started: u64,
 }
 
-/// Rows in a lane's queue.
+/// The number of rows in a writer's queue.
 const QUEUE: u64 = 5;
-const MARKS: u8 = 3;
+const MARKERS: u8 = 3;
 
-impl Lane {
+impl Writer {
     const fn new(number: u8) -> Self {
         Self {
             number,
-            told: 0,
-            begun: 0,
+            acked: 0,
+            started: 0,
         }
     }
 
-    fn mark(&self, mark: u8) -> Bytes {
-        Bytes::copy_from_slice(&[b'm', self.number, mark])
+    fn marker(&self, marker: u8) -> Bytes {
+        Bytes::copy_from_slice(&[b'm', self.number, marker])
     }
 
     fn row(&self, number: u64) -> Bytes {
@@ -119,11 +119,11 @@ impl Lane {
     }
 
     fn next(&mut self) -> Batch {
-        self.begun += 1;
-        let number = self.begun;
+        self.started += 1;
+        let number = self.started;
         let mut batch = Batch::new();
-        for mark in 0..MARKS {
-            let key = self.mark(mark);
+        for marker in 0..MARKERS {
+            let key = self.marker(marker);
             let value = value(&key, number);
             batch = batch.put(key, value);
         }
@@ -139,37 +139,37 @@ impl Lane {
     async fn write(&mut self, store: &dyn Store, steps: u64) {
         for _ in 0..steps {
             let batch = self.next();
-            let number = self.begun;
+            let number = self.started;
             let Ok(token) = store.batch(batch).await else {
                 return;
             };
             if token.await.is_err() {
                 return;
             }
-            self.told = number;
+            self.acked = number;
         }
-        // One more that nobody waits for: the power goes while it is on its way.
+        // Start one more batch without waiting, so that the power fails while it is in progress.
         let _: Result<_, _> = tokio::time::timeout(Duration::ZERO, store.batch(self.next())).await;
     }
 
     async fn compare(&mut self, store: &dyn Store) {
-        let mut marks = [0; MARKS as usize];
-        for (mark, number) in (0..MARKS).zip(&mut marks) {
-            let key = self.mark(mark);
+        let mut markers = [0; MARKERS as usize];
+        for (marker, number) in (0..MARKERS).zip(&mut markers) {
+            let key = self.marker(marker);
             *number = read(store, &key).await.unwrap_or(0);
         }
-        let [found, ..] = marks;
+        let [found, ..] = markers;
         assert_eq!(
-            marks, [found; MARKS as usize],
+            markers, [found; MARKERS as usize],
             "after a power cut: half a batch is there"
         );
         assert!(
-            found >= self.told,
+            found >= self.acked,
             "after a power cut: an acknowledged write is gone: batch {} was safe, {found} is there",
-            self.told
+            self.acked
         );
         assert!(
-            found <= self.begun,
+            found <= self.started,
             "after a power cut: found a batch that was never written"
         );
         let rows = store
@@ -181,12 +181,13 @@ impl Lane {
             .map(|number| self.row(number))
             .collect();
         assert_eq!(queue, expected, "after a power cut: half a batch is there");
-        self.told = found;
-        self.begun = found;
+        self.acked = found;
+        self.started = found;
     }
 }
 
-/// The value that a key has after the n-th batch: of many lengths, so that pages split and join.
+/// Returns the value of `key` after batch `number`. The lengths vary, so that pages split and
+/// merge.
 fn value(key: &[u8], number: u64) -> Bytes {
     let length = usize::try_from(number * 389 % 1500).expect("a small number");
     record::seal(key, 1, &(number, Bytes::from(vec![0xa5; length])))
@@ -199,17 +200,16 @@ async fn read(store: &dyn Store, key: &Bytes) -> Option<u64> {
     Some(number)
 }
 
-/// How many rows [`bit_flip`] writes.
+/// The number of rows that [`bit_flip`] writes.
 pub const FLIP_ROWS: u64 = 400;
 
-/// Flips one bit of a store that was closed in order, and reads everything again. Gives how many rows are lost.
+/// Flips one bit in a cleanly closed store, reads all rows, and returns the number of lost rows.
 ///
 /// # Errors
-/// What the engine says when it refuses to open; that is honest, if not helpful.
+/// Returns the store's error if it does not open. The contract allows that.
 ///
 /// # Panics
-/// When a row comes back as something that was never written and passes its checksum, or a store that opened does not
-/// work.
+/// Panics if a row has wrong contents but a valid checksum, or if the reopened store does not work.
 pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, StoreError> {
     let store = medium.open().expect("a new store opens");
     let key = |number: u64| Bytes::from([&b"f"[..], &number.to_be_bytes()].concat());
@@ -241,7 +241,7 @@ pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, Store
             Err(error) => panic!("one flipped bit: {error:?}"),
         }
     }
-    // A damaged store is a working store.
+    // A damaged store must still accept writes.
     let written = store.put(Bytes::from_static(b"new"), Bytes::from_static(b"1"));
     let written = written.await.expect("a store that was damaged writes");
     written.await.expect("a store that was damaged syncs");
@@ -249,11 +249,12 @@ pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, Store
     Ok(lost)
 }
 
-/// Fills the disk, and gives the room back: what was told stays, and writing goes on without a new start.
+/// Fills the disk and frees it again. Acknowledged rows must survive, and writes must resume
+/// without reopening the store.
 ///
 /// # Panics
-/// When an acknowledged row is gone, or the store does not come back.
-pub async fn full_disk<M: Bounded>(medium: &mut M) {
+/// Panics if an acknowledged row is lost, or if the store does not recover.
+pub async fn full_disk<M: BoundedMedium>(medium: &mut M) {
     let store = medium.open().expect("a new store opens");
     let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
     let write = async |number: u64| -> Result<(), StoreError> {
@@ -261,23 +262,23 @@ pub async fn full_disk<M: Bounded>(medium: &mut M) {
         store.put(key(number), value).await?.await
     };
     write(0).await.expect("the disk has free space");
-    medium.room(Some(200_000));
-    let mut told = 0;
-    let refused = loop {
-        match write(told + 1).await {
-            Ok(()) => told += 1,
+    medium.set_free_space(Some(200_000));
+    let mut acked = 0;
+    let error = loop {
+        match write(acked + 1).await {
+            Ok(()) => acked += 1,
             Err(error) => break error,
         }
-        assert!(told < 100, "writes keep succeeding on a full disk");
+        assert!(acked < 100, "writes keep succeeding on a full disk");
     };
     assert!(
-        matches!(refused, StoreError::Io(_) | StoreError::DiskFull { .. }),
-        "unexpected error for a full disk: {refused:?}"
+        matches!(error, StoreError::Io(_) | StoreError::DiskFull { .. }),
+        "unexpected error for a full disk: {error:?}"
     );
-    medium.room(None);
-    // The engine may wait a moment before it tries the disk again.
+    medium.set_free_space(None);
+    // The store may back off before it retries the disk.
     let mut tries = 0;
-    while let Err(error) = write(told + 2).await {
+    while let Err(error) = write(acked + 2).await {
         tries += 1;
         assert!(
             tries < 200,
@@ -285,7 +286,7 @@ pub async fn full_disk<M: Bounded>(medium: &mut M) {
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    for number in (0..=told).chain([told + 2]) {
+    for number in (0..=acked).chain([acked + 2]) {
         let found = store.get(key(number)).await.expect("the store reads");
         assert!(found.is_some(), "acknowledged row {number} is missing");
     }

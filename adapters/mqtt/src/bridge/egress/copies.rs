@@ -1,13 +1,13 @@
-//! Derives the outcome of a routed message from what became of its copies.
+//! Derives the outcome of a routed message from the results of its copies.
 
 use weida_bridge::{DropCause, Outcome, Refusal};
 
-use crate::router::{Placements, Status};
+use crate::router::{QueueOutcomes, SettlementStatus};
 
-/// Where the copies of one message went.
+/// The placement of a message's copies in subscriber queues.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Copies {
-    pub(super) placements: Placements,
+pub(super) struct CopySummary {
+    pub(super) placements: QueueOutcomes,
     /// Whether the message is now the retained message of its topic.
     pub(super) retained: bool,
     /// Whether a copy is written to the session store.
@@ -16,20 +16,23 @@ pub(super) struct Copies {
     pub(super) reliable: bool,
 }
 
-impl Copies {
+impl CopySummary {
     /// Returns the outcome of a delivered message, or the outcome and problem of any other.
     ///
-    /// One subscriber that has the message is enough. Waiting for one that is gone, stalled or full
+    /// One subscriber with the message is enough. Waiting for one that is gone, stalled or full
     /// would hold up the topic for all the others.
-    pub(super) fn outcome(&self, status: Status) -> Result<Outcome, (Outcome, &'static str)> {
-        let Placements {
+    pub(super) fn outcome(
+        &self,
+        status: SettlementStatus,
+    ) -> Result<Outcome, (Outcome, &'static str)> {
+        let QueueOutcomes {
             stored,
             confirming,
             sent,
             full,
             dropped,
         } = self.placements;
-        let fanned = Outcome::Fanned {
+        let published = Outcome::Published {
             copies: (sent + confirming).max(1),
             dropped: full + dropped,
         };
@@ -50,12 +53,12 @@ impl Copies {
             return Err((outcome, "the subscriber left before it acknowledged"));
         }
         if sent > 0 || status.any_sent() || (status.is_open() && !self.reliable) {
-            return Ok(fanned);
+            return Ok(published);
         }
         if status.is_open() {
             return Err((Outcome::Unavailable, "the subscriber does not acknowledge"));
         }
-        if status.any_refused() && dropped == 0 {
+        if status.any_rejected() && dropped == 0 {
             let problem = "the subscriber rejected the message, or it exceeds the subscriber's \
                            Maximum Packet Size, or the queue's overflow policy evicted it";
             return Err((Outcome::Refused(Refusal::Rejected), problem));
@@ -63,7 +66,7 @@ impl Copies {
         if full + dropped > 0 {
             let outcome = match self.reliable {
                 true => Outcome::Unavailable,
-                false => Outcome::Fanned {
+                false => Outcome::Published {
                     copies: 0,
                     dropped: full + dropped,
                 },

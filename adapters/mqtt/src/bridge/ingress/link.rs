@@ -1,8 +1,9 @@
 //! The messages of one connection on one route.
 //!
-//! Links are independent, so a full route holds back only its own messages. Those of QoS 1 and 2
-//! keep their place in the client's window, which is the backpressure. QoS 0 has no window: it
-//! waits for `qos0_block`, and after that all but one message are dropped until the route has room.
+//! Links are independent, so a full route holds back only its own messages. QoS 1 and 2 messages
+//! stay unacknowledged, so the client's Receive Maximum provides the backpressure. QoS 0 has no
+//! such limit: it waits for `qos0_block`, and after that all but one message are dropped until the
+//! route has capacity.
 
 use std::sync::Arc;
 use std::task::Context;
@@ -11,18 +12,18 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
-    Ack, AckOn, AckTag, DropCause, Envelope, MetaError, Outcome, RetainPolicy, Route, SourceHandle,
-    Topic,
+    Ack, AckOn, AckTag, DropCause, Envelope, HeadersError, Outcome, RetainPolicy, Route,
+    SourceHandle, Topic,
 };
 
-use super::super::headers::{Crossing, HeaderCache};
+use super::super::headers::{HeaderCache, MappedProperties};
 use super::super::{replies, settle};
 use super::{IngressRoutes, RouteSource};
 use crate::codec::{Publish, QoS, TopicName};
-use crate::io::Verdict;
-use crate::metrics::{Cause, Op};
-use crate::router::{Message, Publication, Router};
-use crate::session::Attachment;
+use crate::io::PublishVerdict;
+use crate::metrics::{Operation, RejectionCause};
+use crate::router::{Message, PublishContext, Router};
+use crate::session::ConnectionHandle;
 
 /// How many QoS 0 messages may wait for a full route before the connection is no longer read.
 const MAX_WAITING_QOS0: usize = 64;
@@ -34,13 +35,13 @@ const FIRST_REQUEST_TAG: AckTag = 1 << 63;
 pub(super) struct ClientMessage<'a> {
     pub(super) publish: &'a Publish,
     pub(super) topic: Topic,
-    pub(super) client: &'a Attachment,
+    pub(super) client: &'a ConnectionHandle,
     /// `None` at QoS 0 and for a will.
     pub(super) serial: Option<u64>,
     pub(super) now: Instant,
 }
 
-/// Where the reply to a request is published.
+/// The destination of the reply to a request.
 pub(super) struct Requester {
     topic: TopicName,
     correlation: Option<Bytes>,
@@ -57,21 +58,21 @@ impl Requester {
         }
     }
 
-    /// Publishes the reply, or the reason why there is none.
+    /// Publishes the reply, or an error reply.
     fn reply(self, outcome: &Outcome, router: &Router, now: Instant) {
         let topic = self.topic.clone();
-        let publish = replies::answer(outcome, self.topic, self.correlation, self.qos);
-        let make = move || Arc::new(Message::new(publish, now));
-        router.publish(topic.as_bytes(), Publication::default(), make);
+        let publish = replies::reply_publish(outcome, self.topic, self.correlation, self.qos);
+        let make_message = move || Arc::new(Message::new(publish, now));
+        router.publish(topic.as_bytes(), PublishContext::default(), make_message);
     }
 }
 
-/// What happens to QoS 0 messages that the route has no room for.
+/// The handling of QoS 0 messages while the route is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Qos0 {
-    /// The route is taking messages.
+enum Qos0State {
+    /// The route is accepting messages.
     Flowing,
-    /// The route is full, and they wait until then.
+    /// The route is full, and messages wait until the given deadline.
     Waiting(Instant),
     /// The route has been full for too long.
     Dropping,
@@ -92,7 +93,7 @@ pub(super) struct RouteLink {
     next_request: AckTag,
     /// An upper bound on the QoS 0 messages in the backlog.
     waiting_qos0: usize,
-    qos0: Qos0,
+    qos0: Qos0State,
 }
 
 impl RouteLink {
@@ -107,7 +108,7 @@ impl RouteLink {
             requests: FxHashMap::default(),
             next_request: FIRST_REQUEST_TAG,
             waiting_qos0: 0,
-            qos0: Qos0::Flowing,
+            qos0: Qos0State::Flowing,
         }
     }
 
@@ -117,7 +118,7 @@ impl RouteLink {
 
     /// Moves to a new configuration. To keep their order, new messages go behind this link's
     /// backlog for as long as it has one.
-    pub(super) fn succeed(&mut self, routes: &[Arc<RouteSource>]) {
+    pub(super) fn reload(&mut self, routes: &[Arc<RouteSource>]) {
         let same = |source: &Arc<RouteSource>| source.config.route.id == self.route().id;
         let keeps_order = self.index.is_some() && self.handle.backlog() > 0;
         self.index = keeps_order.then(|| routes.iter().position(same)).flatten();
@@ -137,12 +138,12 @@ impl RouteLink {
         &mut self,
         message: ClientMessage<'_>,
         requester: Option<Requester>,
-    ) -> Option<Verdict> {
+    ) -> Option<PublishVerdict> {
         let serial = message.serial;
         let (envelope, converted) = self.envelope(message);
         let (mut tag, mut verdict) = (serial, None);
         if let Some(requester) = requester {
-            verdict = (self.route().ack_on == AckOn::Sent).then_some(Verdict::Done);
+            verdict = (self.route().ack_on == AckOn::Sent).then_some(PublishVerdict::Accepted);
             let serial = serial.filter(|_| verdict.is_none());
             self.requests.insert(self.next_request, (requester, serial));
             tag = Some(self.next_request);
@@ -151,14 +152,14 @@ impl RouteLink {
         match converted {
             Ok(()) => self.handle.push(tag, envelope),
             Err(error) => {
-                let cause = DropCause::MetaTooLarge;
+                let cause = DropCause::HeadersTooLarge;
                 self.handle.reject(tag, envelope, cause, error.to_string());
             }
         }
         verdict
     }
 
-    /// Has the route dead-letter a message that exceeds the listener's limit.
+    /// Makes the route dead-letter a message that exceeds the listener's limit.
     pub(super) fn reject_too_large(&mut self, message: ClientMessage<'_>) {
         let (serial, bytes) = (message.serial, message.publish.payload.len());
         let (envelope, _) = self.envelope(message);
@@ -173,7 +174,7 @@ impl RouteLink {
     }
 
     /// Converts a publish. After an error the envelope lacks the headers that did not fit.
-    fn envelope(&mut self, message: ClientMessage<'_>) -> (Envelope, Result<(), MetaError>) {
+    fn envelope(&mut self, message: ClientMessage<'_>) -> (Envelope, Result<(), HeadersError>) {
         let ClientMessage {
             publish,
             topic,
@@ -186,54 +187,62 @@ impl RouteLink {
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || config.qos_cap == 0;
         // A will has no serial, and no client that could send it again.
         envelope.redeliverable = !envelope.at_most_once && serial.is_some();
-        envelope.session = Some(Arc::clone(client.shown()));
+        envelope.session = Some(Arc::clone(client.session_ref()));
         self.waiting_qos0 += usize::from(envelope.at_most_once && serial.is_none());
         let key = client.session().key();
-        let labels = [
+        let client_headers = [
             ("gateway.principal", key.principal.as_str()),
-            ("mqtt.client-id", &key.foreign_id),
+            ("mqtt.client-id", &key.client_id),
         ];
-        let crossing = Crossing {
+        let mapped = MappedProperties {
             message: &publish.properties.message,
             qos: publish.qos,
-            rpc: config.route.is_request,
+            is_request: config.route.is_request,
             retained: publish.retain && config.route.retain == RetainPolicy::AsPublished,
-            labels: if config.route.labels { &labels } else { &[] },
+            client_headers: if config.route.add_client_headers {
+                &client_headers
+            } else {
+                &[]
+            },
         };
-        let converted = self.headers.fill(crossing, &mut envelope);
+        let converted = self.headers.fill(mapped, &mut envelope);
         (envelope, converted)
     }
 
-    pub(super) fn set_parking(&mut self, on: bool) {
+    pub(super) fn set_parking(&mut self, enabled: bool) {
         let is_request = self.route().is_request;
-        self.handle.set_parking(on && !is_request);
+        self.handle.set_parking(enabled && !is_request);
     }
 
-    /// Hands the backlog to the route and reports the verdicts that are ready.
+    /// Passes the backlog to the route and reports the results that are ready.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         routes: &IngressRoutes,
         now: Instant,
-        settled: &mut impl FnMut(u64, Verdict),
+        settled: &mut impl FnMut(u64, PublishVerdict),
     ) {
         let before = self.handle.backlog();
         self.poll_route(cx);
         let backlog = self.handle.backlog();
         if backlog < before || backlog == 0 {
-            self.qos0 = Qos0::Flowing;
+            self.qos0 = Qos0State::Flowing;
         }
         self.waiting_qos0 = self.waiting_qos0.min(backlog);
         self.qos0 = match self.qos0 {
-            Qos0::Flowing if self.waiting_qos0 > 0 => Qos0::Waiting(now + routes.qos0_block),
-            Qos0::Waiting(deadline) if deadline <= now => Qos0::Dropping,
-            state @ (Qos0::Flowing | Qos0::Waiting(_) | Qos0::Dropping) => state,
+            Qos0State::Flowing if self.waiting_qos0 > 0 => {
+                Qos0State::Waiting(now + routes.qos0_block)
+            }
+            Qos0State::Waiting(deadline) if deadline <= now => Qos0State::Dropping,
+            state @ (Qos0State::Flowing | Qos0State::Waiting(_) | Qos0State::Dropping) => state,
         };
-        if self.qos0 == Qos0::Dropping && self.waiting_qos0 > 1 {
-            // The remaining message keeps this connection's turn for when the route has room.
+        if self.qos0 == Qos0State::Dropping && self.waiting_qos0 > 1 {
+            // The remaining message keeps this connection's position in the route's wait queue.
             let dropped = self.handle.shed(1) as u64;
             let metrics = &routes.metrics;
-            metrics.refused(Op::Publish, Cause::Limit).add(dropped);
+            metrics
+                .refused(Operation::Publish, RejectionCause::Limit)
+                .add(dropped);
             self.waiting_qos0 = 1;
             self.poll_route(cx);
         }
@@ -258,7 +267,7 @@ impl RouteLink {
         while self.unfinished() > 0 && self.handle.poll_acks(cx, &mut self.acks).is_ready() {}
     }
 
-    /// Returns the number of messages that wait for room or for their outcome.
+    /// Returns the number of messages that wait for capacity or for their outcome.
     pub(super) fn unfinished(&self) -> usize {
         self.handle.outstanding().max(self.handle.backlog())
     }
@@ -270,8 +279,8 @@ impl RouteLink {
     /// Returns when waiting QoS 0 messages are dropped.
     pub(super) fn qos0_deadline(&self) -> Option<Instant> {
         match self.qos0 {
-            Qos0::Waiting(deadline) => Some(deadline),
-            Qos0::Flowing | Qos0::Dropping => None,
+            Qos0State::Waiting(deadline) => Some(deadline),
+            Qos0State::Flowing | Qos0State::Dropping => None,
         }
     }
 
@@ -284,7 +293,7 @@ impl RouteLink {
         self.handle.shed(0);
     }
 
-    /// Gives up what waits for room. None of it has been acknowledged.
+    /// Drops the backlog. None of it has been acknowledged.
     pub(super) fn abandon(&mut self) {
         if self.handle.backlog() > 0 {
             self.drop_qos0();

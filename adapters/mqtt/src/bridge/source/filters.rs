@@ -6,7 +6,7 @@
 
 use weida_bridge::ConnectionState;
 
-use crate::client::{Standing, subscription_id};
+use crate::client::{SubscriptionStatus, subscription_id};
 use crate::codec::{Publish, SubscriptionId, TopicFilter, TopicName};
 
 /// A route's filters, oldest first.
@@ -15,7 +15,7 @@ pub(super) struct SourceFilters(Vec<SourceFilter>);
 struct SourceFilter {
     filter: TopicFilter,
     id: SubscriptionId,
-    standing: Standing,
+    status: SubscriptionStatus,
     generation: Option<u32>,
     /// Identifiers of removed subscriptions whose messages this filter has its own copies of.
     outlived: Vec<u32>,
@@ -26,7 +26,7 @@ impl SourceFilters {
         let entries = filters.iter().map(|filter| SourceFilter {
             filter: filter.clone(),
             id: subscription_id(filter),
-            standing: Standing::Asked,
+            status: SubscriptionStatus::Pending,
             generation: None,
             outlived: Vec::new(),
         });
@@ -46,15 +46,15 @@ impl SourceFilters {
             .sort_by_key(|entry| (entry.generation, entry.id.get()));
     }
 
-    pub(super) fn reset(&mut self, standing: Standing) {
+    pub(super) fn reset(&mut self, status: SubscriptionStatus) {
         for entry in &mut self.0 {
-            entry.standing = standing;
+            entry.status = status;
         }
     }
 
-    pub(super) fn set_standing(&mut self, filter: &TopicFilter, standing: Standing) {
+    pub(super) fn set_status(&mut self, filter: &TopicFilter, status: SubscriptionStatus) {
         for entry in self.0.iter_mut().filter(|entry| entry.filter == *filter) {
-            entry.standing = standing;
+            entry.status = status;
         }
     }
 
@@ -62,15 +62,15 @@ impl SourceFilters {
     pub(super) fn state(&self) -> ConnectionState {
         let mut state = ConnectionState::Connected;
         for entry in &self.0 {
-            match entry.standing {
-                Standing::Granted => {}
-                Standing::Asked => {
+            match entry.status {
+                SubscriptionStatus::Granted => {}
+                SubscriptionStatus::Pending => {
                     let reason = "waiting for the broker to acknowledge the subscription";
                     state = ConnectionState::Reconnecting(reason.into());
                 }
-                Standing::Refused(why) => {
+                SubscriptionStatus::Refused(reason) => {
                     let filter = entry.filter.as_str();
-                    return ConnectionState::Failed(format!("{why} (filter {filter:?})").into());
+                    return ConnectionState::Failed(format!("{reason} (filter {filter:?})").into());
                 }
             }
         }
@@ -86,7 +86,7 @@ impl SourceFilters {
     ///
     /// A copy is skipped only if another one is certain to arrive. A filter that the broker has not
     /// granted has none, and an older filter gets no retained message when a newer one subscribes.
-    pub(super) fn takes(&self, id: SubscriptionId, publish: &Publish) -> Option<bool> {
+    pub(super) fn accepts_copy(&self, id: SubscriptionId, publish: &Publish) -> Option<bool> {
         let matches = |entry: &&SourceFilter| entry.filter.matches(&publish.topic);
         let position = self
             .0
@@ -94,7 +94,7 @@ impl SourceFilters {
             .position(|entry| entry.id == id && matches(&entry))?;
         let (older, own) = (&self.0[..position], &self.0[position]);
         let has_copy = |entry: &SourceFilter| {
-            entry.standing == Standing::Granted
+            entry.status == SubscriptionStatus::Granted
                 && (!publish.retain || entry.generation == own.generation)
         };
         Some(!older.iter().filter(matches).any(has_copy))
@@ -106,7 +106,7 @@ impl SourceFilters {
         filters.any(|entry| entry.outlived.contains(&id.get()) && entry.filter.matches(topic))
     }
 
-    /// Returns how many removed subscriptions the newest filter existed beside.
+    /// Returns how many removed subscriptions the newest filter coexisted with.
     pub(super) fn fewest_outlived(&self) -> usize {
         self.0
             .iter()

@@ -7,21 +7,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, warn};
 use weida_bridge::AckTag;
 
-use super::{Driver, End};
-use crate::bridge::{Incoming, Routed};
+use super::{BrokerDriver, CloseReason};
+use crate::bridge::{IncomingPublish, RoutingResult};
 use crate::client::inbox::Disposition;
-use crate::client::memory::Memory;
+use crate::client::session::ClientSession;
 use crate::codec::{PacketId, Publish, QoS, ReasonCode, SubscriptionId, TopicName};
 use crate::metrics::PublishResult;
-use crate::session::Token;
+use crate::session::JournalToken;
 
 /// Smaller payloads are copied, so that a waiting message does not keep the read buffer alive.
 const DETACH_BELOW: usize = 16 << 10;
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Handles a PUBLISH. `skipped_bytes` is the size of a payload that was too large to be read.
     pub(super) fn on_publish(&mut self, mut publish: Publish, skipped_bytes: Option<usize>) {
-        let (metrics, qos) = (&self.memory.metrics, publish.qos);
+        let (metrics, qos) = (&self.session.metrics, publish.qos);
         if self.stopping {
             // The broker keeps an unacknowledged message for the next run.
             if qos == QoS::AtMostOnce {
@@ -32,16 +32,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         if publish.dup {
             metrics.dup_in.add(1);
         }
-        if publish.properties.left_out > 0 {
-            let left_out = publish.properties.left_out;
-            metrics.bad_properties.add(left_out.into());
+        if publish.properties.dropped_properties > 0 {
+            let omitted = publish.properties.dropped_properties;
+            metrics.bad_properties.add(omitted.into());
         }
         let mut tag = None;
         if let Some(packet_id) = publish.packet_id {
-            if self.memory.inbox.len() == 0 {
+            if self.session.inbox.len() == 0 {
                 self.acked_at = self.now;
             }
-            tag = self.memory.inbox.arrive(packet_id, &publish);
+            tag = self.session.inbox.arrive(packet_id, &publish);
             if tag.is_none() {
                 return;
             }
@@ -51,11 +51,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         }
         let routed = match skipped_bytes.is_none() && self.is_known_retained(&publish) {
             true => Disposition::Accepted.into(),
-            false => self.offer(&mut publish, tag, skipped_bytes),
+            false => self.dispatch(&mut publish, tag, skipped_bytes),
         };
         match tag {
             Some(tag) => {
-                let inbox = &mut self.memory.inbox;
+                let inbox = &mut self.session.inbox;
                 inbox.routed(tag, routed.pending, routed.disposition);
             }
             None => {
@@ -63,43 +63,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
                     true => PublishResult::Dropped,
                     false => acknowledgement(routed.disposition).1,
                 };
-                self.memory.metrics.published_in(qos, result).add(1);
+                self.session.metrics.published_in(qos, result).add(1);
             }
         }
     }
 
     /// Returns whether this is a retained value that the routes have already received.
     fn is_known_retained(&mut self, publish: &Publish) -> bool {
-        let memory = &mut *self.memory;
+        let session = &mut *self.session;
         if !publish.retain
             && self.granted.version.is_v5()
-            && memory.broker.options.mqtt.retain_as_published
+            && session.broker.options.mqtt.retain_as_published
         {
             return false;
         }
-        let known = memory.retained.is_known(publish, self.now);
-        if known {
-            memory.metrics.retained_known.add(1);
+        let is_known = session.retained.is_duplicate(publish, self.now);
+        if is_known {
+            session.metrics.retained_known.add(1);
         }
-        known
+        is_known
     }
 
-    fn offer(
+    fn dispatch(
         &mut self,
         publish: &mut Publish,
         tag: Option<AckTag>,
         skipped_bytes: Option<usize>,
-    ) -> Routed {
-        let memory = &mut *self.memory;
-        memory.ends.sanitize(publish);
+    ) -> RoutingResult {
+        let session = &mut *self.session;
+        session.endpoints.sanitize(publish);
         let (mut via, mut is_resent_retained) = (None, false);
         if !self.granted.version.is_v5() {
-            via = memory.echo.received(publish, self.now);
-            memory.metrics.echoes.add(via.is_some().into());
+            via = session.echo.received(publish, self.now);
+            session.metrics.echoes.add(via.is_some().into());
             is_resent_retained =
-                publish.retain && !publish.dup && memory.is_resubscription(&publish.topic);
+                publish.retain && !publish.dup && session.is_resubscription(&publish.topic);
         }
-        let routed = memory.ends.offer(&Incoming {
+        let routed = session.endpoints.dispatch(&IncomingPublish {
             publish,
             tag,
             skipped_bytes,
@@ -108,9 +108,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
             now: self.now,
         });
         if routed.dropped || routed.disposition == Disposition::Requeue {
-            memory.retained.forget(publish);
+            session.retained.forget(publish);
         }
-        if routed.disposition == Disposition::Requeue && memory.ends.sources.is_unused() {
+        if routed.disposition == Disposition::Requeue && session.endpoints.sources.is_unused() {
             if self.unmatched == 0 {
                 warn!("the broker holds messages for a removed route; they stay there");
             }
@@ -126,58 +126,63 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
     }
 
     /// Answers a repeated QoS 2 message with PUBREC again, if the first one has been answered.
-    pub(super) fn on_repeated(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), End> {
+    pub(super) fn on_repeated(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), CloseReason> {
         if qos != QoS::ExactlyOnce {
             return Ok(());
         }
-        let Some(kept) = self.memory.inbox.repeated(packet_id) else {
+        let Some(token) = self.session.inbox.repeated(packet_id) else {
             return Ok(());
         };
         let pubrec = self
             .connection
             .acknowledge(packet_id, qos, ReasonCode::Success);
-        self.answer_after(kept, pubrec)
+        self.send_after_commit(token, pubrec)
     }
 
     /// Exchanges messages and results with the routes. Returns whether anything changed.
     pub(super) fn poll_routes(&mut self, cx: &mut Context<'_>) -> bool {
-        let Memory { ends, inbox, .. } = &mut *self.memory;
-        ends.poll_sources(cx, self.now, |tag, result| inbox.settle(tag, result))
+        let ClientSession {
+            endpoints, inbox, ..
+        } = &mut *self.session;
+        endpoints.poll_sources(cx, self.now, |tag, result| inbox.settle(tag, result))
     }
 
     /// Sends the acknowledgements that are due.
-    pub(super) fn acknowledge(&mut self) -> Result<(), End> {
-        while let Some((packet_id, qos, disposition)) = self.memory.inbox.pop() {
+    pub(super) fn acknowledge(&mut self) -> Result<(), CloseReason> {
+        while let Some((packet_id, qos, disposition)) = self.session.inbox.pop() {
             self.acked_at = self.now;
             let (code, result) = acknowledgement(disposition);
-            self.memory.metrics.published_in(qos, result).add(1);
+            self.session.metrics.published_in(qos, result).add(1);
             let Some(code) = code else {
                 debug!(%packet_id, "left a message for the broker to redeliver");
                 self.requeued_at.get_or_insert(self.now);
                 continue;
             };
-            self.progress = true;
-            let kept = match qos {
+            self.made_progress = true;
+            let token = match qos {
                 QoS::ExactlyOnce => {
                     // MQTT 3.1.1 cannot refuse a message, so its exchange always continues.
                     let pubrel_follows = !code.is_error() || !self.granted.version.is_v5();
-                    self.memory.inbox.pubrec(packet_id, pubrel_follows)
+                    self.session.inbox.pubrec(packet_id, pubrel_follows)
                 }
-                QoS::AtMostOnce | QoS::AtLeastOnce => Token::KEPT,
+                QoS::AtMostOnce | QoS::AtLeastOnce => JournalToken::COMMITTED,
             };
             let ack = self.connection.acknowledge(packet_id, qos, code);
-            self.answer_after(kept, ack)?;
+            self.send_after_commit(token, ack)?;
         }
         Ok(())
     }
 
     /// With `retain_sync`, forwards the deletion of retained messages that disappeared during an
     /// outage.
-    pub(super) fn clear_retained(&mut self, gone: Vec<(Option<SubscriptionId>, TopicName)>) {
-        if !self.memory.broker.options.mqtt.retain_sync {
+    pub(super) fn clear_retained(
+        &mut self,
+        removed_topics: Vec<(Option<SubscriptionId>, TopicName)>,
+    ) {
+        if !self.session.broker.options.mqtt.retain_sync {
             return;
         }
-        for (subscription, topic) in gone {
+        for (subscription, topic) in removed_topics {
             let mut publish = Publish {
                 qos: QoS::AtLeastOnce,
                 retain: true,
@@ -185,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
                 ..Publish::default()
             };
             publish.properties.subscription_ids = subscription.into_iter().collect();
-            let routed = self.offer(&mut publish, None, None);
+            let routed = self.dispatch(&mut publish, None, None);
             debug!(?routed, "retained message was removed at the broker");
         }
     }
@@ -193,13 +198,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
 
 /// Returns the reason code to send, if any, and the result to count.
 const fn acknowledgement(disposition: Disposition) -> (Option<ReasonCode>, PublishResult) {
-    use {PublishResult as Result, ReasonCode as Code};
+    use {PublishResult as Result, ReasonCode as HexCode};
     match disposition {
-        Disposition::Unmatched => (Some(Code::NoMatchingSubscribers), Result::NoSubscriber),
-        Disposition::Accepted => (Some(Code::Success), Result::Ok),
-        Disposition::Rejected => (Some(Code::ImplementationSpecificError), Result::Refused),
-        Disposition::InvalidRequest => (Some(Code::TopicNameInvalid), Result::Refused),
-        Disposition::TooManyRequests => (Some(Code::QuotaExceeded), Result::Refused),
+        Disposition::Unmatched => (Some(HexCode::NoMatchingSubscribers), Result::NoSubscriber),
+        Disposition::Accepted => (Some(HexCode::Success), Result::Ok),
+        Disposition::Rejected => (Some(HexCode::ImplementationSpecificError), Result::Refused),
+        Disposition::InvalidRequest => (Some(HexCode::TopicNameInvalid), Result::Refused),
+        Disposition::TooManyRequests => (Some(HexCode::QuotaExceeded), Result::Refused),
         Disposition::Requeue => (None, Result::Indeterminate),
     }
 }

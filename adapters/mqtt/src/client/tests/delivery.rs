@@ -1,10 +1,10 @@
-//! The rules of `docs/delivery.md`, with routes that retry, spool and dead-letter.
+//! Tests of the guarantees in `docs/delivery.md`, with routes that retry, spool and dead-letter.
 
 use weida_bridge::engine::DeadLetterTarget;
 use weida_bridge::memory::IngressProbe;
 use weida_bridge::{DropCause, Outcome, SinkHandle};
 
-use super::super::plan::subscription_id;
+use super::super::subscriptions::subscription_id;
 use super::peer::id;
 use super::*;
 use crate::codec::{
@@ -28,13 +28,13 @@ fn queued(topic: &str, subscription: SubscriptionId, packet_id: u16) -> Packet {
 }
 
 /// Adds a route that is paused, or whose destination is down.
-fn stalled_route(fabric: &MemoryFabric, name: &str, is_paused: bool) -> SinkHandle {
+fn stalled_route(route_table: &MemoryRouteTable, name: &str, is_paused: bool) -> SinkHandle {
     let settings = RouteSettings {
         can_spool: true,
         ..RouteSettings::default()
     };
-    fabric.add_route(name, settings).set_paused(is_paused);
-    let sink = fabric.sink(&name.into()).unwrap();
+    route_table.add_route(name, settings).set_paused(is_paused);
+    let sink = route_table.sink(&name.into()).unwrap();
     if !is_paused {
         sink.set_state(ConnectionState::Reconnecting("down".into()));
     }
@@ -42,25 +42,30 @@ fn stalled_route(fabric: &MemoryFabric, name: &str, is_paused: bool) -> SinkHand
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_ends_every_connection_is_dead_lettered_and_the_rest_arrive_in_order() {
+async fn poison_message_is_dead_lettered_and_the_rest_arrive_in_order() {
     for qos in [1, 2] {
-        let fabric = MemoryFabric::new();
+        let route_table = MemoryRouteTable::new();
         let settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
             ..RouteSettings::default()
         };
-        fabric.add_route("out", settings);
+        route_table.add_route("out", settings);
         let mut broker = broker();
         broker.options.mqtt.version = VersionChoice::V311;
-        let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", qos)]);
-        let _source = feed(&fabric, "out", &["1", "poison", "2", "3"]);
-        let (mut peer, mut arrived) = (world.connected(false).await, Vec::new());
+        let mut fixture = Fixture::start(
+            broker,
+            route_table.clone(),
+            Vec::new(),
+            vec![sink("out", qos)],
+        );
+        let _source = feed(&route_table, "out", &["1", "poison", "2", "3"]);
+        let (mut peer, mut arrived) = (fixture.connected(false).await, Vec::new());
         while arrived.len() < 3 {
             match peer.next().await.unwrap() {
                 Packet::Publish(publish) if publish.payload == "poison" => {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     drop(peer);
-                    peer = world.connected(true).await;
+                    peer = fixture.connected(true).await;
                 }
                 Packet::Publish(publish) => {
                     peer.acknowledge(&publish).await;
@@ -71,33 +76,33 @@ async fn a_message_that_ends_every_connection_is_dead_lettered_and_the_rest_arri
             }
         }
         assert_eq!(arrived, ["1", "2", "3"], "QoS {qos}");
-        let dead = fabric.buried();
+        let dead = route_table.dead_letters();
         assert_eq!((dead.len(), &dead[0].0.payload[..]), (1, &b"poison"[..]));
-        world.kill().await;
+        fixture.kill().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
+async fn poison_message_does_not_affect_other_routes() {
     for qos in [1, 2] {
-        let fabric = MemoryFabric::new();
+        let route_table = MemoryRouteTable::new();
         let settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
             ..RouteSettings::default()
         };
-        fabric.add_route("a", settings.clone());
-        fabric.add_route("b", settings);
+        route_table.add_route("a", settings.clone());
+        route_table.add_route("b", settings);
         let mut broker = broker();
         broker.options.mqtt.version = VersionChoice::V311;
         let sinks = vec![sink("a", qos), sink("b", qos)];
-        let mut world = World::start(broker, fabric.clone(), Vec::new(), sinks);
+        let mut fixture = Fixture::start(broker, route_table.clone(), Vec::new(), sinks);
         let _sources = [
-            feed(&fabric, "a", &["poison"]),
-            feed(&fabric, "b", &["1", "2"]),
+            feed(&route_table, "a", &["poison"]),
+            feed(&route_table, "b", &["1", "2"]),
         ];
-        let mut peer = world.connected(false).await;
+        let mut peer = fixture.connected(false).await;
         let finished = |name| {
-            let counters = fabric.counters(name);
+            let counters = route_table.counters(name);
             counters.delivered + counters.dead_lettered.total()
         };
         while finished("a") + finished("b") < 3 {
@@ -112,25 +117,25 @@ async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
             }
             if received.iter().any(|publish| publish.payload == "poison") {
                 drop(peer);
-                peer = world.connected(true).await;
+                peer = fixture.connected(true).await;
                 continue;
             }
             for publish in &received {
                 peer.acknowledge(publish).await;
             }
         }
-        assert_eq!(fabric.counters("b").delivered, 2, "QoS {qos}");
-        assert_eq!(fabric.counters("a").dead_lettered.total(), 1);
-        world.kill().await;
+        assert_eq!(route_table.counters("b").delivered, 2, "QoS {qos}");
+        assert_eq!(route_table.counters("a").dead_lettered.total(), 1);
+        fixture.kill().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_broker_gets_no_second_copy() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
-    let mut peer = world.connected(false).await;
+async fn slow_broker_gets_no_duplicate() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let mut peer = fixture.connected(false).await;
     let outcome = out.push(envelope("a", "1"));
     let publish = peer.expect_publish().await;
     assert!(
@@ -138,84 +143,94 @@ async fn a_slow_broker_gets_no_second_copy() {
             .await
             .is_err()
     );
-    assert!(world.reason_of("out").contains("has not acknowledged"));
+    assert!(fixture.reason_of("out").contains("has not acknowledged"));
     peer.acknowledge(&publish).await;
     assert_eq!(outcome.await, Outcome::Receipt);
-    assert_eq!(world.fabric.state_of("out"), CONNECTED);
-    world.stop().await;
+    assert_eq!(fixture.route_table.state_of("out"), CONNECTED);
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_broker_is_retried_and_a_rejection_quotes_the_broker() {
-    let fabric = MemoryFabric::new();
+async fn quota_exceeded_is_retried_and_rejections_include_the_reason_string() {
+    let route_table = MemoryRouteTable::new();
     let settings = RouteSettings {
         dead_letter: DeadLetterTarget::Store,
         ..RouteSettings::default()
     };
-    let engine = fabric.add_route("out", settings);
-    let mut world = World::start(broker(), fabric.clone(), Vec::new(), vec![sink("out", 1)]);
-    let mut peer = world.connected(false).await;
-    let _source = feed(&fabric, "out", &["1"]);
+    let engine = route_table.add_route("out", settings);
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table.clone(),
+        Vec::new(),
+        vec![sink("out", 1)],
+    );
+    let mut peer = fixture.connected(false).await;
+    let _source = feed(&route_table, "out", &["1"]);
     for _ in 0..30 {
         let packet_id = peer.expect_publish().await.packet_id.unwrap();
         peer.puback(packet_id, ReasonCode::QuotaExceeded).await;
     }
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
-    assert!(fabric.buried().is_empty());
+    assert!(route_table.dead_letters().is_empty());
     let mut ack = Ack::new(packet_id, ReasonCode::NotAuthorized);
     ack.properties.reason_string = Some(Utf8Bytes::from_static("denied by ACL"));
     peer.write(&Packet::PubAck(ack)).await;
-    peer.settle().await;
-    assert_eq!(fabric.buried()[0].1, DropCause::NotAuthorized);
+    peer.expect_idle().await;
+    assert_eq!(route_table.dead_letters()[0].1, DropCause::NotAuthorized);
     let status = format!("{:?}", engine.status(Instant::now()));
     assert!(status.contains("denied by ACL"), "{status}");
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_matching_subscribers_is_reported_only_on_request() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
     let sinks = vec![BrokerSink {
         needs_subscriber: true,
         ..sink("out", 1)
     }];
-    let mut world = World::start(broker(), fabric, Vec::new(), sinks);
-    let mut peer = world.connected(false).await;
+    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), sinks);
+    let mut peer = fixture.connected(false).await;
     let outcome = out.push(envelope("a", "1"));
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
     peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
         .await;
     assert_eq!(outcome.await, Outcome::Dropped(DropCause::NoSubscriber));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stalled_route_parks_its_messages_and_holds_up_no_other() {
+async fn stalled_route_spools_and_does_not_block_others() {
     for is_paused in [false, true] {
-        let fabric = MemoryFabric::new();
-        let _sink = stalled_route(&fabric, "stalled", is_paused);
-        let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
+        let route_table = MemoryRouteTable::new();
+        let _sink = stalled_route(&route_table, "stalled", is_paused);
+        let healthy = route_table.add_ingress("healthy", Outcome::Receipt);
         let sources = vec![source("stalled", "s", 1), source("healthy", "h", 1)];
-        let mut world = World::start(broker(), fabric, sources, Vec::new());
-        let mut peer = world.connected(false).await;
+        let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+        let mut peer = fixture.connected(false).await;
         peer.publish("s", "waits", QoS::AtLeastOnce, 1).await;
         peer.publish("h", "goes", QoS::AtLeastOnce, 2).await;
         assert_eq!(peer.next().await, puback(1));
         assert_eq!(peer.next().await, puback(2));
         assert_eq!(healthy.seen(), 1);
-        assert_eq!(world.fabric.counters("stalled").spooled, 1);
-        world.stop().await;
+        assert_eq!(fixture.route_table.counters("stalled").spooled, 1);
+        fixture.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_long_outage_or_pause_causes_no_redelivery_and_keeps_the_order() {
     for is_paused in [false, true] {
-        let fabric = MemoryFabric::new();
-        let mut sink = stalled_route(&fabric, "in", is_paused);
-        let mut world = World::start(broker(), fabric, vec![source("in", "a", 1)], Vec::new());
-        let mut peer = world.connected(false).await;
+        let route_table = MemoryRouteTable::new();
+        let mut sink = stalled_route(&route_table, "in", is_paused);
+        let mut fixture = Fixture::start(
+            broker(),
+            route_table,
+            vec![source("in", "a", 1)],
+            Vec::new(),
+        );
+        let mut peer = fixture.connected(false).await;
         let payloads = ["1", "2", "3"];
         for (packet_id, payload) in (1..).zip(payloads) {
             peer.publish("a", payload, QoS::AtLeastOnce, packet_id)
@@ -225,7 +240,7 @@ async fn a_long_outage_or_pause_causes_no_redelivery_and_keeps_the_order() {
         let hour = Duration::from_secs(3600);
         assert!(timeout(hour, peer.next()).await.is_err());
 
-        world.fabric.route("in").set_paused(false);
+        fixture.route_table.route("in").set_paused(false);
         sink.set_state(ConnectionState::Connected);
         let mut batch = Vec::new();
         sink.recv_many(&mut batch, 16).await;
@@ -235,41 +250,51 @@ async fn a_long_outage_or_pause_causes_no_redelivery_and_keeps_the_order() {
         for packet_id in 1..=3 {
             assert_eq!(peer.next().await, puback(packet_id));
         }
-        world.stop().await;
+        fixture.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_expires_in_its_route_is_rejected_to_the_broker() {
-    let fabric = MemoryFabric::new();
-    let _down = stalled_route(&fabric, "in", false);
-    let mut world = World::start(broker(), fabric, vec![source("in", "a", 1)], Vec::new());
-    let mut peer = world.connected(false).await;
+    let route_table = MemoryRouteTable::new();
+    let _down = stalled_route(&route_table, "in", false);
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table,
+        vec![source("in", "a", 1)],
+        Vec::new(),
+    );
+    let mut peer = fixture.connected(false).await;
     let mut publish = peer::publish("a", "x", QoS::AtLeastOnce, 1);
     publish.properties.message.message_expiry_secs = Some(2);
     peer.write(&Packet::Publish(publish)).await;
     let rejected = Ack::new(id(1), ReasonCode::ImplementationSpecificError);
     assert_eq!(peer.next().await, Some(Packet::PubAck(rejected)));
-    assert_eq!(world.fabric.counters("in").expired, 1);
-    world.stop().await;
+    assert_eq!(fixture.route_table.counters("in").expired, 1);
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn denied_messages_are_dead_lettered_and_hold_up_no_others() {
+async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
     let payloads = [&["denied"][..], &["allowed"; 9]].concat().repeat(20);
     // An MQTT 3.1.1 broker can only close the connection.
     for (version, limit) in [(VersionChoice::V5, 1), (VersionChoice::V311, 60)] {
-        let fabric = MemoryFabric::new();
+        let route_table = MemoryRouteTable::new();
         let settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
             ..RouteSettings::default()
         };
-        fabric.add_route("out", settings);
+        route_table.add_route("out", settings);
         let mut broker = broker();
         broker.options.mqtt.version = version;
-        let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", 1)]);
-        let mut peer = world.connected(false).await;
-        let (_source, begun) = (feed(&fabric, "out", &payloads), Instant::now());
+        let mut fixture = Fixture::start(
+            broker,
+            route_table.clone(),
+            Vec::new(),
+            vec![sink("out", 1)],
+        );
+        let mut peer = fixture.connected(false).await;
+        let (_source, start) = (feed(&route_table, "out", &payloads), Instant::now());
         for _ in 0..180 {
             let mut publish = peer.expect_publish().await;
             while publish.payload == "denied" {
@@ -279,96 +304,104 @@ async fn denied_messages_are_dead_lettered_and_hold_up_no_others() {
                 } else {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     drop(peer);
-                    peer = world.connected(true).await;
+                    peer = fixture.connected(true).await;
                 }
                 publish = peer.expect_publish().await;
             }
             peer.acknowledge(&publish).await;
         }
-        peer.settle().await;
-        let elapsed = begun.elapsed();
+        peer.expect_idle().await;
+        let elapsed = start.elapsed();
         assert!(elapsed.as_secs() < limit, "{version:?}: {elapsed:?}");
-        let counters = fabric.counters("out");
-        assert_eq!((counters.delivered, fabric.buried().len()), (180, 20));
-        world.stop().await;
+        let counters = route_table.counters("out");
+        assert_eq!(
+            (counters.delivered, route_table.dead_letters().len()),
+            (180, 20)
+        );
+        fixture.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_long_topic_and_many_headers_reach_the_broker() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
-    let mut peer = world.connected(false).await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let mut peer = fixture.connected(false).await;
     let topic = "x".repeat(60_000);
     let mut message = envelope(&topic, "");
     for number in 0..500 {
-        message.meta.push("n", number.to_string()).unwrap();
+        message.headers.push("n", number.to_string()).unwrap();
     }
     let _outcome = out.push(message);
     let publish = peer.expect_publish().await;
     let headers = publish.properties.message.user_properties.iter().count();
     assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
-    world.kill().await;
+    fixture.kill().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn backpressure_on_the_broker_is_reported_while_it_lasts() {
-    let fabric = MemoryFabric::new();
-    let slow = fabric.add_ingress("slow", Outcome::Receipt);
-    fabric.add_ingress("other", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let slow = route_table.add_ingress("slow", Outcome::Receipt);
+    route_table.add_ingress("other", Outcome::Receipt);
     slow.hold();
     let sources = vec![source("slow", "s", 1), source("other", "o", 1)];
-    let mut world = World::start(broker(), fabric, sources, Vec::new());
-    let mut peer = world.connected(false).await;
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.connected(false).await;
     for packet_id in 1..=20 {
         peer.publish("s", "x", QoS::AtLeastOnce, packet_id).await;
     }
     assert!(timeout(Duration::from_secs(6), peer.next()).await.is_err());
-    let reason = world.metrics.status.snapshot().reason.unwrap();
+    let reason = fixture.metrics.status.snapshot().reason.unwrap();
     assert!(reason.contains("stopped receiving"), "{reason}");
-    assert!(world.reason_of("other").ends_with("acknowledge: slow"));
+    assert!(fixture.reason_of("other").ends_with("acknowledge: slow"));
     slow.release_all();
     for packet_id in 1..=20 {
         assert_eq!(peer.next().await, puback(packet_id));
     }
-    assert_eq!(world.metrics.status.snapshot().reason, None);
-    assert_eq!(world.fabric.state_of("other"), CONNECTED);
-    world.stop().await;
+    assert_eq!(fixture.metrics.status.snapshot().reason, None);
+    assert_eq!(fixture.route_table.state_of("other"), CONNECTED);
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn qos_0_for_a_stalled_route_blocks_the_connection_only_briefly() {
-    let fabric = MemoryFabric::new();
-    fabric.add_ingress("stalled", Outcome::Receipt).stall();
-    let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("stalled", Outcome::Receipt).stall();
+    let healthy = route_table.add_ingress("healthy", Outcome::Receipt);
     let sources = vec![source("stalled", "s", 0), source("healthy", "h", 0)];
-    let mut world = World::start(broker(), fabric, sources, Vec::new());
-    let mut peer = world.connected(false).await;
-    let begun = Instant::now();
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.connected(false).await;
+    let start = Instant::now();
     for _ in 0..20_000 {
         peer.publish("s", "x", QoS::AtMostOnce, 0).await;
     }
     peer.publish("h", "x", QoS::AtMostOnce, 0).await;
     healthy.next().await;
-    assert!(begun.elapsed() < Duration::from_millis(300));
-    let dropped = world.fabric.counters("stalled").dropped;
+    assert!(start.elapsed() < Duration::from_millis(300));
+    let dropped = fixture.route_table.counters("stalled").dropped;
     assert!(dropped.of(DropCause::QueueFull) >= 20_000 - 16_384);
-    world.kill().await;
+    fixture.kill().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_redelivery_after_a_reconnect_is_not_routed_again() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let mut world = World::start(broker(), fabric, vec![source("in", "#", 1)], Vec::new());
-    let mut peer = world.connected(false).await;
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table,
+        vec![source("in", "#", 1)],
+        Vec::new(),
+    );
+    let mut peer = fixture.connected(false).await;
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
     peer.publish("a", "2", QoS::AtLeastOnce, 2).await;
-    peer.settle().await;
+    peer.expect_idle().await;
     drop(peer);
-    let mut peer = world.connected(true).await;
+    let mut peer = fixture.connected(true).await;
     // The broker has lost the second message and uses its identifier for another.
     for (payload, packet_id) in [("1", 1), ("3", 2)] {
         let publish = peer::publish("a", payload, QoS::AtLeastOnce, packet_id);
@@ -376,34 +409,34 @@ async fn a_redelivery_after_a_reconnect_is_not_routed_again() {
         peer.write(&Packet::Publish(Publish { dup, ..publish }))
             .await;
     }
-    peer.settle().await;
+    peer.expect_idle().await;
     probe.release_all();
     assert_eq!(peer.next().await, puback(1));
     assert_eq!(peer.next().await, puback(2));
     let payloads = std::iter::from_fn(|| probe.try_next()).map(|envelope| envelope.payload);
     assert_eq!(payloads.collect::<Vec<_>>(), ["1", "2", "3"]);
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_backlog_of_an_edited_filter_goes_to_the_routes_that_match() {
-    let fabric = MemoryFabric::new();
-    let wide = fabric.add_ingress("wide", Outcome::Receipt);
-    let alarms = fabric.add_ingress("alarms", Outcome::Receipt);
+    let route_table = MemoryRouteTable::new();
+    let wide = route_table.add_ingress("wide", Outcome::Receipt);
+    let alarms = route_table.add_ingress("alarms", Outcome::Receipt);
     let sources = vec![source("wide", "p/#", 1), source("alarms", "p/+/alarm", 1)];
-    let mut world = World::start(broker(), fabric, sources, Vec::new());
-    let mut peer = world.connected(true).await;
-    let of_version_0_2 = SubscriptionId::new(1).unwrap();
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.connected(true).await;
+    let legacy_id = SubscriptionId::new(1).unwrap();
     for (packet_id, topic, subscription, seen) in [
         (1, "p/7/temp", id_of("p/+/temp"), (1, 0)),
-        (2, "p/7/temp", of_version_0_2, (2, 0)),
+        (2, "p/7/temp", legacy_id, (2, 0)),
         (3, "p/7/alarm", id_of("p/+/alarm"), (2, 1)),
     ] {
         peer.write(&queued(topic, subscription, packet_id)).await;
         assert_eq!(peer.next().await, puback(packet_id));
         assert_eq!((wide.seen(), alarms.seen()), seen);
     }
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -423,14 +456,15 @@ async fn each_route_gets_a_backlog_once_across_configuration_changes() {
         (&[("a", "p/7/#")], ["p/7/#", "p/#"], &[1]),
         (&[("a", "p/7/#"), ("c", "p/#")], ["p/7/#", "p/#"], &[1, 1]),
     ] {
-        let fabric = MemoryFabric::new();
+        let route_table = MemoryRouteTable::new();
         let (mut probes, mut sources) = (Vec::new(), Vec::new());
         for (name, filter) in routes {
-            probes.push(fabric.add_ingress(name, Outcome::Receipt));
+            probes.push(route_table.add_ingress(name, Outcome::Receipt));
             sources.push(source(name, filter, 1));
         }
-        let mut world = World::start_on(&store, broker(), fabric, sources, Vec::new()).await;
-        let mut peer = world.connected(true).await;
+        let mut fixture =
+            Fixture::start_with_store(&store, broker(), route_table, sources, Vec::new()).await;
+        let mut peer = fixture.connected(true).await;
         for (packet_id, filter) in (1..).zip(backlog) {
             peer.write(&queued("p/7/t", id_of(filter), packet_id)).await;
         }
@@ -438,7 +472,7 @@ async fn each_route_gets_a_backlog_once_across_configuration_changes() {
         while timeout(Duration::from_secs(1), peer.next()).await.is_ok() {}
         let seen: Vec<_> = probes.iter().map(IngressProbe::seen).collect();
         assert_eq!(seen, expected, "{routes:?}");
-        world.kill().await;
+        fixture.kill().await;
     }
 }
 
@@ -453,17 +487,18 @@ async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
             (&["other"], &[(1, 1)]),
             (&[], &[]),
         ] {
-            let fabric = MemoryFabric::new();
-            fabric.keep_letters();
+            let route_table = MemoryRouteTable::new();
+            route_table.store_dead_letters();
             let mut sources = Vec::new();
             for filter in filters {
-                fabric.add_ingress(filter, Outcome::Receipt);
+                route_table.add_ingress(filter, Outcome::Receipt);
                 sources.push(source(filter, filter, 1));
             }
             let mut broker = broker();
             broker.options.mqtt.version = version;
-            let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
-            let mut peer = world.connected(true).await;
+            let mut fixture =
+                Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
+            let mut peer = fixture.connected(true).await;
             assert!(!peer.connect.as_ref().unwrap().clean_start);
             peer.write(&match version {
                 VersionChoice::V5 => queued("plant/7", id_of("plant/#"), 1),
@@ -481,16 +516,18 @@ async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
                 }
             }
             assert_eq!(is_acknowledged, !filters.is_empty());
-            let counters = filters.iter().map(|route| world.fabric.counters(route));
+            let counters = filters
+                .iter()
+                .map(|route| fixture.route_table.counters(route));
             let counters = counters.map(|row| (row.received, row.dead_lettered.total()));
             assert_eq!(counters.collect::<Vec<_>>(), expected, "{filters:?}");
-            world.kill().await;
+            fixture.kill().await;
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_backlog_of_a_removed_filter_is_dead_lettered_beside_an_overlapping_route() {
+async fn removed_filter_backlog_is_dead_lettered_despite_overlapping_route() {
     // The filters of successive runs, and the dead letters of each route in the last one.
     for (runs, expected) in [
         // The neighbour subscribed after the message was queued, so it has no copy.
@@ -500,24 +537,27 @@ async fn the_backlog_of_a_removed_filter_is_dead_lettered_beside_an_overlapping_
     ] {
         let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
         for (run, filters) in (1..).zip(runs) {
-            let fabric = MemoryFabric::new();
-            fabric.keep_letters();
+            let route_table = MemoryRouteTable::new();
+            route_table.store_dead_letters();
             let mut sources = Vec::new();
             for filter in *filters {
-                fabric.add_ingress(filter, Outcome::Receipt);
+                route_table.add_ingress(filter, Outcome::Receipt);
                 sources.push(source(filter, filter, 1));
             }
-            let mut world = World::start_on(&store, broker(), fabric, sources, Vec::new()).await;
-            let mut peer = world.connected(run > 1).await;
+            let mut fixture =
+                Fixture::start_with_store(&store, broker(), route_table, sources, Vec::new()).await;
+            let mut peer = fixture.connected(run > 1).await;
             if run == runs.len() {
                 peer.write(&queued("p/7/t", id_of("p/+/t"), 1)).await;
                 while timeout(Duration::from_secs(1), peer.next()).await.is_ok() {}
-                let counters = filters.iter().map(|route| world.fabric.counters(route));
-                let letters = counters.map(|row| row.dead_lettered.total());
-                assert_eq!(letters.collect::<Vec<_>>(), expected, "{filters:?}");
+                let counters = filters
+                    .iter()
+                    .map(|route| fixture.route_table.counters(route));
+                let dead_letters = counters.map(|row| row.dead_lettered.total());
+                assert_eq!(dead_letters.collect::<Vec<_>>(), expected, "{filters:?}");
             }
-            peer.settle().await;
-            world.kill().await;
+            peer.expect_idle().await;
+            fixture.kill().await;
         }
     }
 }
@@ -527,11 +567,11 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     let mut stored = stored(&store).await;
     let (rows, _) = stored.session("b", "gw");
-    rows.lives("b", "gw");
+    rows.save_session("b", "gw");
     // As version 0.2 wrote it.
     rows.put_filter(&FilterRow::new("a/#", SubscribeOptions::default(), None));
     let stop = CancellationToken::new();
-    let writing = stored.writer.run(Bodies::default(), stop);
+    let writing = stored.writer.run(BodyRefCounts::default(), stop);
     assert!(timeout(Duration::from_secs(1), writing).await.is_err());
 
     let replaced = ["+a/#", "+shared", "-a/#", "+a/#", "-shared"];
@@ -541,14 +581,15 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
         (true, &["+a/#"]),
         (false, &replaced),
     ] {
-        let fabric = MemoryFabric::new();
-        fabric.add_ingress("in", Outcome::Receipt);
-        let _out = fabric.add_egress("out", 8);
+        let route_table = MemoryRouteTable::new();
+        route_table.add_ingress("in", Outcome::Receipt);
+        let _out = route_table.add_egress("out", 8);
         let mut broker = broker();
         broker.options.mqtt.no_local = no_local;
         let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
-        let mut world = World::start_on(&store, broker, fabric, sources, sinks).await;
-        let mut peer = world.connected(true).await;
+        let mut fixture =
+            Fixture::start_with_store(&store, broker, route_table, sources, sinks).await;
+        let mut peer = fixture.connected(true).await;
         let mut requests = Vec::new();
         while let Ok(packet) = timeout(Duration::from_secs(1), peer.next_raw()).await {
             let (sign, filter) = match packet.unwrap() {
@@ -568,29 +609,30 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
             requests.push(format!("{sign}{name}"));
         }
         assert_eq!(requests, expected);
-        assert_eq!(world.fabric.state_of("in"), CONNECTED);
-        world.kill().await;
+        assert_eq!(fixture.route_table.state_of("in"), CONNECTED);
+        fixture.kill().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_default_client_id_yields_to_the_stored_session() {
+async fn stored_client_id_overrides_the_default() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     for (configured, used) in [
         (Some("old-default"), "old-default"),
         (None, "old-default"),
         (Some("explicit"), "explicit"),
     ] {
-        let fabric = MemoryFabric::new();
-        fabric.add_ingress("in", Outcome::Receipt);
+        let route_table = MemoryRouteTable::new();
+        route_table.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
         broker.options.mqtt.client_id = configured.map(Into::into);
         let sources = vec![source("in", "a", 1)];
-        let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
-        let mut peer = world.connected(true).await;
-        peer.settle().await;
+        let mut fixture =
+            Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
+        let mut peer = fixture.connected(true).await;
+        peer.expect_idle().await;
         assert_eq!(peer.connect.unwrap().client_id.as_str(), used);
-        world.kill().await;
+        fixture.kill().await;
     }
 }
 
@@ -598,23 +640,24 @@ async fn a_default_client_id_yields_to_the_stored_session() {
 async fn a_two_way_bridge_ignores_the_retained_set_of_a_resumed_3_1_1_session() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     for (session_present, forwarded) in [(false, 1), (true, 0)] {
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
         broker.options.mqtt.version = VersionChoice::V311;
         let sources = vec![BrokerSource {
             is_two_way: true,
             ..source("in", "#", 1)
         }];
-        let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
-        let mut peer = world.connected(session_present).await;
+        let mut fixture =
+            Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
+        let mut peer = fixture.connected(session_present).await;
         let mut publish = peer::publish("door", "closed", QoS::AtLeastOnce, 1);
         publish.retain = true;
-        peer.settle().await;
+        peer.expect_idle().await;
         peer.write(&Packet::Publish(publish)).await;
         assert_eq!(peer.next().await, puback(1));
         assert_eq!(probe.seen(), forwarded);
-        assert_eq!(world.fabric.counters("in").filtered, 1 - forwarded);
-        world.kill().await;
+        assert_eq!(fixture.route_table.counters("in").filtered, 1 - forwarded);
+        fixture.kill().await;
     }
 }

@@ -17,7 +17,7 @@ fn route_with(filters: &[&str]) -> Vec<BrokerSource> {
 }
 
 /// Sends one copy that names the subscriptions of `filters`, and waits for its PUBACK.
-async fn deliver(peer: &mut Peer, topic: &str, filters: &[&str]) {
+async fn deliver(peer: &mut ScriptedBroker, topic: &str, filters: &[&str]) {
     let mut publish = peer::publish(topic, "x", QoS::AtLeastOnce, 1);
     let ids = filters
         .iter()
@@ -29,15 +29,15 @@ async fn deliver(peer: &mut Peer, topic: &str, filters: &[&str]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_matches_several_filters_crosses_once() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+async fn message_matching_several_filters_is_forwarded_once() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let sources = route_with(&["plant/#", "+/alarm"]);
-    let mut world = World::start(broker(), fabric, sources, Vec::new());
-    let mut peer = world.connected(false).await;
-    peer.settle().await;
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.connected(false).await;
+    peer.expect_idle().await;
     assert_eq!(
-        (peer.subscribes.len(), world.fabric.state_of("in")),
+        (peer.subscribes.len(), fixture.route_table.state_of("in")),
         (2, CONNECTED)
     );
 
@@ -47,69 +47,72 @@ async fn a_message_that_matches_several_filters_crosses_once() {
     deliver(&mut peer, "plant/alarm", &["+/alarm", "plant/#"]).await;
     deliver(&mut peer, "plant/temp", &["plant/#"]).await;
     deliver(&mut peer, "yard/alarm", &["+/alarm"]).await;
-    assert_eq!((probe.seen(), world.fabric.counters("in").received), (4, 4));
-    world.stop().await;
+    assert_eq!(
+        (probe.seen(), fixture.route_table.counters("in").received),
+        (4, 4)
+    );
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_backlog_of_an_older_filter_survives_adding_one_and_a_restart() {
     for [old, new] in [["plant/#", "+/alarm"], ["+/alarm", "plant/#"]] {
-        let (store, fabric) = (
+        let (store, route_table) = (
             Arc::new(MemoryStore::new(1 << 16, 1 << 24)),
-            MemoryFabric::new(),
+            MemoryRouteTable::new(),
         );
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let start = async |filters: &[&str]| {
-            World::start_on(
+            Fixture::start_with_store(
                 &store,
                 broker(),
-                fabric.clone(),
+                route_table.clone(),
                 route_with(filters),
                 Vec::new(),
             )
             .await
         };
-        let mut world = start(&[old]).await;
-        let mut peer = world.connected(false).await;
-        peer.settle().await;
-        world.reload(route_with(&[new, old]), Vec::new(), &[]);
-        let mut peer = world.connected(true).await;
-        peer.settle().await;
+        let mut fixture = start(&[old]).await;
+        let mut peer = fixture.connected(false).await;
+        peer.expect_idle().await;
+        fixture.reload(route_with(&[new, old]), Vec::new(), &[]);
+        let mut peer = fixture.connected(true).await;
+        peer.expect_idle().await;
         deliver(&mut peer, "plant/alarm", &[old]).await;
-        world.kill().await;
+        fixture.kill().await;
 
-        let mut world = start(&[new, old]).await;
-        let mut peer = world.connected(true).await;
-        peer.settle().await;
+        let mut fixture = start(&[new, old]).await;
+        let mut peer = fixture.connected(true).await;
+        peer.expect_idle().await;
         deliver(&mut peer, "plant/alarm", &[old]).await;
         deliver(&mut peer, "plant/alarm", &[new]).await;
         assert_eq!(probe.seen(), 2);
 
-        world.reload(route_with(&[new]), Vec::new(), &[]);
-        let mut peer = world.connected(true).await;
+        fixture.reload(route_with(&[new]), Vec::new(), &[]);
+        let mut peer = fixture.connected(true).await;
         let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
             panic!("the removed filter is still subscribed");
         };
         assert_eq!(unsubscribe.filters.iter().count(), 1);
         deliver(&mut peer, "plant/alarm", &[new]).await;
         assert_eq!(probe.seen(), 3);
-        world.kill().await;
+        fixture.kill().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_filter_does_not_hide_the_copies_of_another() {
     for [refused, granted] in [["plant/#", "+/alarm"], ["+/alarm", "plant/#"]] {
-        let fabric = MemoryFabric::new();
-        let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let mut world = World::start(
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
+        let mut fixture = Fixture::start(
             broker(),
-            fabric,
+            route_table,
             route_with(&[granted, refused]),
             Vec::new(),
         );
-        let mut peer = world.connected(false).await;
-        let (first, second) = (peer.hear_subscribe().await, peer.hear_subscribe().await);
+        let mut peer = fixture.connected(false).await;
+        let (first, second) = (peer.expect_subscribe().await, peer.expect_subscribe().await);
         peer.suback(&first, vec![ReasonCode::GrantedQos1]).await;
         deliver(&mut peer, "plant/alarm", &[granted]).await;
         peer.suback(&second, vec![ReasonCode::NotAuthorized]).await;
@@ -117,9 +120,9 @@ async fn a_refused_filter_does_not_hide_the_copies_of_another() {
         drop(peer);
 
         // The backlog arrives before the broker answers the subscriptions again.
-        let mut peer = world.connected(true).await;
+        let mut peer = fixture.connected(true).await;
         deliver(&mut peer, "plant/alarm", &[granted]).await;
         assert_eq!(probe.seen(), 3);
-        world.kill().await;
+        fixture.kill().await;
     }
 }

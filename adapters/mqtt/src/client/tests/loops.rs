@@ -1,32 +1,32 @@
-//! What is not to run in circles, and what is not to come twice. [mqtt 13: loops, retained]
+//! Tests of loop prevention and retained message deduplication.
 
 use weida_bridge::Outcome;
 
 use super::*;
 use crate::codec::{Packet, QoS, UserProperties, Utf8Bytes};
 
-/// The mark of the gateways a message went through crosses both ways; names that only gateways write do not.
+/// Other reserved `weida-*` properties are removed from incoming messages.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_11_the_mark_crosses_both_ways() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let out = fabric.add_egress("out", 8);
-    let mut world = World::start(
+async fn via_marker_is_forwarded_in_both_directions() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let out = route_table.add_egress("out", 8);
+    let mut fixture = Fixture::start(
         broker(),
-        fabric,
+        route_table,
         vec![source("in", "a", 1)],
         vec![sink("out", 1)],
     );
-    let mut peer = world.connected(false).await;
+    let mut peer = fixture.connected(false).await;
     let mut marked = envelope("a", "1");
     marked.via.push([7; 8]).unwrap();
-    let _settled = out.push(marked);
+    let _outcome = out.push(marked);
     let publish = peer.expect_publish().await;
     let properties = &publish.properties.message.user_properties;
     let seen: Vec<_> = properties.iter().collect();
     assert_eq!(seen, [("weida-via", "0707070707070707")]);
 
-    let mut back = peer::publish("a", "1", QoS::AtLeastOnce, 1);
+    let mut incoming = peer::publish("a", "1", QoS::AtLeastOnce, 1);
     let mut properties = UserProperties::default();
     for (name, value) in [("weida-via", "0707070707070707"), ("weida-peer", "forged")] {
         properties.push(
@@ -34,61 +34,61 @@ async fn mqtt_13_11_the_mark_crosses_both_ways() {
             &Utf8Bytes::from_static(value),
         );
     }
-    back.properties.message.user_properties = properties;
-    peer.write(&Packet::Publish(back)).await;
+    incoming.properties.message.user_properties = properties;
+    peer.write(&Packet::Publish(incoming)).await;
     let envelope = probe.next().await;
     assert!(envelope.via.contains([7; 8]));
-    assert!(envelope.meta.get("weida-peer").is_none());
-    assert_eq!(world.metrics.reserved_meta_removed.get(), 1);
-    world.stop().await;
+    assert!(envelope.headers.get("weida-peer").is_none());
+    assert_eq!(fixture.metrics.reserved_meta_removed.get(), 1);
+    fixture.stop().await;
 }
 
-/// 3.1.1 carries no marks, so our own message is recognized by its content, once.
+/// MQTT 3.1.1 carries no markers, so our own message is recognized by its content.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_11_an_unmarked_echo_gets_its_marks_back_once() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let out = fabric.add_egress("out", 8);
+async fn v311_echo_gets_its_markers_back_once() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let out = route_table.add_egress("out", 8);
     let mut broker = broker();
     broker.options.mqtt.version = VersionChoice::V311;
-    let mut world = World::start(
+    let mut fixture = Fixture::start(
         broker,
-        fabric,
+        route_table,
         vec![source("in", "a", 1)],
         vec![sink("out", 1)],
     );
-    let mut peer = world.connected(false).await;
+    let mut peer = fixture.connected(false).await;
     let mut marked = envelope("a", "1");
     marked.via.push([7; 8]).unwrap();
-    let _settled = out.push(marked);
+    let _outcome = out.push(marked);
     peer.expect_publish().await;
-    for (packet_id, marks) in [(1, 1), (2, 0)] {
+    for (packet_id, markers) in [(1, 1), (2, 0)] {
         peer.publish("a", "1", QoS::AtLeastOnce, packet_id).await;
         assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-        assert_eq!(probe.next().await.via.len(), marks);
+        assert_eq!(probe.next().await.via.len(), markers);
     }
-    assert_eq!(world.metrics.echoes.get(), 1);
-    world.stop().await;
+    assert_eq!(fixture.metrics.echoes.get(), 1);
+    fixture.stop().await;
 }
 
-/// After an outage unchanged retained values do not cross again, and one that is gone is cleared.
+/// Unchanged values are not forwarded again, and a deleted one is cleared.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_12_a_retained_set_is_compared_after_an_outage() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+async fn retained_set_is_synchronized_after_an_outage() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut broker = broker();
     broker.options.mqtt.retain_sync = true;
-    let mut world = World::start(broker, fabric, vec![source("in", "#", 1)], Vec::new());
+    let mut fixture = Fixture::start(broker, route_table, vec![source("in", "#", 1)], Vec::new());
     let sets: [&[(&str, &str)]; 2] = [
         &[("a", "1"), ("b", "1"), ("c", "1")],
         &[("a", "1"), ("b", "2")],
     ];
-    let mut crossed = Vec::new();
+    let mut forwarded = Vec::new();
     for set in sets {
-        let mut peer = world.connected(true).await;
-        peer.settle().await;
-        for (at, (topic, payload)) in set.iter().enumerate() {
-            let packet_id = u16::try_from(at + 1).unwrap();
+        let mut peer = fixture.connected(true).await;
+        peer.expect_idle().await;
+        for (index, (topic, payload)) in set.iter().enumerate() {
+            let packet_id = u16::try_from(index + 1).unwrap();
             let mut publish = peer::publish(topic, payload, QoS::AtLeastOnce, packet_id);
             publish.retain = true;
             peer.write(&Packet::Publish(publish)).await;
@@ -97,25 +97,24 @@ async fn mqtt_13_12_a_retained_set_is_compared_after_an_outage() {
         let quiet = timeout(Duration::from_secs(5), peer.next()).await;
         assert!(quiet.is_err());
         while let Some(envelope) = probe.try_next() {
-            assert_eq!(envelope.meta.get("mqtt.retain"), Some("1"));
+            assert_eq!(envelope.headers.get("mqtt.retain"), Some("1"));
             let payload = String::from_utf8(envelope.payload.to_vec()).unwrap();
-            crossed.push(format!("{}={payload}", envelope.topic.as_str()));
+            forwarded.push(format!("{}={payload}", envelope.topic.as_str()));
         }
     }
-    assert_eq!(crossed, ["a=1", "b=1", "c=1", "b=2", "c="]);
-    world.stop().await;
+    assert_eq!(forwarded, ["a=1", "b=1", "c=1", "b=2", "c="]);
+    fixture.stop().await;
 }
 
-/// Two routes with filters that overlap both get the broker's retained values, which come once for each subscription.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_12_overlapping_routes_both_get_the_retained_set() {
-    let fabric = MemoryFabric::new();
-    let wide = fabric.add_ingress("wide", Outcome::Receipt);
-    let narrow = fabric.add_ingress("narrow", Outcome::Receipt);
+async fn overlapping_routes_both_get_the_retained_set() {
+    let route_table = MemoryRouteTable::new();
+    let wide = route_table.add_ingress("wide", Outcome::Receipt);
+    let narrow = route_table.add_ingress("narrow", Outcome::Receipt);
     let sources = vec![source("wide", "a/#", 1), source("narrow", "a/b", 1)];
-    let mut world = World::start(broker(), fabric, sources, Vec::new());
-    let mut peer = world.connected(false).await;
-    peer.settle().await;
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.connected(false).await;
+    peer.expect_idle().await;
     for (packet_id, subscribe) in (1..).zip(peer.subscribes.clone()) {
         let mut publish = peer::publish("a/b", "1", QoS::AtLeastOnce, packet_id);
         publish.retain = true;
@@ -125,5 +124,5 @@ async fn mqtt_13_12_overlapping_routes_both_get_the_retained_set() {
         assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
     }
     assert_eq!((wide.seen(), narrow.seen()), (1, 1));
-    world.stop().await;
+    fixture.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The broker's end of one connection: reads what we write, writes what a test says.
+//! A scripted broker for one test connection.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use crate::codec::{
 };
 
 /// A scripted broker.
-pub(super) struct Peer {
+pub(super) struct ScriptedBroker {
     stream: DuplexStream,
     decoder: Decoder,
     read: BytesMut,
     version: Version,
-    /// What the last CONNECT said.
+    /// The last CONNECT received.
     pub(super) connect: Option<Connect>,
     /// Every SUBSCRIBE so far.
     pub(super) subscribes: Vec<Subscribe>,
 }
 
-impl Peer {
+impl ScriptedBroker {
     pub(super) fn new(stream: DuplexStream) -> Self {
         Self {
             stream,
@@ -35,20 +35,20 @@ impl Peer {
         }
     }
 
-    /// Reads CONNECT and lets it in.
+    /// Reads CONNECT and accepts it.
     pub(super) async fn accept(&mut self, session_present: bool) {
         self.accept_with(|connack| connack.session_present = session_present)
             .await;
     }
 
     pub(super) async fn accept_with(&mut self, change: impl FnOnce(&mut Connack)) {
-        self.hear_connect().await;
+        self.expect_connect().await;
         let mut connack = Connack::refusal(ReasonCode::Success);
         change(&mut connack);
         self.write(&Packet::Connack(Box::new(connack))).await;
     }
 
-    pub(super) async fn hear_connect(&mut self) -> Connect {
+    pub(super) async fn expect_connect(&mut self) -> Connect {
         let Some(Packet::Connect(connect)) = self.next_raw().await else {
             panic!("no CONNECT");
         };
@@ -58,7 +58,7 @@ impl Peer {
     }
 
     pub(super) async fn refuse(&mut self, reason: ReasonCode) {
-        self.hear_connect().await;
+        self.expect_connect().await;
         let connack = Packet::Connack(Box::new(Connack::refusal(reason)));
         self.write(&connack).await;
     }
@@ -66,21 +66,21 @@ impl Peer {
     pub(super) async fn write(&mut self, packet: &Packet) {
         let mut out = BytesMut::new();
         Encoder::new(self.version).encode(packet, &mut out).unwrap();
-        self.raw(&out).await;
+        self.write_raw(&out).await;
     }
 
-    pub(super) async fn raw(&mut self, bytes: &[u8]) {
+    pub(super) async fn write_raw(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
     }
 
-    /// The next packet; `None` at the end of the stream.
+    /// Returns the next packet, or `None` at the end of the stream.
     pub(super) async fn next_raw(&mut self) -> Option<Packet> {
         loop {
             match self.decoder.decode(&mut self.read).unwrap() {
                 Decoded::Packet(packet) => return Some(packet),
                 Decoded::NeedMore(_) => {
-                    let got = self.stream.read_buf(&mut self.read).await.ok()?;
-                    if got == 0 {
+                    let count = self.stream.read_buf(&mut self.read).await.ok()?;
+                    if count == 0 {
                         return None;
                     }
                 }
@@ -88,14 +88,15 @@ impl Peer {
         }
     }
 
-    /// The next packet that is neither a ping nor a subscription; those are answered on the way.
+    /// Returns the next packet other than PINGREQ or SUBSCRIBE, which are acknowledged
+    /// automatically.
     pub(super) async fn next(&mut self) -> Option<Packet> {
         loop {
             match self.next_raw().await? {
                 Packet::Pingreq => self.write(&Packet::Pingresp).await,
                 Packet::Subscribe(subscribe) => {
-                    let codes = subscribe.filters.iter().map(|it| {
-                        let qos = it.options.max_qos.bits();
+                    let codes = subscribe.filters.iter().map(|subscription| {
+                        let qos = subscription.options.max_qos.bits();
                         ReasonCode::from_code(qos).unwrap()
                     });
                     let codes = codes.collect();
@@ -130,16 +131,16 @@ impl Peer {
         self.write(&Packet::Unsuback(unsuback)).await;
     }
 
-    /// The next SUBSCRIBE, without an answer.
-    pub(super) async fn hear_subscribe(&mut self) -> Subscribe {
+    /// Reads the next SUBSCRIBE without acknowledging it.
+    pub(super) async fn expect_subscribe(&mut self) -> Subscribe {
         match self.next_raw().await {
             Some(Packet::Subscribe(subscribe)) => subscribe,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Answers what has to be answered until nothing more comes.
-    pub(super) async fn settle(&mut self) {
+    /// Acknowledges pings and subscriptions until the client is idle. Panics on any other packet.
+    pub(super) async fn expect_idle(&mut self) {
         if let Ok(packet) = timeout(Duration::from_millis(10), self.next()).await {
             panic!("unexpected {packet:?}");
         }
@@ -152,7 +153,7 @@ impl Peer {
         }
     }
 
-    /// A message toward the connector.
+    /// Publishes a message to the client.
     pub(super) async fn publish(&mut self, topic: &str, payload: &str, qos: QoS, id: u16) {
         self.write(&Packet::Publish(publish(topic, payload, qos, id)))
             .await;

@@ -1,4 +1,4 @@
-//! Requests over the broker, both ways. [mqtt 11.4] [mqtt 13]
+//! Tests of request/reply through a broker, in both directions.
 
 use weida_bridge::{DropCause, Outcome, Refusal, Reply};
 
@@ -14,12 +14,12 @@ fn request_route(id: &str) -> Route {
     }
 }
 
-fn asks(id: &str) -> BrokerSource {
+fn request_source(id: &str) -> BrokerSource {
     let filter = TopicFilter::parse("ask/#").unwrap();
     BrokerSource::new(request_route(id), filter)
 }
 
-fn answers(id: &str) -> BrokerSink {
+fn request_sink(id: &str) -> BrokerSink {
     BrokerSink::new(request_route(id))
 }
 
@@ -31,8 +31,8 @@ fn request(response_topic: Option<&str>, packet_id: u16) -> Packet {
     Packet::Publish(publish)
 }
 
-/// The next message and the acknowledgements before it.
-async fn next_publish(peer: &mut Peer) -> Publish {
+/// Returns the next PUBLISH and acknowledges it, skipping any PUBACK.
+async fn next_publish(peer: &mut ScriptedBroker) -> Publish {
     loop {
         match peer.next().await.unwrap() {
             Packet::Publish(publish) => {
@@ -47,33 +47,38 @@ async fn next_publish(peer: &mut Peer) -> Publish {
     }
 }
 
-/// A client of the broker gets the answer of a weida peer, or the word why there is none, under its own Correlation Data.
+/// The reply, or the error, carries the request's Correlation Data.
 #[tokio::test(start_paused = true)]
-async fn mqtt_11_4_a_client_of_a_broker_asks_a_weida_peer() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+async fn broker_client_gets_the_reply_of_a_weida_peer() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let reply = Reply {
         payload: Bytes::from_static(b"yes"),
         ..Reply::default()
     };
     probe.then(Outcome::Reply(Box::new(reply)));
     probe.then(Outcome::Refused(Refusal::UnknownEndpoint));
-    let mut world = World::start(broker(), fabric, vec![asks("ask")], Vec::new());
-    let mut peer = world.connected(false).await;
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table,
+        vec![request_source("ask")],
+        Vec::new(),
+    );
+    let mut peer = fixture.connected(false).await;
     for (packet_id, payload, error) in [(1, "yes", None), (2, "", Some("unknown-endpoint"))] {
         peer.write(&request(Some("back/7"), packet_id)).await;
-        let answer = next_publish(&mut peer).await;
+        let response = next_publish(&mut peer).await;
         assert_eq!(
-            (answer.topic.as_str(), &answer.payload[..]),
+            (response.topic.as_str(), &response.payload[..]),
             ("back/7", payload.as_bytes())
         );
-        let message = &answer.properties.message;
+        let message = &response.properties.message;
         assert_eq!(message.correlation_data.as_deref(), Some(&b"\x00\xff"[..]));
         let mut pairs = message.user_properties.iter();
         assert_eq!(
             pairs
                 .find(|(name, _)| *name == "weida-error")
-                .map(|it| it.1),
+                .map(|pair| pair.1),
             error
         );
         let mut pairs = message.user_properties.iter();
@@ -81,14 +86,14 @@ async fn mqtt_11_4_a_client_of_a_broker_asks_a_weida_peer() {
             pairs.any(|(name, _)| name == "weida-via"),
             "replies are marked so that no route picks them up"
         );
-        let question = probe.next().await;
+        let forwarded = probe.next().await;
         assert_eq!(
-            (question.topic.as_str(), &question.payload[..]),
+            (forwarded.topic.as_str(), &forwarded.payload[..]),
             ("ask/life", &b"42?"[..])
         );
-        assert_eq!(question.meta.get("mqtt.response-topic"), None);
+        assert_eq!(forwarded.headers.get("mqtt.response-topic"), None);
     }
-    // Neither without a place for the answer nor at one that is the broker's own.
+    // A missing Response Topic and one under `$SYS` are rejected.
     for (packet_id, topic) in [(3, None), (4, Some("$SYS/x"))] {
         peer.write(&request(topic, packet_id)).await;
         loop {
@@ -102,19 +107,18 @@ async fn mqtt_11_4_a_client_of_a_broker_asks_a_weida_peer() {
         }
     }
     assert_eq!(probe.seen(), 2);
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// As many requests as may be open are; the next one is refused, and its place is free once an answer left.
 #[tokio::test(start_paused = true)]
-async fn mqtt_11_4_open_requests_of_a_broker_are_bounded() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
+async fn requests_beyond_max_pending_replies_are_rejected() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     probe.hold();
-    let mut asks = asks("ask");
-    asks.max_pending_replies = 1;
-    let mut world = World::start(broker(), fabric, vec![asks], Vec::new());
-    let mut peer = world.connected(false).await;
+    let mut route = request_source("ask");
+    route.max_pending_replies = 1;
+    let mut fixture = Fixture::start(broker(), route_table, vec![route], Vec::new());
+    let mut peer = fixture.connected(false).await;
     let mut codes = Vec::new();
     for packet_id in [1, 2] {
         peer.write(&request(Some("back/7"), packet_id)).await;
@@ -129,87 +133,96 @@ async fn mqtt_11_4_open_requests_of_a_broker_are_bounded() {
     peer.write(&request(Some("back/7"), 3)).await;
     next_publish(&mut peer).await;
     assert_eq!(probe.seen(), 2);
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// A weida peer gets the first answer under the right Correlation Data; later ones are counted, and silence ends with its
-/// patience.
+/// The first reply with the right Correlation Data wins. Later ones are counted, and an unanswered
+/// request times out.
 #[tokio::test(start_paused = true)]
-async fn mqtt_11_4_a_weida_peer_asks_the_clients_of_a_broker() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("devices", 8);
-    let mut world = World::start(broker(), fabric, Vec::new(), vec![answers("devices")]);
-    let mut peer = world.connected(false).await;
-    peer.settle().await;
+async fn weida_peer_gets_the_reply_of_a_broker_client() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("devices", 8);
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table,
+        Vec::new(),
+        vec![request_sink("devices")],
+    );
+    let mut peer = fixture.connected(false).await;
+    peer.expect_idle().await;
     let deadline = Instant::now() + Duration::from_secs(5);
-    let ask = || out.request(envelope("press.7", "state?"), deadline);
-    let settled = ask();
-    let question = next_publish(&mut peer).await;
-    assert_eq!(question.topic.as_str(), "press/7");
-    let message = question.properties.message.clone();
+    let send_request = || out.request(envelope("press.7", "state?"), deadline);
+    let outcome = send_request();
+    let forwarded = next_publish(&mut peer).await;
+    assert_eq!(forwarded.topic.as_str(), "press/7");
+    let message = forwarded.properties.message.clone();
     assert_eq!(message.message_expiry_secs, Some(5));
     let topic = message.response_topic.clone().unwrap();
     let filter = peer.subscribes[0].filters.iter().next().unwrap();
     assert!(filter.filter.unwrap().matches(&topic), "{topic:?}");
-    let mut answer = peer::publish(topic.as_str(), "wrong", QoS::AtMostOnce, 0);
-    peer.write(&Packet::Publish(answer.clone())).await;
-    answer.properties.message.correlation_data = message.correlation_data.clone();
+    let mut response = peer::publish(topic.as_str(), "wrong", QoS::AtMostOnce, 0);
+    peer.write(&Packet::Publish(response.clone())).await;
+    response.properties.message.correlation_data = message.correlation_data.clone();
     for payload in ["fine", "late"] {
-        answer.payload = payload.into();
-        peer.write(&Packet::Publish(answer.clone())).await;
+        response.payload = payload.into();
+        peer.write(&Packet::Publish(response.clone())).await;
     }
-    let Outcome::Reply(reply) = settled.await else {
+    let Outcome::Reply(reply) = outcome.await else {
         panic!("no reply");
     };
     assert_eq!(reply.payload, "fine");
-    peer.settle().await;
-    assert_eq!(world.metrics.late_reply.get(), 1);
+    peer.expect_idle().await;
+    assert_eq!(fixture.metrics.late_reply.get(), 1);
 
-    let silent = ask();
+    let unanswered = send_request();
     next_publish(&mut peer).await;
-    assert_eq!(silent.await, Outcome::Indeterminate);
+    assert_eq!(unanswered.await, Outcome::Indeterminate);
     assert_eq!(Instant::now(), deadline);
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Nobody subscribed: the requester does not wait.
 #[tokio::test(start_paused = true)]
-async fn mqtt_11_4_a_request_that_reaches_nobody_ends_at_once() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("devices", 8);
-    let mut world = World::start(broker(), fabric, Vec::new(), vec![answers("devices")]);
-    let mut peer = world.connected(false).await;
+async fn request_without_subscribers_fails_immediately() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("devices", 8);
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table,
+        Vec::new(),
+        vec![request_sink("devices")],
+    );
+    let mut peer = fixture.connected(false).await;
     let deadline = Instant::now() + Duration::from_secs(5);
-    let question = envelope("press.7", "state?");
-    let settled = out.request(question, deadline);
+    let forwarded = envelope("press.7", "state?");
+    let outcome = out.request(forwarded, deadline);
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
     peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
         .await;
-    assert_eq!(settled.await, Outcome::Dropped(DropCause::NoSubscriber));
+    assert_eq!(outcome.await, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(Instant::now() < deadline);
-    world.stop().await;
+    fixture.stop().await;
 }
 
-/// Named loss N9: 3.1.1 has no place for the topic of an answer, and the routes say so.
+/// MQTT 3.1.1 has no Response Topic.
 #[tokio::test(start_paused = true)]
-async fn mqtt_n9_requests_over_a_3_1_1_broker_do_not_run() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("ask", Outcome::Receipt);
-    let _out = fabric.add_egress("devices", 8);
+async fn request_routes_fail_on_a_v311_broker() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Receipt);
+    let _out = route_table.add_egress("devices", 8);
     let mut broker = broker();
     broker.options.mqtt.version = VersionChoice::V311;
-    let (sources, sinks) = (vec![asks("ask")], vec![answers("devices")]);
-    let mut world = World::start(broker, fabric, sources, sinks);
-    let mut peer = world.connected(false).await;
-    peer.settle().await;
+    let (sources, sinks) = (vec![request_source("ask")], vec![request_sink("devices")]);
+    let mut fixture = Fixture::start(broker, route_table, sources, sinks);
+    let mut peer = fixture.connected(false).await;
+    peer.expect_idle().await;
     peer.publish("ask/life", "42?", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-    let broken = Some(ConnectionState::Failed(
+    let failed = Some(ConnectionState::Failed(
         "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1".into(),
     ));
     for route in ["ask", "devices"] {
-        assert_eq!(world.fabric.state_of(route), broken, "{route}");
+        assert_eq!(fixture.route_table.state_of(route), failed, "{route}");
     }
     assert_eq!(probe.seen(), 0);
-    world.stop().await;
+    fixture.stop().await;
 }

@@ -1,117 +1,122 @@
-//! PUBLISH from the client: judged, handed out, acknowledged. [mqtt 3.4] [mqtt 5.2]
+//! Handles PUBLISH from the client: validation, dispatch and acknowledgement.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tracing::{debug, info};
-use weida_bridge::Claim;
+use weida_bridge::Untrusted;
 use weida_bridge::metrics::RefusedOp;
 
-use super::super::acks::{Owed, RefusedPublish, Verdict};
-use super::super::intake::{Intake, Intakes, Offered};
-use super::super::refusal::{Code, No};
-use super::exchange::Begun;
-use super::{Driver, End};
+use super::super::acks::{PendingAck, PublishRejection, PublishVerdict};
+use super::super::handler::{DispatchResult, PublishHandler, PublishHandlerFactory};
+use super::super::rejection::{ConnectRejection, HexCode};
+use super::qos2::Qos2Arrival;
+use super::{CloseReason, ConnectionDriver};
 use crate::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, UserProperties, Utf8Bytes,
     Violation,
 };
 use crate::config::{Qos0Refusal, V3DenyAction};
-use crate::metrics::{Cause, Closed, Op, PublishResult};
-use crate::router::{Message, NoPlace, Publication};
-use crate::session::{Condition, Room, Token};
+use crate::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
+use crate::router::{Message, PublishContext, RetainedQuotaExceeded};
+use crate::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 
 /// Payloads below this are copied out of the read buffer, so that a small message that waits
 /// does not keep 64 KiB alive.
 const DETACH_BELOW: usize = 16 << 10;
 
-impl<I: Intakes> Driver<I> {
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Handles a PUBLISH. `skipped_bytes` is the size of a payload that was too large to be read.
     pub(super) fn on_publish(
         &mut self,
         mut publish: Publish,
         skipped_bytes: Option<usize>,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         if publish.dup {
-            self.host.metrics.dup_in.add(1);
+            self.server.metrics.dup_in.add(1);
         }
         if self
-            .pace
-            .spend(skipped_bytes.unwrap_or(publish.payload.len()), self.now)
+            .rate_limiter
+            .consume(skipped_bytes.unwrap_or(publish.payload.len()), self.now)
         {
-            return Err(End::told(Closed::Limit, ReasonCode::MessageRateTooHigh));
+            return Err(CloseReason::with_code(
+                CloseCause::Limit,
+                ReasonCode::MessageRateTooHigh,
+            ));
         }
         let qos = publish.qos;
-        let begun = match publish.packet_id {
+        let arrival = match publish.packet_id {
             Some(packet_id) if qos == QoS::ExactlyOnce => {
                 self.begin_exchange(packet_id, &publish)?
             }
-            _ => Begun::First,
+            _ => Qos2Arrival::First,
         };
         let serial = publish
             .packet_id
-            .map(|packet_id| self.acks.line.open(packet_id, qos));
-        let everybody = match begun {
-            Begun::First => true,
-            Begun::RoutesAgain => false,
-            Begun::Known(verdict) => {
+            .map(|packet_id| self.acks.queue.push(packet_id, qos));
+        let is_first = match arrival {
+            Qos2Arrival::First => true,
+            Qos2Arrival::RetryRoutes => false,
+            Qos2Arrival::Duplicate(verdict) => {
                 match (verdict, serial, publish.packet_id) {
-                    (Some(verdict), Some(serial), _) => self.acks.line.settle(serial, verdict),
+                    (Some(verdict), Some(serial), _) => self.acks.queue.settle(serial, verdict),
                     (None, Some(serial), Some(id)) => self.repeated.push((id, serial)),
                     _ => {}
                 }
                 return Ok(());
             }
         };
-        let (verdict, offered) = match self.judge(&mut publish, skipped_bytes.is_some()) {
-            Ok(()) => self.hand_out(publish, serial, everybody),
-            Err(refused) => {
-                self.tell_refused(refused, Some(&publish.topic));
-                let verdict = match refused.cause {
-                    Cause::TooLarge => self.reject_too_large(publish, serial, refused),
-                    _ => Verdict::Refused(refused),
+        let (verdict, offered) = match self.validate(&mut publish, skipped_bytes.is_some()) {
+            Ok(()) => self.dispatch(publish, serial, is_first),
+            Err(rejection) => {
+                self.report_rejection(rejection, Some(&publish.topic));
+                let verdict = match rejection.cause {
+                    RejectionCause::TooLarge => self.reject_too_large(publish, serial, rejection),
+                    _ => PublishVerdict::Refused(rejection),
                 };
-                (verdict, Offered::default())
+                (verdict, DispatchResult::default())
             }
         };
         match serial {
-            Some(serial) => self.acks.line.settle(serial, verdict),
-            None => self.after_qos0(qos, verdict, offered)?,
+            Some(serial) => self.acks.queue.settle(serial, verdict),
+            None => self.finish_qos0(qos, verdict, offered)?,
         }
         Ok(())
     }
 
-    /// A publish whose form alone is refused. [mqtt 3.4]
+    /// Handles a PUBLISH that the state machine rejected without closing the connection.
     pub(super) fn on_publish_refused(
         &mut self,
         packet_id: Option<PacketId>,
         qos: QoS,
         violation: Violation,
-    ) -> Result<(), End> {
-        self.host.metrics.malformed(violation.rule());
+    ) -> Result<(), CloseReason> {
+        self.server.metrics.malformed(violation.rule());
         let cause = match violation {
-            Violation::UserPropertyQuota { .. } => Cause::MetaTooLarge,
-            Violation::TopicTooBig { .. } => Cause::NameTooLong,
-            _ => Cause::BadName,
+            Violation::UserPropertyQuota { .. } => RejectionCause::MetaTooLarge,
+            Violation::TopicTooBig { .. } => RejectionCause::NameTooLong,
+            _ => RejectionCause::BadName,
         };
-        let refused = RefusedPublish::new(violation.reason_code(), cause);
-        self.tell_refused(refused, None);
+        let rejection = PublishRejection::new(violation.reason_code(), cause);
+        self.report_rejection(rejection, None);
         let Some(packet_id) = packet_id else {
-            let verdict = Verdict::Refused(refused);
-            return self.after_qos0(QoS::AtMostOnce, verdict, Offered::default());
+            let verdict = PublishVerdict::Refused(rejection);
+            return self.finish_qos0(QoS::AtMostOnce, verdict, DispatchResult::default());
         };
         if matches!(violation, Violation::PacketIdInUse { .. }) {
-            // The identifier belongs to the exchange that is still open; only this packet is answered. It is of the other
-            // kind: a repeated QoS 2 message is heard.
-            self.count_refused(refused, qos);
-            let ack = Ack::new(packet_id, refused.code);
-            return self.answer(&match qos {
+            // The identifier belongs to an open exchange of the other QoS, so only this packet is
+            // rejected. A repeated QoS 2 message does not end up here.
+            self.count_refused(rejection, qos);
+            let ack = Ack::new(packet_id, rejection.code);
+            return self.send_control(&match qos {
                 QoS::ExactlyOnce => Packet::PubRec(ack),
                 QoS::AtMostOnce | QoS::AtLeastOnce => Packet::PubAck(ack),
             });
         }
-        let serial = self.acks.line.open(packet_id, qos);
-        self.acks.line.settle(serial, Verdict::Refused(refused));
+        let serial = self.acks.queue.push(packet_id, qos);
+        self.acks
+            .queue
+            .settle(serial, PublishVerdict::Refused(rejection));
         Ok(())
     }
 
@@ -120,282 +125,317 @@ impl<I: Intakes> Driver<I> {
         &mut self,
         mut publish: Publish,
         serial: Option<u64>,
-        refused: RefusedPublish,
-    ) -> Verdict {
-        self.intake.admit(&mut publish);
-        let routes = self.intake.reject_too_large(&publish, serial, self.now);
+        rejection: PublishRejection,
+    ) -> PublishVerdict {
+        self.handler.sanitize(&mut publish);
+        let routes = self.handler.reject_too_large(&publish, serial, self.now);
         let Some(serial) = serial.filter(|_| routes > 0) else {
-            return Verdict::Refused(refused);
+            return PublishVerdict::Refused(rejection);
         };
-        self.acks.line.expect(serial, routes);
+        self.acks.queue.expect(serial, routes);
         // A 3.1.1 client would resend a refused message, and each copy would be a dead letter.
         match self.is_v5() {
-            true => Verdict::Refused(refused),
-            false => Verdict::Done,
+            true => PublishVerdict::Refused(rejection),
+            false => PublishVerdict::Accepted,
         }
     }
 
-    /// Grants, payload format, reserved names.
-    fn judge(&mut self, publish: &mut Publish, is_skipped: bool) -> Result<(), RefusedPublish> {
-        let access = self.attached.access();
-        let granted = access.may_publish(&publish.topic)
+    /// Checks the ACL, the payload format and the size, and removes reserved properties.
+    fn validate(
+        &mut self,
+        publish: &mut Publish,
+        is_skipped: bool,
+    ) -> Result<(), PublishRejection> {
+        let access = self.attachment.access();
+        let is_allowed = access.may_publish(&publish.topic)
             && (!publish.retain || access.may_retain(&publish.topic));
-        if !access.is_closed(&publish.topic) && !granted {
+        if !access.is_reserved(&publish.topic) && !is_allowed {
             return Err(not_authorized());
         }
-        if self.host.config.options.mqtt.validate_payload_utf8
+        if self.server.config.options.mqtt.validate_payload_utf8
             && publish.properties.message.payload_is_utf8 == Some(true)
             && std::str::from_utf8(&publish.payload).is_err()
         {
             let code = ReasonCode::PayloadFormatInvalid;
-            return Err(RefusedPublish::new(code, Cause::Malformed));
+            return Err(PublishRejection::new(code, RejectionCause::Malformed));
         }
-        if is_skipped || publish.payload.len() > self.host.config.max_message_bytes() {
-            return Err(RefusedPublish::new(
+        if is_skipped || publish.payload.len() > self.server.config.max_message_bytes() {
+            return Err(PublishRejection::new(
                 ReasonCode::QuotaExceeded,
-                Cause::TooLarge,
+                RejectionCause::TooLarge,
             ));
         }
-        self.intake.admit(publish);
+        self.handler.sanitize(publish);
         Ok(())
     }
 
-    /// To open requests, routes and local subscribers. The verdict is that of the requests and
-    /// subscribers; the routes' follow, and what they did at once stands beside it.
+    /// Dispatches a message to pending requests, routes and local subscribers. Returns the result
+    /// of the requests and subscribers, and the immediate result of the routes. Other routes report
+    /// later.
     ///
-    /// `everybody` is false for a repeat that the subscribers here have already.
-    fn hand_out(
+    /// `is_first` is false for a duplicate that local subscribers already have.
+    fn dispatch(
         &mut self,
         mut publish: Publish,
         serial: Option<u64>,
-        everybody: bool,
-    ) -> (Verdict, Offered) {
-        if self.attached.access().is_closed(&publish.topic) {
-            return (self.intake.admit_reply(&publish), Offered::default());
+        is_first: bool,
+    ) -> (PublishVerdict, DispatchResult) {
+        if self.attachment.access().is_reserved(&publish.topic) {
+            return (
+                self.handler.handle_reply(&publish),
+                DispatchResult::default(),
+            );
         }
-        let retains = publish.retain && everybody && !self.host.config.options.mqtt.routes_only;
-        if everybody && self.has_no_room(&publish, retains) {
-            let refused = RefusedPublish::new(ReasonCode::QuotaExceeded, Cause::Limit)
-                .because("the store is full");
-            self.tell_refused(refused, Some(&publish.topic));
-            return (Verdict::Refused(refused), Offered::default());
+        let retains = publish.retain && is_first && !self.server.config.options.mqtt.routes_only;
+        if is_first && self.is_store_full_for(&publish, retains) {
+            let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
+                .with_reason("the store is full");
+            self.report_rejection(rejection, Some(&publish.topic));
+            return (
+                PublishVerdict::Refused(rejection),
+                DispatchResult::default(),
+            );
         }
         if (retains || publish.payload.len() < DETACH_BELOW) && !publish.payload.is_empty() {
             publish.payload = Bytes::copy_from_slice(&publish.payload);
         }
         let mut retained = None;
-        let mut kept = Token::KEPT;
+        let mut commit = JournalToken::COMMITTED;
         if retains {
-            // Before anybody gets it: what has no place is not delivered either. [mqtt 6]
+            // Retain first, so that a message that cannot be retained is not delivered either.
             let message = Arc::new(Message::new(detached(publish.clone()), self.now));
-            let publisher = Some(self.attached.publisher());
-            let place = self.host.router.retained();
-            match place.keep_of(&message, publisher, self.now) {
-                Ok(token) => kept = token,
-                Err(NoPlace) => {
-                    let refused = RefusedPublish::new(ReasonCode::QuotaExceeded, Cause::Limit)
-                        .because("retained message limit reached");
-                    self.tell_refused(refused, Some(&publish.topic));
-                    return (Verdict::Refused(refused), Offered::default());
+            let publisher = Some(self.attachment.publisher());
+            let store = self.server.router.retained();
+            match store.set_with_publisher(&message, publisher, self.now) {
+                Ok(token) => commit = token,
+                Err(RetainedQuotaExceeded) => {
+                    let rejection =
+                        PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
+                            .with_reason("retained message limit reached");
+                    self.report_rejection(rejection, Some(&publish.topic));
+                    return (
+                        PublishVerdict::Refused(rejection),
+                        DispatchResult::default(),
+                    );
                 }
             }
             retained = Some(message);
         }
         if let Some(packet_id) = publish.packet_id
             && publish.qos == QoS::ExactlyOnce
-            && everybody
+            && is_first
         {
-            // With what it does, or not at all: a pass of the connection is one change. [mqtt 4.3]
-            kept = kept.max(self.session.received().keep(packet_id));
+            // All writes of one pass are one transaction, so the identifier is stored together with
+            // the message's effects.
+            commit = commit.max(self.session.inbound_qos2().persist(packet_id));
         }
-        let offered = self.intake.offer(&publish, serial, self.now);
-        if let Some(refused) = offered.why {
-            self.tell_refused(refused, Some(&publish.topic));
+        let offered = self.handler.dispatch(&publish, serial, self.now);
+        if let Some(rejection) = offered.rejection {
+            self.report_rejection(rejection, Some(&publish.topic));
         }
         if let Some(serial) = serial {
-            self.acks.line.expect(serial, offered.answers());
-            self.acks.line.keep(serial, kept);
+            self.acks.queue.expect(serial, offered.matched_routes());
+            self.acks.queue.wait_for_commit(serial, commit);
         }
-        if !everybody {
-            return (Verdict::Done, offered);
+        if !is_first {
+            return (PublishVerdict::Accepted, offered);
         }
-        if self.host.config.options.mqtt.routes_only {
-            return (Verdict::Nobody, offered);
+        if self.server.config.options.mqtt.routes_only {
+            return (PublishVerdict::NoSubscribers, offered);
         }
         let (origin, now) = (self.session.number(), self.now);
         let topic = publish.topic.clone();
-        let make =
+        let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
-        let room = Room::new();
-        let publication = Publication {
+        let blocked = BlockedPublishSlot::new();
+        let publication = PublishContext {
             origin: Some(origin),
-            room: serial.map(|_| &room),
+            blocked_slot: serial.map(|_| &blocked),
             wakes: Some(&mut self.wakes),
-            ..Publication::default()
+            ..PublishContext::default()
         };
-        let router = &self.host.router;
-        let delivered = router.publish(topic.as_bytes(), publication, make);
-        self.tight |= delivered.tight;
+        let router = &self.server.router;
+        let delivered = router.publish(topic.as_bytes(), publication, make_message);
+        self.should_yield |= delivered.congested;
         if let Some(serial) = serial {
-            self.acks.line.keep(serial, delivered.kept);
-            self.wait_for_room(serial, room);
+            self.acks.queue.wait_for_commit(serial, delivered.commit);
+            self.wait_for_space(serial, blocked);
         }
-        // A retained message is taken, if only for who subscribes later.
+        // A retained message counts as accepted even without subscribers.
         let verdict = match delivered.matched {
-            0 if !retains => Verdict::Nobody,
-            _ => Verdict::Done,
+            0 if !retains => PublishVerdict::NoSubscribers,
+            _ => PublishVerdict::Accepted,
         };
         (verdict, offered)
     }
 
-    /// Whether the message would have to be kept, and the store is full. A 3.1.1 client cannot be told so: it waits.
-    /// [mqtt 3.4] [mqtt 8.1]
-    fn has_no_room(&self, publish: &Publish, retains: bool) -> bool {
+    /// Returns whether the message needs to be stored and the store is full. An MQTT 3.1.1 client
+    /// cannot be rejected, so it waits instead.
+    fn is_store_full_for(&self, publish: &Publish, retains: bool) -> bool {
         publish.qos != QoS::AtMostOnce
             && self.is_v5()
-            && self.session.journal().condition() == Condition::Full
+            && self.session.journal().health() == StoreHealth::Full
             && ((retains && !publish.payload.is_empty())
-                || (!self.host.config.options.mqtt.routes_only
-                    && self.host.router.keeps(publish.topic.as_bytes())))
+                || (!self.server.config.options.mqtt.routes_only
+                    && self.server.router.would_persist(publish.topic.as_bytes())))
     }
 
-    fn after_qos0(&mut self, qos: QoS, verdict: Verdict, offered: Offered) -> Result<(), End> {
+    fn finish_qos0(
+        &mut self,
+        qos: QoS,
+        verdict: PublishVerdict,
+        offered: DispatchResult,
+    ) -> Result<(), CloseReason> {
         let result = match verdict {
-            Verdict::Refused(refused) => {
-                self.count_refused(refused, qos);
-                let denied = refused.code == ReasonCode::NotAuthorized;
-                if denied && self.host.config.options.mqtt.qos0_refusal == Qos0Refusal::Disconnect {
-                    return Err(End::told(Closed::NotAuthorized, ReasonCode::NotAuthorized));
+            PublishVerdict::Refused(rejection) => {
+                self.count_refused(rejection, qos);
+                let denied = rejection.code == ReasonCode::NotAuthorized;
+                if denied && self.server.config.options.mqtt.qos0_refusal == Qos0Refusal::Disconnect
+                {
+                    return Err(CloseReason::with_code(
+                        CloseCause::NotAuthorized,
+                        ReasonCode::NotAuthorized,
+                    ));
                 }
-                return self.refuse_legacy(refused, None);
+                return self.refuse_v311(rejection, None);
             }
-            Verdict::Nobody => offered.result(),
-            Verdict::Done | Verdict::Withheld => PublishResult::Ok,
+            PublishVerdict::NoSubscribers => offered.result(),
+            PublishVerdict::Accepted | PublishVerdict::Withheld => PublishResult::Ok,
         };
-        self.count_taken(qos, result);
+        self.count_accepted(qos, result);
         Ok(())
     }
 
-    fn count_taken(&mut self, qos: QoS, result: PublishResult) {
+    fn count_accepted(&mut self, qos: QoS, result: PublishResult) {
         match result {
-            PublishResult::Ok => self.tally.taken(qos),
-            other => self.host.metrics.published_in(qos, other).add(1),
+            PublishResult::Ok => self.counters.accepted(qos),
+            other => self.server.metrics.published_in(qos, other).add(1),
         }
     }
 
-    /// Sends the acknowledgements whose turn has come.
-    pub(super) fn acknowledge(&mut self) -> Result<(), End> {
-        while let Some(owed) = self.next_owed() {
-            let Owed {
+    /// Sends the acknowledgements that are due.
+    pub(super) fn acknowledge(&mut self) -> Result<(), CloseReason> {
+        while let Some(pending) = self.next_ack() {
+            let PendingAck {
                 packet_id,
                 qos,
                 verdict,
-                kept,
-            } = owed;
+                commit,
+            } = pending;
             let (code, result) = match verdict {
-                Verdict::Done => (ReasonCode::Success, PublishResult::Ok),
-                Verdict::Nobody => (
+                PublishVerdict::Accepted => (ReasonCode::Success, PublishResult::Ok),
+                PublishVerdict::NoSubscribers => (
                     ReasonCode::NoMatchingSubscribers,
                     PublishResult::NoSubscriber,
                 ),
-                Verdict::Refused(refused) => {
-                    self.refuse(refused, packet_id, qos)?;
+                PublishVerdict::Refused(rejection) => {
+                    self.refuse(rejection, packet_id, qos)?;
                     continue;
                 }
-                Verdict::Withheld => {
+                PublishVerdict::Withheld => {
                     if qos == QoS::ExactlyOnce {
-                        self.session.received().give_up(packet_id);
+                        self.session.inbound_qos2().abandon(packet_id);
                     }
-                    self.unanswered_since.get_or_insert(self.now);
-                    self.host
+                    self.withheld_since.get_or_insert(self.now);
+                    self.server
                         .metrics
                         .published_in(qos, PublishResult::Indeterminate)
                         .add(1);
                     continue;
                 }
             };
-            self.count_taken(qos, result);
+            self.count_accepted(qos, result);
             let (token, ack) = self.acknowledgement(packet_id, qos, code);
-            self.answer_after(token.max(kept), ack)?;
+            self.send_after_commit(token.max(commit), ack)?;
         }
         Ok(())
     }
 
     fn refuse(
         &mut self,
-        refused: RefusedPublish,
+        rejection: PublishRejection,
         packet_id: PacketId,
         qos: QoS,
-    ) -> Result<(), End> {
-        self.count_refused(refused, qos);
-        // What a route refused later is told here first; its topic is not kept that long.
-        self.tell_refused(refused, None);
+    ) -> Result<(), CloseReason> {
+        self.count_refused(rejection, qos);
+        // A route's asynchronous rejection is first logged here, when the topic is no longer
+        // available.
+        self.report_rejection(rejection, None);
         if !self.is_v5() {
-            return self.refuse_legacy(refused, Some((packet_id, qos)));
+            return self.refuse_v311(rejection, Some((packet_id, qos)));
         }
-        let (token, mut answer) = self.acknowledgement(packet_id, qos, refused.code);
-        if let (Some(why), Packet::PubAck(ack) | Packet::PubRec(ack)) = (refused.why, &mut answer) {
-            ack.properties.reason_string = Some(Utf8Bytes::from_static(why));
+        let (token, mut packet) = self.acknowledgement(packet_id, qos, rejection.code);
+        if let (Some(reason), Packet::PubAck(ack) | Packet::PubRec(ack)) =
+            (rejection.reason, &mut packet)
+        {
+            ack.properties.reason_string = Some(Utf8Bytes::from_static(reason));
         }
-        self.answer_after(token, answer)
+        self.send_after_commit(token, packet)
     }
 
-    /// 3.1.1 has no negative answer. [gateway 2.5] [v4: MQTT-3.3.5-2]
-    fn refuse_legacy(
+    /// Applies `v3_deny_action`, because MQTT 3.1.1 has no negative acknowledgement. [MQTT-3.3.5-2]
+    fn refuse_v311(
         &mut self,
-        refused: RefusedPublish,
-        owed: Option<(PacketId, QoS)>,
-    ) -> Result<(), End> {
+        rejection: PublishRejection,
+        pending: Option<(PacketId, QoS)>,
+    ) -> Result<(), CloseReason> {
         if self.is_v5() {
             return Ok(());
         }
-        match (self.host.config.options.v3_deny_action, owed) {
-            // A QoS 0 publish promises nothing: it is dropped, as in 5.0.
+        match (self.server.config.options.v3_deny_action, pending) {
+            // A QoS 0 publish is dropped, as with MQTT 5.
             (_, None) => Ok(()),
             (V3DenyAction::Close, Some((packet_id, qos))) => {
                 if qos == QoS::ExactlyOnce {
-                    // Nothing was acknowledged: when it comes again it is judged again.
-                    self.session.received().decide(packet_id, None);
+                    // It was not acknowledged, so a resend is validated again.
+                    self.session.inbound_qos2().resolve(packet_id, None);
                 }
                 info!(
-                    cause = refused.cause.as_str(),
-                    why = refused.why,
+                    cause = rejection.cause.as_str(),
+                    reason = rejection.reason,
                     "closing connection: MQTT 3.1.1 publish refused"
                 );
-                Err(End::silent(Closed::Refused))
+                Err(CloseReason::silent(CloseCause::Refused))
             }
             (V3DenyAction::Drop, Some((packet_id, qos))) => {
                 let (token, ack) = self.acknowledgement(packet_id, qos, ReasonCode::Success);
-                self.answer_after(token, ack)
+                self.send_after_commit(token, ack)
             }
         }
     }
 
-    fn count_refused(&self, refused: RefusedPublish, qos: QoS) {
-        let metrics = &self.host.metrics;
-        metrics.refused(Op::Publish, refused.cause).add(1);
+    fn count_refused(&self, rejection: PublishRejection, qos: QoS) {
+        let metrics = &self.server.metrics;
+        metrics.refused(Operation::Publish, rejection.cause).add(1);
         metrics.published_in(qos, PublishResult::Refused).add(1);
     }
 
-    /// Says who was refused what. Listener and address stand in the connection's span. The first refusal of its kind is for
-    /// the operator; a client that goes on is no news.
-    fn tell_refused(&mut self, refused: RefusedPublish, topic: Option<&TopicName>) {
-        let RefusedPublish { code, cause, why } = refused;
+    /// Logs and records a rejected publish. Only the first rejection of each cause is logged at
+    /// info level. The connection's span has the listener and the address.
+    fn report_rejection(&mut self, rejection: PublishRejection, topic: Option<&TopicName>) {
+        let PublishRejection {
+            code,
+            cause,
+            reason,
+        } = rejection;
         let bit = 1u32 << cause.index();
-        if self.told & bit == 0 {
-            let (no, topic) = (No::new(code, cause), topic.map(TopicName::as_str));
-            self.host
-                .tell_refused(&self.attached, RefusedOp::Publish, no, topic);
+        if self.logged_causes & bit == 0 {
+            let (record, topic) = (
+                ConnectRejection::new(code, cause),
+                topic.map(TopicName::as_str),
+            );
+            self.server
+                .record_rejection(&self.attachment, RefusedOp::Publish, record, topic);
         }
-        let (code, cause) = (Code(code), cause.as_str());
-        let topic = topic.map(|topic| tracing::field::debug(Claim(topic.as_str())));
-        if self.told & bit == 0 {
+        let (code, cause) = (HexCode(code), cause.as_str());
+        let topic = topic.map(|topic| tracing::field::debug(Untrusted(topic.as_str())));
+        if self.logged_causes & bit == 0 {
             let principal = &self.session.key().principal;
-            info!(%principal, topic, cause, %code, reason = why, "publish refused; repeats from this client are logged at debug level");
+            info!(%principal, topic, cause, %code, reason = reason, "publish refused; repeats from this client are logged at debug level");
         } else {
-            debug!(topic, cause, %code, reason = why, "publish refused");
+            debug!(topic, cause, %code, reason = reason, "publish refused");
         }
-        self.told |= bit;
+        self.logged_causes |= bit;
     }
 
     pub(super) fn is_v5(&self) -> bool {
@@ -405,14 +445,14 @@ impl<I: Intakes> Driver<I> {
     }
 }
 
-fn not_authorized() -> RefusedPublish {
-    RefusedPublish::new(ReasonCode::NotAuthorized, Cause::NotAuthorized)
+fn not_authorized() -> PublishRejection {
+    PublishRejection::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
 }
 
-/// A publish whose small parts do not keep the read buffer alive.
+/// Copies the topic and properties, so that they do not keep the read buffer alive.
 fn detached(mut publish: Publish) -> Publish {
     publish.topic = publish.topic.detached();
-    let Some(message) = publish.properties.message.present() else {
+    let Some(message) = publish.properties.message.allocated_mut() else {
         return publish;
     };
     message.content_type = message.content_type.as_ref().map(|text| text.detached());

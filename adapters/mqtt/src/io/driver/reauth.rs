@@ -1,54 +1,64 @@
-//! A client that proves again who it is, on a live connection: the same principal, or the end. [MQTT5 4.12.1] [mqtt 9.3]
+//! Re-authentication on an established connection. The client must authenticate as the same
+//! principal, or it is disconnected. [MQTT5 4.12.1]
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Driver, End};
+use super::{CloseReason, ConnectionDriver};
 use crate::auth::scram::Challenge;
 use crate::codec::{Auth, ReasonCode};
-use crate::io::Intakes;
-use crate::metrics::Closed;
+use crate::io::PublishHandlerFactory;
+use crate::metrics::CloseCause;
 use weida_bridge::Principal;
 
-/// Longest wait for the client's proof; a later one counts as none.
-const STEP: Duration = Duration::from_secs(10);
+/// Timeout for the client's response to a challenge.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A question that the client has not answered.
-pub(super) struct Asked {
+/// A challenge that awaits the client's response.
+pub(super) struct PendingChallenge {
     challenge: Challenge,
-    until: Instant,
+    deadline: Instant,
 }
 
-impl<I: Intakes> Driver<I> {
-    pub(super) fn on_auth(&mut self, auth: Auth) -> Result<(), End> {
-        let refused = Err(End::told(Closed::NotAuthorized, ReasonCode::NotAuthorized));
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
+    pub(super) fn on_auth(&mut self, auth: Auth) -> Result<(), CloseReason> {
+        let refused = Err(CloseReason::with_code(
+            CloseCause::NotAuthorized,
+            ReasonCode::NotAuthorized,
+        ));
         let data = auth.properties.data.unwrap_or_default();
-        let Some(passwords) = self.host.passwords.clone() else {
+        let Some(passwords) = self.server.passwords.clone() else {
             return refused;
         };
-        let (reason, answer) = match (auth.reason, self.asked.take()) {
+        let (reason, auth_data) = match (auth.reason, self.reauth.take()) {
             (ReasonCode::ReAuthenticate, None) => {
-                let Some((challenge, question)) = passwords.challenge(&data) else {
+                let Some((challenge, server_first)) = passwords.challenge(&data) else {
                     return refused;
                 };
-                let until = self.now + STEP;
-                self.asked = Some(Box::new(Asked { challenge, until }));
-                (ReasonCode::ContinueAuthentication, question)
+                let deadline = self.now + RESPONSE_TIMEOUT;
+                self.reauth = Some(Box::new(PendingChallenge {
+                    challenge,
+                    deadline,
+                }));
+                (ReasonCode::ContinueAuthentication, server_first)
             }
-            (ReasonCode::ContinueAuthentication, Some(asked)) if self.now <= asked.until => {
-                let proved = asked.challenge.finish(&data);
-                let own = &self.session.key().principal;
-                match proved.filter(|proved| Principal::user(&proved.user) == *own) {
-                    Some(proved) => (ReasonCode::Success, proved.answer),
+            (ReasonCode::ContinueAuthentication, Some(pending)) if self.now <= pending.deadline => {
+                let verified = pending.challenge.finish(&data);
+                let principal = &self.session.key().principal;
+                match verified.filter(|verified| Principal::user(&verified.user) == *principal) {
+                    Some(verified) => (ReasonCode::Success, verified.server_final),
                     None => return refused,
                 }
             }
             _ => {
-                return Err(End::told(Closed::ProtocolError, ReasonCode::ProtocolError));
+                return Err(CloseReason::with_code(
+                    CloseCause::ProtocolError,
+                    ReasonCode::ProtocolError,
+                ));
             }
         };
-        let answer = self.connection.auth(reason, answer.into());
-        self.answer(&answer)
+        let packet = self.connection.auth(reason, auth_data.into());
+        self.send_control(&packet)
     }
 }

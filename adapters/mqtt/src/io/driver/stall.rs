@@ -6,26 +6,27 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::super::intake::Intakes;
-use super::{Driver, End};
+use super::super::handler::PublishHandlerFactory;
+use super::{CloseReason, ConnectionDriver};
 use crate::codec::ReasonCode;
-use crate::metrics::Closed;
+use crate::metrics::CloseCause;
 
 /// How long a subscriber may make no progress before routes stop waiting for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for a subscriber that has recovered from a stall, and so is slow rather than gone.
+/// The timeout for a subscriber that has recovered from a stall before, and so is slow rather than
+/// dead.
 const SLOW_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the client keeps up with the messages sent to it.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct SubscriberProgress {
     /// When the oldest outstanding message was sent, or the last acknowledgement arrived.
     pub(super) unacknowledged_since: Option<Instant>,
     stalled: bool,
     has_recovered: bool,
 }
 
-impl Progress {
+impl SubscriberProgress {
     const fn timeout(&self) -> Duration {
         match self.has_recovered {
             true => SLOW_STALL_TIMEOUT,
@@ -34,7 +35,7 @@ impl Progress {
     }
 }
 
-impl<I: Intakes> Driver<I> {
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Returns when [`check_progress`](Self::check_progress) is due.
     pub(super) fn progress_deadline(&self) -> Option<Instant> {
         if !self.progress.stalled {
@@ -42,15 +43,15 @@ impl<I: Intakes> Driver<I> {
                 .waiting_since()
                 .map(|since| since + self.progress.timeout());
         }
-        // A route may wait for acknowledgements that are behind publishes which the same route
-        // has no room for. Only a new connection resolves that.
-        let mut in_flight = self.held.in_flight.iter();
+        // A route may be waiting for acknowledgements that are queued behind publishes for which
+        // the same route has no capacity. Only a new connection resolves that.
+        let mut in_flight = self.outgoing.in_flight.iter();
         let unread = self.is_paused() && in_flight.any(|row| row.copy.ticket.is_some());
         let since = self.progress.unacknowledged_since.filter(|_| unread)?;
         Some(
             since
                 + self
-                    .host
+                    .server
                     .config
                     .options
                     .mqtt
@@ -65,9 +66,9 @@ impl<I: Intakes> Driver<I> {
         since.into_iter().flatten().min()
     }
 
-    pub(super) fn check_progress(&mut self) -> Result<(), End> {
+    pub(super) fn check_progress(&mut self) -> Result<(), CloseReason> {
         let now = self.now;
-        if self.held.in_flight.is_empty() {
+        if self.outgoing.in_flight.is_empty() {
             self.progress.unacknowledged_since = None;
         } else {
             self.progress.unacknowledged_since.get_or_insert(now);
@@ -80,7 +81,7 @@ impl<I: Intakes> Driver<I> {
         ) {
             (false, false) => {}
             (false, true) => {
-                self.held.mark_overdue();
+                self.outgoing.mark_overdue();
                 self.session.stall();
             }
             (true, false) => {
@@ -90,7 +91,10 @@ impl<I: Intakes> Driver<I> {
             (true, true) => {
                 if self.progress_deadline().is_some_and(|at| at <= now) {
                     info!("closing connection: acknowledgements are blocked by a full route");
-                    return Err(End::told(Closed::Unanswered, ReasonCode::UnspecifiedError));
+                    return Err(CloseReason::with_code(
+                        CloseCause::Unanswered,
+                        ReasonCode::UnspecifiedError,
+                    ));
                 }
             }
         }

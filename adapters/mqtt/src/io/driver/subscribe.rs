@@ -1,46 +1,50 @@
-//! SUBSCRIBE and UNSUBSCRIBE: one code per filter, on our own knowledge only. [S17-31] [S17-32]
+//! Handles SUBSCRIBE and UNSUBSCRIBE. Each filter's reason code is decided locally, without asking
+//! weida peers (`docs/decisions/0007-subscription-verdicts.md`).
 
 use std::sync::Arc;
 
 use tracing::{debug, info};
-use weida_bridge::Claim;
+use weida_bridge::Untrusted;
 use weida_bridge::metrics::RefusedOp;
 
-use super::super::intake::Intakes;
-use super::super::refusal::{Code, No};
-use super::{Driver, End};
-use crate::acl::SubscribeVerdict;
+use super::super::handler::PublishHandlerFactory;
+use super::super::rejection::{ConnectRejection, HexCode};
+use super::{CloseReason, ConnectionDriver};
+use crate::acl::SubscribeAccess;
 use crate::codec::{
     AckProperties, Packet, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeProperties,
     Subscription, Unsuback, Unsubscribe,
 };
-use crate::metrics::{Cause, Op};
+use crate::metrics::{Operation, RejectionCause};
 use crate::router;
-use crate::session::Token;
+use crate::session::JournalToken;
 
-/// Refused filters of one connection that are in the log at `info`.
-const TOLD_FILTERS: u8 = 16;
+/// Number of rejected filters per connection that are logged at info level.
+const MAX_LOGGED_FILTERS: u8 = 16;
 
-impl<I: Intakes> Driver<I> {
-    pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), End> {
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
+    pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), CloseReason> {
         let mut codes = Vec::with_capacity(subscribe.filters.count().min(1024));
-        let mut kept = Token::KEPT;
-        for (at, subscription) in subscribe.filters.iter().enumerate() {
-            let code = if at < self.host.limits.max_filters_per_packet.get() {
-                self.subscribe_one(&subscription, &subscribe.properties, &mut kept)
+        let mut commit = JournalToken::COMMITTED;
+        for (index, subscription) in subscribe.filters.iter().enumerate() {
+            let code = if index < self.server.limits.max_filters_per_packet.get() {
+                self.subscribe_one(&subscription, &subscribe.properties, &mut commit)
             } else {
-                Err((ReasonCode::QuotaExceeded, Cause::Limit))
+                Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
             };
             let code = code.unwrap_or_else(|(code, cause)| {
-                self.host.metrics.refused(Op::Subscribe, cause).add(1);
-                self.tell_filter_refused(&subscription, code, cause);
+                self.server
+                    .metrics
+                    .refused(Operation::Subscribe, cause)
+                    .add(1);
+                self.report_filter_rejection(&subscription, code, cause);
                 if self.is_v5() {
                     code
                 } else {
                     ReasonCode::UnspecifiedError
                 }
             });
-            self.host.metrics.suback(code);
+            self.server.metrics.suback(code);
             codes.push(code);
         }
         let suback = Packet::Suback(Suback {
@@ -48,91 +52,103 @@ impl<I: Intakes> Driver<I> {
             properties: AckProperties::default(),
             codes,
         });
-        self.answer_after(kept, suback)
+        self.send_after_commit(commit, suback)
     }
 
-    /// Says who was refused what. Listener and address stand in the connection's span. The first few are for the operator;
-    /// a client that goes on is no news.
-    fn tell_filter_refused(&mut self, asked: &Subscription, code: ReasonCode, cause: Cause) {
-        let filter = asked.filter.as_ref().ok();
-        if self.told_filters < TOLD_FILTERS {
-            let (no, name) = (No::new(code, cause), filter.map(|it| it.as_str()));
-            self.host
-                .tell_refused(&self.attached, RefusedOp::Subscribe, no, name);
+    /// Logs and records a rejected filter. The connection's span has the listener and the address.
+    fn report_filter_rejection(
+        &mut self,
+        subscription: &Subscription,
+        code: ReasonCode,
+        cause: RejectionCause,
+    ) {
+        let filter = subscription.filter.as_ref().ok();
+        if self.logged_filters < MAX_LOGGED_FILTERS {
+            let (rejection, name) = (
+                ConnectRejection::new(code, cause),
+                filter.map(|filter| filter.as_str()),
+            );
+            self.server
+                .record_rejection(&self.attachment, RefusedOp::Subscribe, rejection, name);
         }
-        let filter = filter.map(|filter| tracing::field::debug(Claim(filter.as_str())));
-        let (code, cause) = (Code(code), cause.as_str());
+        let filter = filter.map(|filter| tracing::field::debug(Untrusted(filter.as_str())));
+        let (code, cause) = (HexCode(code), cause.as_str());
         let principal = &self.session.key().principal;
-        if self.told_filters < TOLD_FILTERS {
+        if self.logged_filters < MAX_LOGGED_FILTERS {
             info!(%principal, filter, cause, %code, "filter refused");
         } else {
             debug!(%principal, filter, cause, %code, "filter refused");
         }
-        self.told_filters = self.told_filters.saturating_add(1);
+        self.logged_filters = self.logged_filters.saturating_add(1);
     }
 
     fn subscribe_one(
         &mut self,
         subscription: &Subscription,
         properties: &SubscribeProperties,
-        kept_at: &mut Token,
-    ) -> Result<ReasonCode, (ReasonCode, Cause)> {
-        let terms = self.connection.terms();
-        if let Some(code) = terms.refuse_subscription(subscription, properties) {
+        commit: &mut JournalToken,
+    ) -> Result<ReasonCode, (ReasonCode, RejectionCause)> {
+        let limits = self.connection.limits();
+        if let Some(code) = limits.subscription_error(subscription, properties) {
             let cause = match code {
-                ReasonCode::TopicFilterInvalid => Cause::BadName,
-                _ => Cause::Unsupported,
+                ReasonCode::TopicFilterInvalid => RejectionCause::BadName,
+                _ => RejectionCause::Unsupported,
             };
             return Err((code, cause));
         }
         let Ok(filter) = &subscription.filter else {
-            return Err((ReasonCode::TopicFilterInvalid, Cause::BadName));
+            return Err((ReasonCode::TopicFilterInvalid, RejectionCause::BadName));
         };
-        if !self.host.receives {
-            // Nothing could ever come: no local exchange and no route to here. [S17-33]
-            return Err((ReasonCode::ImplementationSpecificError, Cause::Unsupported));
+        if !self.server.can_deliver {
+            // No message could ever arrive: local delivery is off and no route ends here.
+            return Err((
+                ReasonCode::ImplementationSpecificError,
+                RejectionCause::Unsupported,
+            ));
         }
-        let filtered = match self.attached.access().subscribe(filter) {
-            SubscribeVerdict::Granted => false,
-            SubscribeVerdict::Filtered => true,
-            SubscribeVerdict::Refused => {
-                return Err((ReasonCode::NotAuthorized, Cause::NotAuthorized));
+        let filtered = match self.attachment.access().authorize_subscribe(filter) {
+            SubscribeAccess::Granted => false,
+            SubscribeAccess::Filtered => true,
+            SubscribeAccess::Denied => {
+                return Err((ReasonCode::NotAuthorized, RejectionCause::NotAuthorized));
             }
         };
         let mut subscriptions = self.session.subscriptions();
-        let known = subscriptions.contains(filter);
-        if !known && subscriptions.len() >= self.host.limits.max_filters_per_session.get() {
-            return Err((ReasonCode::QuotaExceeded, Cause::Limit));
+        let exists = subscriptions.contains(filter);
+        if !exists && subscriptions.len() >= self.server.limits.max_filters_per_session.get() {
+            return Err((ReasonCode::QuotaExceeded, RejectionCause::Limit));
         }
         let mut options = subscription.options;
-        options.max_qos = options.max_qos.min(self.host.terms.max_qos);
+        options.max_qos = options.max_qos.min(self.server.protocol_limits.max_qos);
         let granted = options.max_qos;
-        let kept = router::Subscription {
+        let entry = router::Subscription {
             session: Arc::clone(&self.session),
             options,
             id: properties.subscription_id,
             filtered,
         };
-        // Active in the router before the SUBACK is even written. [mqtt 3.2]
-        let new = self
-            .host
+        // The subscription is active before SUBACK is written.
+        let is_new = self
+            .server
             .router
             .subscribe(
                 filter,
-                kept.clone(),
-                self.host.limits.max_filters_total.get(),
+                entry.clone(),
+                self.server.limits.max_filters_total.get(),
             )
-            .map_err(|router::Full| (ReasonCode::QuotaExceeded, Cause::Limit))?;
+            .map_err(|router::TooManySubscriptions| {
+                (ReasonCode::QuotaExceeded, RejectionCause::Limit)
+            })?;
         subscriptions.insert(filter);
-        let token = self.session.keeper().subscribed(filter, &kept);
-        *kept_at = token.max(*kept_at);
+        let token = self.session.persister().save_subscription(filter, &entry);
+        *commit = token.max(*commit);
         let replay = match options.retain_handling {
             RetainHandling::Send => true,
-            RetainHandling::SendIfNew => new,
+            RetainHandling::SendIfNew => is_new,
             RetainHandling::DoNotSend => false,
         };
-        if replay && self.host.config.options.mqtt.retain && !filter.is_shared() {
-            self.held.replays.begin(filter, kept);
+        if replay && self.server.config.options.mqtt.retain && !filter.is_shared() {
+            self.outgoing.replays.begin(filter, entry);
         }
         Ok(match granted {
             QoS::AtMostOnce => ReasonCode::Success,
@@ -141,32 +157,35 @@ impl<I: Intakes> Driver<I> {
         })
     }
 
-    pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), End> {
-        let mut gone = Vec::new();
-        let mut kept = Token::KEPT;
+    pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), CloseReason> {
+        let mut removed = Vec::new();
+        let mut commit = JournalToken::COMMITTED;
         let mut codes = Vec::with_capacity(unsubscribe.filters.count().min(1024));
         for filter in unsubscribe.filters.iter() {
             codes.push(match filter {
                 Err(_) => ReasonCode::TopicFilterInvalid,
                 Ok(filter) if self.session.subscriptions().remove(&filter) => {
-                    let token = self.session.keeper().unsubscribed(filter.as_bytes());
-                    kept = kept.max(token);
-                    self.held.replays.cancel(&filter);
-                    gone.push(filter);
+                    let token = self
+                        .session
+                        .persister()
+                        .delete_subscription(filter.as_bytes());
+                    commit = commit.max(token);
+                    self.outgoing.replays.cancel(&filter);
+                    removed.push(filter);
                     ReasonCode::Success
                 }
                 Ok(_) => ReasonCode::NoSubscriptionExisted,
             });
         }
-        if !gone.is_empty() {
-            let filters = gone.iter().map(|filter| filter.as_bytes());
-            self.host.router.unsubscribe(&self.session, filters);
+        if !removed.is_empty() {
+            let filters = removed.iter().map(|filter| filter.as_bytes());
+            self.server.router.unsubscribe(&self.session, filters);
         }
         let unsuback = Packet::Unsuback(Unsuback {
             packet_id: unsubscribe.packet_id,
             properties: AckProperties::default(),
             codes,
         });
-        self.answer_after(kept, unsuback)
+        self.send_after_commit(commit, unsuback)
     }
 }

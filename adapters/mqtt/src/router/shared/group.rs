@@ -1,86 +1,91 @@
-//! One shared subscription: who takes the next message. [mqtt 5.5]
+//! Member selection and dispatch for one shared subscription.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::member::{Ready, is_connected, is_too_large, offer};
-use super::{Line, ShareTerms};
+use super::member::{Readiness, is_connected, is_too_large, offer};
+use super::{ShareQueue, ShareSettings};
 use crate::codec::{QoS, TopicFilter};
 use crate::config::{Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
-use crate::router::{Message, Placement, Publication, Recipient, Subscription, Ticket, Tracker};
-use crate::session::{Keeper, MessageCopy, Session, Token};
-use crate::store::keys::{Lane, StoredKey};
+use crate::router::{
+    DeliveryTicket, FanOutTracker, Message, PublishContext, QueueOutcome, Recipient, Subscription,
+};
+use crate::session::{JournalToken, MessageCopy, Persister, Session};
+use crate::store::keys::{QueueId, StoredKey};
 
-/// Members whose load is compared for one message; of more, the next ones in turn.
-const COMPARED: usize = 8;
-/// Messages that a member may not have and that it looks behind for others.
-const PASSED_OVER: usize = 64;
+/// Maximum number of members that the least-in-flight strategy compares per message.
+const MAX_COMPARED: usize = 8;
+/// Maximum number of ineligible messages that a member skips in the queue.
+const MAX_SKIPPED: usize = 64;
 
-/// The members of one share name and filter, and what waits for one of them.
+/// One shared subscription: its members and its queue.
 #[derive(Debug)]
 pub(crate) struct ShareGroup {
-    /// Names it in the trie; never reused.
+    /// Unique number, used as the key in the trie.
     number: u64,
-    /// What topics are matched against, without the share name.
+    /// The filter without its `$share/{name}/` prefix.
     pattern: Box<[u8]>,
     strategy: ShareStrategy,
     reassign: Reassign,
     hasher: RandomState,
     metrics: Arc<ListenerMetrics>,
-    /// Names what waits in the store.
-    stored: StoredKey,
+    /// Key of the group's rows in the store.
+    store_key: StoredKey,
     state: Mutex<State>,
-    /// Something waits; a member that has room looks here before it locks.
-    waits: AtomicBool,
+    /// Whether the queue is non-empty. Lets members skip the lock.
+    has_queued: AtomicBool,
 }
 
 #[derive(Debug)]
 struct State {
     members: Vec<Subscription>,
-    /// The member whose turn it is.
+    /// Index of the next member in round-robin order.
     next: usize,
-    line: Line,
-    /// A routed message was turned back because the line was full.
+    queue: ShareQueue,
+    /// A routed message was rejected because the queue was full.
     route_waits: bool,
 }
 
-/// What became of a message.
+/// The result of offering a message to a shared subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Handed {
-    /// This session has it.
-    To(u64),
-    /// It waits for a member with room.
-    Waits,
-    /// A bound cost it.
+pub(crate) enum Dispatch {
+    /// Assigned to the session with this number.
+    Assigned(u64),
+    /// Queued until a member has space.
+    Queued,
+    /// Dropped because of a limit.
     Dropped,
     /// It exceeds the Maximum Packet Size of every connected member.
     TooLarge,
-    /// No member could ever have it now.
-    Nobody,
+    /// No member is available.
+    NoMember,
 }
 
 impl ShareGroup {
-    pub(super) fn new(filter: &TopicFilter, terms: &ShareTerms) -> Self {
-        static NUMBERS: AtomicU64 = AtomicU64::new(1);
-        let stored = StoredKey::shared(&terms.group, filter.as_bytes());
-        let keeper = Keeper::new(Arc::clone(&terms.journal), Some(Lane::Shared(stored)));
+    pub(super) fn new(filter: &TopicFilter, settings: &ShareSettings) -> Self {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
+        let store_key = StoredKey::shared(&settings.group, filter.as_bytes());
+        let persister = Persister::new(
+            Arc::clone(&settings.journal),
+            Some(QueueId::Shared(store_key)),
+        );
         Self {
-            number: NUMBERS.fetch_add(1, Ordering::Relaxed),
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             pattern: filter.pattern().into(),
-            strategy: terms.strategy,
-            reassign: terms.reassign,
+            strategy: settings.strategy,
+            reassign: settings.reassign,
             hasher: RandomState::new(),
-            metrics: Arc::clone(&terms.metrics),
+            metrics: Arc::clone(&settings.metrics),
             state: Mutex::new(State {
                 members: Vec::new(),
                 next: 0,
-                line: Line::new(terms, keeper),
+                queue: ShareQueue::new(settings, persister),
                 route_waits: false,
             }),
-            stored,
-            waits: AtomicBool::new(false),
+            store_key,
+            has_queued: AtomicBool::new(false),
         }
     }
 
@@ -92,203 +97,207 @@ impl ShareGroup {
         &self.pattern
     }
 
-    /// Names its rows in the store.
-    pub(crate) const fn stored(&self) -> StoredKey {
-        self.stored
+    /// Returns the key of the group's rows in the store.
+    pub(crate) const fn store_key(&self) -> StoredKey {
+        self.store_key
     }
 
-    /// Whether what waits here outlives the process.
-    pub(in crate::router) fn keeps(&self) -> bool {
-        outlives(&self.lock())
+    /// Returns whether the group's queue is persisted.
+    pub(in crate::router) fn is_durable(&self) -> bool {
+        has_durable_member(&self.lock())
     }
 
-    /// Takes what an earlier run of the process kept, in its order.
-    pub(super) fn restore(self: &Arc<Self>, line: Vec<(u64, Arc<Message>)>) {
+    /// Appends messages from the store to the queue.
+    pub(super) fn restore(self: &Arc<Self>, messages: Vec<(u64, Arc<Message>)>) {
         let mut state = self.lock();
-        for (number, message) in line {
+        for (number, message) in messages {
             let qos = message.publish().qos;
-            state.line.restore(MessageCopy {
+            state.queue.restore(MessageCopy {
                 share: Some(Arc::clone(self)),
-                lane: Some(Lane::Shared(self.stored)),
+                queue_id: Some(QueueId::Shared(self.store_key)),
                 seq: number,
                 ..MessageCopy::new(message, qos)
             });
         }
-        self.settle(&state);
+        self.update_has_queued(&state);
     }
 
-    /// Replaces how a session is a member; false when it is none.
+    /// Updates a member's subscription. Returns `false` if the session is not a member.
     pub(super) fn replace(&self, subscription: &Subscription) -> bool {
         let mut state = self.lock();
         let number = subscription.session.number();
         let mut members = state.members.iter_mut();
-        let known = members.find(|it| it.session.number() == number);
-        known.map(|it| it.clone_from(subscription)).is_some()
+        let existing = members.find(|member| member.session.number() == number);
+        existing
+            .map(|member| member.clone_from(subscription))
+            .is_some()
     }
 
     pub(super) fn join(&self, subscription: Subscription) {
         self.lock().members.push(subscription);
     }
 
-    /// Members that are left, or `None` when the session was none.
+    /// Removes a member and returns how many remain, or `None` if the session was not a member.
     pub(super) fn leave(&self, number: u64) -> Option<usize> {
         let mut state = self.lock();
-        let at = state
+        let index = state
             .members
             .iter()
-            .position(|it| it.session.number() == number)?;
-        state.members.remove(at);
-        if at < state.next {
+            .position(|member| member.session.number() == number)?;
+        state.members.remove(index);
+        if index < state.next {
             state.next -= 1;
         }
         if state.members.is_empty() {
-            while let Some(copy) = state.line.pop_front() {
-                state.line.lose(copy);
+            while let Some(copy) = state.queue.pop_front() {
+                state.queue.discard(copy);
             }
         }
         if !has_responsive_member(&state) {
-            state.line.mark_overdue();
+            state.queue.mark_overdue();
         }
-        self.settle(&state);
+        self.update_has_queued(&state);
         Some(state.members.len())
     }
 
-    /// Gives a message to the member whose turn it is, or keeps it until one has room.
-    pub(in crate::router) fn take(
+    /// Assigns a message to a member, or queues it until one has space.
+    pub(in crate::router) fn dispatch(
         self: &Arc<Self>,
         message: &Arc<Message>,
-        publication: &Publication<'_>,
-    ) -> (Handed, Token) {
+        context: &PublishContext<'_>,
+    ) -> (Dispatch, JournalToken) {
         let mut state = self.lock();
-        match publication.tracker {
-            Some(tracker) => self.take_routed(&mut state, message, publication, tracker),
-            None => self.place(&mut state, message, publication, None),
+        match context.tracker {
+            Some(tracker) => self.dispatch_routed(&mut state, message, context, tracker),
+            None => self.assign_or_queue(&mut state, message, context, None),
         }
     }
 
-    /// Takes a routed message, under the same rules as the queue of a session.
-    fn take_routed(
+    /// Dispatches a routed message, under the same rules as a session's queue.
+    fn dispatch_routed(
         self: &Arc<Self>,
         state: &mut State,
         message: &Arc<Message>,
-        publication: &Publication<'_>,
-        tracker: &Tracker<'_>,
-    ) -> (Handed, Token) {
+        context: &PublishContext<'_>,
+        tracker: &FanOutTracker<'_>,
+    ) -> (Dispatch, JournalToken) {
         let recipient = Recipient::SharedGroup;
         let qos0 = message.publish().qos == QoS::AtMostOnce;
-        // The line outlives connections if any member does.
+        // The queue is persistent if any member's session is.
         let mut members = state.members.iter();
-        let placement = match qos0 {
-            false if members.any(|member| member.session.is_persistent()) => Placement::Stored,
-            false if tracker.confirm => Placement::Confirming,
-            false | true => Placement::Sent,
+        let outcome = match qos0 {
+            false if members.any(|member| member.session.is_persistent()) => QueueOutcome::Stored,
+            false if tracker.confirm => QueueOutcome::Confirming,
+            false | true => QueueOutcome::Sent,
         };
         // An evicted copy that the route still waits for would become a dead letter.
-        let may_evict = !(placement == Placement::Confirming && tracker.backpressure);
-        if !qos0 && state.line.rejects(message.cost(), may_evict) {
-            tracker.record(Placement::Full);
+        let may_evict = !(outcome == QueueOutcome::Confirming && tracker.backpressure);
+        if !qos0 && state.queue.rejects(message.cost(), may_evict) {
+            tracker.record(QueueOutcome::Full);
             state.route_waits = true;
-            return (Handed::Dropped, Token::KEPT);
+            return (Dispatch::Dropped, JournalToken::COMMITTED);
         }
-        let mut ticket = match placement {
-            Placement::Confirming => Some(tracker.confirmation(recipient, false)),
-            _ if !qos0 && tracker.backpressure && state.line.is_tight() => Some(tracker.delay()),
+        let mut ticket = match outcome {
+            QueueOutcome::Confirming => Some(tracker.confirmation(recipient, false)),
+            _ if !qos0 && tracker.backpressure && state.queue.is_congested() => {
+                Some(tracker.delay())
+            }
             _ => None,
         };
         if ticket.is_some() && !has_responsive_member(state) {
-            ticket = ticket.and_then(Ticket::into_overdue);
+            ticket = ticket.and_then(DeliveryTicket::into_overdue);
         }
-        let (handed, kept) = self.place(state, message, publication, ticket);
+        let (handed, commit) = self.assign_or_queue(state, message, context, ticket);
         match handed {
-            Handed::To(_) | Handed::Waits => tracker.record(placement),
-            Handed::Dropped => tracker.record(Placement::Dropped),
-            Handed::TooLarge => tracker.confirmation(recipient, false).refused(),
-            Handed::Nobody => {}
+            Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
+            Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
+            Dispatch::TooLarge => tracker.confirmation(recipient, false).rejected(),
+            Dispatch::NoMember => {}
         }
-        (handed, kept)
+        (handed, commit)
     }
 
-    /// Stops routes from waiting for the line if no member is responsive.
+    /// Stops routes from waiting for the queue if no member is responsive.
     pub(super) fn release_routes(&self) {
         let mut state = self.lock();
-        if !state.line.is_empty() && !has_responsive_member(&state) {
-            state.line.mark_overdue();
+        if !state.queue.is_empty() && !has_responsive_member(&state) {
+            state.queue.mark_overdue();
         }
     }
 
-    fn place(
+    fn assign_or_queue(
         self: &Arc<Self>,
         state: &mut State,
         message: &Arc<Message>,
-        publication: &Publication<'_>,
-        ticket: Option<Ticket>,
-    ) -> (Handed, Token) {
+        context: &PublishContext<'_>,
+        ticket: Option<DeliveryTicket>,
+    ) -> (Dispatch, JournalToken) {
         let qos = message.publish().qos;
         let copy = MessageCopy {
             ticket,
             share: Some(Arc::clone(self)),
             ..MessageCopy::new(Arc::clone(message), qos)
         };
-        let first = self.first(state, message, publication.origin);
-        // What waits was here before; QoS 0 has no order with it.
-        let mut copy = if state.line.is_empty() || qos == QoS::AtMostOnce {
-            match offer(&state.members, first, copy, Ready::Now) {
-                Ok((at, kept)) => return (self.handed(state, at), kept),
+        let first = self.first_candidate(state, message, context.origin);
+        // Do not overtake queued messages. QoS 0 is not ordered relative to them.
+        let mut copy = if state.queue.is_empty() || qos == QoS::AtMostOnce {
+            match offer(&state.members, first, copy, Readiness::Now) {
+                Ok((index, commit)) => return (self.record_assignment(state, index), commit),
                 Err(copy) => copy,
             }
         } else {
             copy
         };
-        let waits = qos != QoS::AtMostOnce && publication.receivers.is_none();
+        let can_queue = qos != QoS::AtMostOnce && context.receivers.is_none();
         if is_too_large(&state.members, &copy) {
             self.metrics.too_large_for_peer.add(1);
             if let Some(ticket) = copy.ticket.take() {
-                ticket.refused();
+                ticket.rejected();
             }
-            return (Handed::TooLarge, Token::KEPT);
+            return (Dispatch::TooLarge, JournalToken::COMMITTED);
         }
-        if !waits {
-            // It cannot wait here, so it waits at somebody who is connected.
-            return match offer(&state.members, first, copy, Ready::Connected) {
-                Ok((at, kept)) => (self.handed(state, at), kept),
+        if !can_queue {
+            // The copy cannot use the group's queue, so queue it at any connected member.
+            return match offer(&state.members, first, copy, Readiness::Connected) {
+                Ok((index, commit)) => (self.record_assignment(state, index), commit),
                 Err(copy) if is_connected(&state.members) => {
-                    state.line.lose(copy);
-                    (Handed::Dropped, Token::KEPT)
+                    state.queue.discard(copy);
+                    (Dispatch::Dropped, JournalToken::COMMITTED)
                 }
-                Err(_) => (Handed::Nobody, Token::KEPT),
+                Err(_) => (Dispatch::NoMember, JournalToken::COMMITTED),
             };
         }
         if state.members.is_empty() {
-            return (Handed::Nobody, Token::KEPT);
+            return (Dispatch::NoMember, JournalToken::COMMITTED);
         }
-        let was_empty = state.line.is_empty();
+        let was_empty = state.queue.is_empty();
         let mut members = state.members.iter();
-        // What stands in front may be for others only, or there was no room in what all sessions may hold together. Then
-        // nothing else would make this member look.
-        let idle = members.find(|it| it.is_ready(&copy, Ready::Now));
-        let idle = idle.map(|it| Arc::clone(&it.session));
-        let outlives = outlives(state);
-        let (taken, kept) = state.line.push_back(copy, outlives);
-        self.waits.store(true, Ordering::Release);
+        // A member can be idle although the queue is non-empty, if it is ineligible for the first
+        // messages or the memory budget was exhausted. Nothing else would wake it.
+        let idle = members.find(|member| member.is_ready(&copy, Readiness::Now));
+        let idle = idle.map(|member| Arc::clone(&member.session));
+        let durable = has_durable_member(state);
+        let (queued, commit) = state.queue.push_back(copy, durable);
+        self.has_queued.store(true, Ordering::Release);
         if was_empty {
-            // A member that got room since it was asked may have looked before something waited.
-            self.hand_on(state);
+            // A member may have gained space, and found the queue empty, since the offer above.
+            self.drain_queue(state);
         }
-        if let Some(idle) = idle.filter(|_| !state.line.is_empty()) {
+        if let Some(idle) = idle.filter(|_| !state.queue.is_empty()) {
             idle.waker().wake();
         }
-        let handed = if taken {
-            Handed::Waits
+        let dispatch = if queued {
+            Dispatch::Queued
         } else {
-            Handed::Dropped
+            Dispatch::Dropped
         };
-        (handed, kept)
+        (dispatch, commit)
     }
 
-    /// Lets a member take what waits, as far as its window goes. True when it could have more, but all sessions together hold
-    /// too much now.
-    pub(super) fn draw(&self, session: &Session) -> bool {
-        if !self.waits.load(Ordering::Acquire) {
+    /// Moves queued messages to a member, up to its send window. Returns `true` if the memory
+    /// budget stopped it.
+    pub(super) fn pull(&self, session: &Session) -> bool {
+        if !self.has_queued.load(Ordering::Acquire) {
             return false;
         }
         let mut state = self.lock();
@@ -296,77 +305,77 @@ impl ShareGroup {
         let found = state
             .members
             .iter()
-            .position(|it| it.session.number() == number);
-        let Some(at) = found else { return false };
-        let member = state.members[at].clone();
-        // Messages it may not have stay for the others, in their order.
-        let mut passed = Vec::new();
+            .position(|member| member.session.number() == number);
+        let Some(index) = found else { return false };
+        let member = state.members[index].clone();
+        // Messages for which the member is ineligible keep their position.
+        let mut skipped = Vec::new();
         let mut starved = false;
-        while passed.len() < PASSED_OVER
-            && let Some(copy) = state.line.pop_front()
+        while skipped.len() < MAX_SKIPPED
+            && let Some(copy) = state.queue.pop_front()
         {
-            match member.offer(copy, Ready::Now) {
+            match member.offer(copy, Readiness::Now) {
                 Ok(_) => {}
-                Err(copy) if member.may_have(&copy) => {
-                    starved = member.is_ready(&copy, Ready::Now);
-                    state.line.put_back(copy);
+                Err(copy) if member.is_eligible(&copy) => {
+                    starved = member.is_ready(&copy, Readiness::Now);
+                    state.queue.put_back(copy);
                     break;
                 }
-                Err(copy) => passed.push(copy),
+                Err(copy) => skipped.push(copy),
             }
         }
-        for copy in passed.into_iter().rev() {
-            state.line.put_back(copy);
+        for copy in skipped.into_iter().rev() {
+            state.queue.put_back(copy);
         }
-        self.settle(&state);
-        if !state.line.is_tight() && std::mem::take(&mut state.route_waits) {
+        self.update_has_queued(&state);
+        if !state.queue.is_congested() && std::mem::take(&mut state.route_waits) {
             session.notify_routes();
         }
         starved
     }
 
-    /// Takes back what a session that ended did not finish, in its order.
-    pub(crate) fn take_back(&self, copies: Vec<MessageCopy>) {
+    /// Puts a member's unacknowledged copies back at the front of the queue, in order.
+    pub(crate) fn requeue(&self, copies: Vec<MessageCopy>) {
         let mut state = self.lock();
-        let outlives = outlives(&state);
+        let durable = has_durable_member(&state);
         for copy in copies.into_iter().rev() {
-            state.line.push_front(copy, outlives);
+            state.queue.push_front(copy, durable);
         }
-        self.hand_on(&mut state);
+        self.drain_queue(&mut state);
         drop(state);
         self.release_routes();
     }
 
-    /// Whether others get a copy that a member was sent and did not acknowledge before its connection ended.
-    pub(crate) fn takes_back(&self, copy: &MessageCopy) -> bool {
+    /// Returns whether an in-flight copy is reassigned when its member disconnects.
+    pub(crate) fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool {
         self.reassign == Reassign::OnDisconnect && copy.qos == QoS::AtLeastOnce
     }
 
-    /// Counts a message that a member had and nobody else may have.
+    /// Counts a copy that cannot be reassigned as dropped.
     pub(crate) fn count_lost(&self) {
-        self.lock().line.count_lost();
+        self.lock().queue.count_lost();
     }
 
-    /// Gives what waits to whoever has room.
-    fn hand_on(&self, state: &mut State) {
-        while let Some(copy) = state.line.pop_front() {
-            let first = self.first(state, &copy.message, None);
-            match offer(&state.members, first, copy, Ready::Now) {
-                Ok((at, _)) => {
-                    self.handed(state, at);
+    /// Assigns queued messages to members that have space.
+    fn drain_queue(&self, state: &mut State) {
+        while let Some(copy) = state.queue.pop_front() {
+            let first = self.first_candidate(state, &copy.message, None);
+            match offer(&state.members, first, copy, Readiness::Now) {
+                Ok((index, _)) => {
+                    self.record_assignment(state, index);
                 }
-                Err(copy) if state.members.is_empty() => state.line.lose(copy),
+                Err(copy) if state.members.is_empty() => state.queue.discard(copy),
                 Err(copy) => {
-                    state.line.put_back(copy);
+                    state.queue.put_back(copy);
                     break;
                 }
             }
         }
-        self.settle(state);
+        self.update_has_queued(state);
     }
 
-    /// The member that is asked first.
-    fn first(&self, state: &State, message: &Message, origin: Option<u64>) -> usize {
+    /// Returns the index of the member to try first.
+    fn first_candidate(&self, state: &State, message: &Message, origin: Option<u64>) -> usize {
         let count = state.members.len().max(1);
         let hash = |hash: u64| usize::try_from(hash % count as u64).unwrap_or(0);
         match self.strategy {
@@ -374,28 +383,29 @@ impl ShareGroup {
             ShareStrategy::Random => hash(rand::random()),
             ShareStrategy::HashTopic => hash(self.hasher.hash_one(message.topic())),
             ShareStrategy::HashClient => hash(self.hasher.hash_one(origin)),
-            ShareStrategy::LeastInflight => (0..state.members.len().min(COMPARED))
+            ShareStrategy::LeastInflight => (0..state.members.len().min(MAX_COMPARED))
                 .map(|step| (state.next + step) % count)
-                .filter_map(|at| {
-                    let load = state.members[at].session.outbound().load()?;
-                    Some((load, at))
+                .filter_map(|index| {
+                    let load = state.members[index].session.outbound().load()?;
+                    Some((load, index))
                 })
                 .min_by_key(|(load, _)| *load)
-                .map_or(state.next % count, |(_, at)| at),
+                .map_or(state.next % count, |(_, index)| index),
         }
     }
 
-    fn handed(&self, state: &mut State, at: usize) -> Handed {
+    fn record_assignment(&self, state: &mut State, index: usize) -> Dispatch {
         state.next = match self.strategy {
-            ShareStrategy::Sticky => at,
-            _ => at + 1,
+            ShareStrategy::Sticky => index,
+            _ => index + 1,
         };
-        Handed::To(state.members[at].session.number())
+        Dispatch::Assigned(state.members[index].session.number())
     }
 
-    /// Says whether something waits, before the lock is given back.
-    fn settle(&self, state: &State) {
-        self.waits.store(!state.line.is_empty(), Ordering::Release);
+    /// Updates `has_queued`. Call it before releasing the lock.
+    fn update_has_queued(&self, state: &State) {
+        self.has_queued
+            .store(!state.queue.is_empty(), Ordering::Release);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -408,8 +418,8 @@ fn has_responsive_member(state: &State) -> bool {
     members.any(|member| member.session.outbound().is_responsive())
 }
 
-/// Whether a member outlives the process, and what waits with it.
-fn outlives(state: &State) -> bool {
+/// Returns whether any member's session is durable, which makes the queue durable.
+fn has_durable_member(state: &State) -> bool {
     let mut members = state.members.iter();
-    members.any(|member| member.session.keeper().keeps())
+    members.any(|member| member.session.persister().is_durable())
 }

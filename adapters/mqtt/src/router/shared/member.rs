@@ -1,56 +1,61 @@
-//! What one member of a shared subscription takes. [mqtt 5.5]
+//! Eligibility of a shared subscription's members for a message.
 
-use crate::codec::{Encoder, Hop, PacketId, QoS, SubscriptionIds};
+use crate::codec::{Encoder, PacketId, PublishRef, QoS, SubscriptionIds};
 use crate::router::Subscription;
-use crate::session::{MessageCopy, Outbound, Reader, Token};
+use crate::session::{JournalToken, MessageCopy, OutboundQueue, ReceiverLimits};
 
-/// How much a member has to be ready for a message.
+/// The readiness that a member needs in order to receive a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ready {
-    /// It can be sent now.
+pub(super) enum Readiness {
+    /// The message can be sent immediately.
     Now,
-    /// Its client is connected, and the message may wait in its own queue.
+    /// The client is connected. The message may wait in its queue.
     Connected,
 }
 
-/// Asks the members from `first` on, in turn; the place of the one that took it and when it is kept there, or the message
-/// back.
+/// Offers a copy to each member in turn, starting at `first`. Returns the index of the member that
+/// accepted it and the commit token, or the copy if none did.
 pub(super) fn offer(
     members: &[Subscription],
     first: usize,
     mut copy: MessageCopy,
-    ready: Ready,
-) -> Result<(usize, Token), MessageCopy> {
+    ready: Readiness,
+) -> Result<(usize, JournalToken), MessageCopy> {
     for step in 0..members.len() {
-        let at = (first + step) % members.len();
-        match members[at].offer(copy, ready) {
-            Ok(kept) => return Ok((at, kept)),
-            Err(back) => copy = back,
+        let index = (first + step) % members.len();
+        match members[index].offer(copy, ready) {
+            Ok(commit) => return Ok((index, commit)),
+            Err(returned) => copy = returned,
         }
     }
     Err(copy)
 }
 
-/// Whether any client is there.
+/// Returns whether any member is connected.
 pub(super) fn is_connected(members: &[Subscription]) -> bool {
     let mut members = members.iter();
-    members.any(|member| member.session.outbound().reader().is_some())
+    members.any(|member| member.session.outbound().receiver().is_some())
 }
 
-/// Whether clients are connected and the message is above the packet size of each.
+/// Returns whether there are connected members and the message exceeds the Maximum Packet Size of
+/// each.
 pub(super) fn is_too_large(members: &[Subscription], copy: &MessageCopy) -> bool {
-    let readers = members.iter().filter_map(|member| {
-        let reader = member.session.outbound().reader()?;
-        Some((member, reader))
+    let receivers = members.iter().filter_map(|member| {
+        let receiver = member.session.outbound().receiver()?;
+        Some((member, receiver))
     });
-    let mut readers = readers.peekable();
-    readers.peek().is_some() && readers.all(|(member, reader)| !member.fits(copy, reader))
+    let mut receivers = receivers.peekable();
+    receivers.peek().is_some() && receivers.all(|(member, receiver)| !member.fits(copy, receiver))
 }
 
 impl Subscription {
-    /// Gives the copy to this member, or back: looked at and taken under one lock, so that nothing comes between.
-    pub(super) fn offer(&self, mut copy: MessageCopy, ready: Ready) -> Result<Token, MessageCopy> {
-        if !self.is_granted(&copy) {
+    /// Queues the copy for this member or returns it. The check and the push are atomic.
+    pub(super) fn offer(
+        &self,
+        mut copy: MessageCopy,
+        ready: Readiness,
+    ) -> Result<JournalToken, MessageCopy> {
+        if !self.is_authorized(&copy) {
             return Err(copy);
         }
         let published = copy.message.publish();
@@ -58,11 +63,11 @@ impl Subscription {
         copy.retain = published.retain && self.options.retain_as_published;
         copy.qos = qos.min(self.options.max_qos);
         copy.subscription_ids = self.id.into_iter().collect();
-        let accepted = self
-            .session
-            .accept(copy, |outbound, copy| self.is_open(outbound, copy, ready));
+        let accepted = self.session.try_enqueue(copy, |outbound, copy| {
+            self.has_capacity(outbound, copy, ready)
+        });
         accepted.map_err(|mut copy| {
-            // As it came: the next one is asked with the message as it was published.
+            // Reset this member's options before the copy is offered to the next one.
             copy.qos = qos;
             copy.retain = false;
             copy.subscription_ids = SubscriptionIds::default();
@@ -70,46 +75,47 @@ impl Subscription {
         })
     }
 
-    /// Whether the member takes the message when it is offered.
-    pub(super) fn is_ready(&self, copy: &MessageCopy, ready: Ready) -> bool {
-        self.is_granted(copy) && self.is_open(&self.session.outbound(), copy, ready)
+    /// Returns whether the member would accept the message.
+    pub(super) fn is_ready(&self, copy: &MessageCopy, ready: Readiness) -> bool {
+        self.is_authorized(copy) && self.has_capacity(&self.session.outbound(), copy, ready)
     }
 
-    fn is_granted(&self, copy: &MessageCopy) -> bool {
-        self.session.may_get(self.filtered, copy.message.topic())
+    fn is_authorized(&self, copy: &MessageCopy) -> bool {
+        self.session
+            .may_deliver(self.filtered, copy.message.topic())
     }
 
-    fn is_open(&self, outbound: &Outbound, copy: &MessageCopy, ready: Ready) -> bool {
-        let Some(reader) = outbound.reader() else {
+    fn has_capacity(&self, outbound: &OutboundQueue, copy: &MessageCopy, ready: Readiness) -> bool {
+        let Some(receiver) = outbound.receiver() else {
             return false;
         };
         let qos = copy.message.publish().qos.min(self.options.max_qos);
-        let open = ready == Ready::Connected || outbound.is_open(qos, copy.message.cost());
-        open && self.fits(copy, reader)
+        let open = ready == Readiness::Connected || outbound.can_send_now(qos, copy.message.cost());
+        open && self.fits(copy, receiver)
     }
 
-    /// Whether only a full window can keep the message from this member.
-    pub(super) fn may_have(&self, copy: &MessageCopy) -> bool {
-        let reader = self.session.outbound().reader();
-        self.is_granted(copy) && reader.is_none_or(|reader| self.fits(copy, reader))
+    /// Returns whether the member is authorized for the message and accepts its size.
+    pub(super) fn is_eligible(&self, copy: &MessageCopy) -> bool {
+        let receiver = self.session.outbound().receiver();
+        self.is_authorized(copy) && receiver.is_none_or(|receiver| self.fits(copy, receiver))
     }
 
-    /// Whether the message is within the client's Maximum Packet Size, sent to this member.
-    fn fits(&self, copy: &MessageCopy, reader: Reader) -> bool {
+    /// Returns whether the encoded message fits the client's Maximum Packet Size.
+    fn fits(&self, copy: &MessageCopy, receiver: ReceiverLimits) -> bool {
         let message = &copy.message;
-        // What a copy is charged with is never less than its packet.
-        if message.cost() <= reader.max_packet_bytes {
+        // The cost is an upper bound on the packet size.
+        if message.cost() <= receiver.max_packet_bytes {
             return true;
         }
         let publish = message.publish();
         let qos = publish.qos.min(self.options.max_qos);
-        let hop = Hop {
+        let outgoing = PublishRef {
             qos,
             packet_id: PacketId::new(1).filter(|_| qos != QoS::AtMostOnce),
             subscription_ids: &self.id.into_iter().collect(),
             message_expiry_secs: message.expires_at().map(|_| 1),
-            ..Hop::from(publish)
+            ..PublishRef::from(publish)
         };
-        Encoder::new(reader.version).publish_len(hop) <= reader.max_packet_bytes
+        Encoder::new(receiver.version).publish_len(outgoing) <= receiver.max_packet_bytes
     }
 }

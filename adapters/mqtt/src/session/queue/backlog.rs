@@ -1,7 +1,7 @@
-//! Copies of QoS 1 and 2 that wait, in order. Of a long queue only the ends are in memory. [mqtt 12.1]
+//! The unsent QoS 1 and 2 copies of a session. A long durable queue keeps only its ends in memory.
 //!
 //! ```text
-//! <- client   front: in memory | stored: a few numbers each, the rest is in the store | back: not written yet   <- publishers
+//! client <- | front: in memory | stored: metadata only | back: in memory | <- publishers
 //! ```
 
 use std::collections::VecDeque;
@@ -10,25 +10,25 @@ use std::ops::RangeInclusive;
 use tokio::time::Instant;
 
 use super::MessageCopy;
-use crate::router::Stored;
+use crate::router::ContentLocation;
 
-/// Bytes that are read from the store at once, if one copy alone is not larger.
+/// Maximum size of one read from the store, unless a single copy is larger.
 const READ_BYTES: usize = 256 << 10;
 
-/// What is remembered of a copy that only the store has.
+/// The in-memory metadata of a copy that was spilled to the store.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredCopy {
     pub(crate) seq: u64,
-    /// What it is charged with in the queue.
+    /// Size counted against the queue limit.
     pub(crate) cost: usize,
-    /// Where the store has its content.
-    pub(crate) content: Stored,
+    /// Location of the message in the store.
+    pub(crate) content: ContentLocation,
     pub(crate) expires_at: Option<Instant>,
 }
 
 impl StoredCopy {
-    /// `None` while the content is in no row.
-    fn of(copy: &MessageCopy) -> Option<Self> {
+    /// Returns `None` if the message has not been written yet.
+    fn from_copy(copy: &MessageCopy) -> Option<Self> {
         Some(Self {
             seq: copy.seq,
             cost: copy.message.cost(),
@@ -38,24 +38,24 @@ impl StoredCopy {
     }
 }
 
-/// A copy that waits, wherever it is.
+/// A queued copy, in memory or spilled to the store.
 #[derive(Debug)]
-pub(crate) enum Entry {
-    Here(MessageCopy),
+pub(crate) enum BacklogEntry {
+    InMemory(MessageCopy),
     Stored(StoredCopy),
 }
 
-impl Entry {
+impl BacklogEntry {
     pub(super) fn expires_at(&self) -> Option<Instant> {
         match self {
-            Self::Here(copy) => copy.message.expires_at(),
+            Self::InMemory(copy) => copy.message.expires_at(),
             Self::Stored(copy) => copy.expires_at,
         }
     }
 
     pub(crate) fn seq(&self) -> u64 {
         match self {
-            Self::Here(copy) => copy.seq,
+            Self::InMemory(copy) => copy.seq,
             Self::Stored(copy) => copy.seq,
         }
     }
@@ -63,7 +63,7 @@ impl Entry {
 
 #[derive(Debug)]
 pub(super) struct Backlog {
-    /// Copies that are in memory at each end of a long queue.
+    /// Number of copies kept in memory at each end.
     cache: usize,
     front: VecDeque<MessageCopy>,
     stored: VecDeque<StoredCopy>,
@@ -80,20 +80,20 @@ impl Backlog {
         }
     }
 
-    /// Takes everything out.
+    /// Returns the backlog and leaves an empty one.
     pub(super) fn take(&mut self) -> Self {
         std::mem::replace(self, Self::new(self.cache))
     }
 
-    pub(super) fn push_back(&mut self, entry: Entry) {
-        let all_here = self.stored.is_empty() && self.back.is_empty();
+    pub(super) fn push_back(&mut self, entry: BacklogEntry) {
+        let all_in_memory = self.stored.is_empty() && self.back.is_empty();
         match entry {
-            Entry::Here(copy) if all_here && self.front.len() < self.cache => {
+            BacklogEntry::InMemory(copy) if all_in_memory && self.front.len() < self.cache => {
                 self.front.push_back(copy);
             }
-            Entry::Here(copy) => self.back.push_back(copy),
-            Entry::Stored(copy) => {
-                // What came before it goes to the front.
+            BacklogEntry::InMemory(copy) => self.back.push_back(copy),
+            BacklogEntry::Stored(copy) => {
+                // Older copies must stay ahead of it.
                 if self.stored.is_empty() {
                     self.front.append(&mut self.back);
                 }
@@ -106,71 +106,72 @@ impl Backlog {
         self.front.push_front(copy);
     }
 
-    /// The next copy, if it is here.
-    pub(super) fn pop_here(&mut self) -> Option<MessageCopy> {
+    /// Removes the next copy if it is in memory.
+    pub(super) fn pop_in_memory(&mut self) -> Option<MessageCopy> {
         if self.front.is_empty() && self.stored.is_empty() {
             std::mem::swap(&mut self.front, &mut self.back);
         }
         self.front.pop_front()
     }
 
-    /// The next copy, wherever it is.
-    pub(super) fn pop(&mut self) -> Option<Entry> {
-        let here = self.pop_here().map(Entry::Here);
-        here.or_else(|| self.stored.pop_front().map(Entry::Stored))
+    /// Removes the next entry.
+    pub(super) fn pop(&mut self) -> Option<BacklogEntry> {
+        let in_memory = self.pop_in_memory().map(BacklogEntry::InMemory);
+        in_memory.or_else(|| self.stored.pop_front().map(BacklogEntry::Stored))
     }
 
-    /// The number of the next copy.
+    /// Returns the sequence number of the next copy.
     pub(super) fn next_seq(&self) -> Option<u64> {
-        let here = self.front.front().map(|copy| copy.seq);
+        let in_memory = self.front.front().map(|copy| copy.seq);
         let stored = || self.stored.front().map(|copy| copy.seq);
-        here.or_else(stored)
+        in_memory
+            .or_else(stored)
             .or_else(|| self.back.front().map(|copy| copy.seq))
     }
 
-    /// Everything, in order.
-    pub(super) fn into_entries(self) -> impl Iterator<Item = Entry> {
-        let front = self.front.into_iter().map(Entry::Here);
-        let stored = self.stored.into_iter().map(Entry::Stored);
+    /// Returns all entries in order.
+    pub(super) fn into_entries(self) -> impl Iterator<Item = BacklogEntry> {
+        let front = self.front.into_iter().map(BacklogEntry::InMemory);
+        let stored = self.stored.into_iter().map(BacklogEntry::Stored);
         front
             .chain(stored)
-            .chain(self.back.into_iter().map(Entry::Here))
+            .chain(self.back.into_iter().map(BacklogEntry::InMemory))
     }
 
-    pub(super) fn here(&self) -> impl Iterator<Item = &MessageCopy> {
+    pub(super) fn in_memory(&self) -> impl Iterator<Item = &MessageCopy> {
         self.front.iter().chain(&self.back)
     }
 
-    pub(super) fn here_mut(&mut self) -> impl Iterator<Item = &mut MessageCopy> {
+    pub(super) fn in_memory_mut(&mut self) -> impl Iterator<Item = &mut MessageCopy> {
         self.front.iter_mut().chain(&mut self.back)
     }
 
-    /// Leaves the oldest copy of the back to the store if it `may` be and more than `keep` are there. Returns what was in
-    /// memory.
+    /// Spills and returns the oldest copy of `back`, if `back` has more than `keep` copies and
+    /// `can_spill` allows it.
     pub(super) fn spill(
         &mut self,
         keep: usize,
-        may: impl FnOnce(&MessageCopy) -> bool,
+        can_spill: impl FnOnce(&MessageCopy) -> bool,
     ) -> Option<MessageCopy> {
         let oldest = self.back.front().filter(|_| self.back.len() > keep)?;
-        let stored = StoredCopy::of(oldest).filter(|_| may(oldest))?;
+        let stored = StoredCopy::from_copy(oldest).filter(|_| can_spill(oldest))?;
         self.stored.push_back(stored);
         self.back.pop_front()
     }
 
-    /// Leaves the last copy of the front to the store if it `may` be.
+    /// Spills and returns the newest copy of `front`, if `can_spill` allows it.
     pub(super) fn spill_front(
         &mut self,
-        may: impl FnOnce(&MessageCopy) -> bool,
+        can_spill: impl FnOnce(&MessageCopy) -> bool,
     ) -> Option<MessageCopy> {
         let last = self.front.back()?;
-        let stored = StoredCopy::of(last).filter(|_| may(last))?;
+        let stored = StoredCopy::from_copy(last).filter(|_| can_spill(last))?;
         self.stored.push_front(stored);
         self.front.pop_back()
     }
 
-    /// The copies to be read from the store next; `None` while there are enough here.
-    pub(super) fn wanted(&self) -> Option<RangeInclusive<u64>> {
+    /// Returns the sequence numbers to load next, or `None` if enough copies are in memory.
+    pub(super) fn range_to_load(&self) -> Option<RangeInclusive<u64>> {
         if self.front.len() >= (self.cache / 2).max(1) {
             return None;
         }
@@ -186,13 +187,13 @@ impl Backlog {
         Some(first.seq..=last)
     }
 
-    /// The next copy that the store was asked for, up to `last`.
+    /// Removes the next spilled entry if its sequence number is at most `last`.
     pub(super) fn pop_stored(&mut self, last: u64) -> Option<StoredCopy> {
         self.stored.pop_front_if(|copy| copy.seq <= last)
     }
 
-    /// Puts a copy that was read behind the others that are here.
-    pub(super) fn recalled(&mut self, copy: MessageCopy) {
+    /// Appends a loaded copy to `front`.
+    pub(super) fn push_loaded(&mut self, copy: MessageCopy) {
         self.front.push_back(copy);
     }
 

@@ -1,93 +1,93 @@
-//! Random lives of copies over a store that fails, refuses and lies, against a model of what must be there. [mqtt 12.1]
+//! Model-based test of the writer, with random operations on a store that fails at random.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use weida_bridge::store::KeyRange;
 
-use super::tests::{Fails, Frail, is_kept, over};
+use super::tests::{Fault, FaultyStore, is_committed, writer_on};
 use super::*;
 use crate::router::test_message;
 use crate::session::Journal;
-use crate::store::keys::{Lane, StoredKey, Table, number_of, queued};
-use crate::store::rows::{Body, MessageRow, QueueRow, open};
+use crate::store::keys::{QueueId, StoredKey, Table, number_of, queued};
+use crate::store::rows::{MessageRow, QueueBody, QueueRow, open};
 
-const LANES: [Lane; 3] = [
-    Lane::Session(StoredKey([1; 16])),
-    Lane::Session(StoredKey([2; 16])),
-    Lane::Shared(StoredKey([3; 16])),
+const QUEUES: [QueueId; 3] = [
+    QueueId::Session(StoredKey([1; 16])),
+    QueueId::Session(StoredKey([2; 16])),
+    QueueId::Shared(StoredKey([3; 16])),
 ];
 
-/// Numbers that are the same in every run of one seed.
-struct Dice(u64);
+/// A small deterministic random number generator.
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
+impl Rng {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % sides as u64) as usize
+        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
     }
 }
 
-/// A copy that its client has not finished.
-struct Live {
-    at: CopyKey,
+/// A copy that has not completed.
+struct LiveCopy {
+    key: CopyKey,
     message: Arc<Message>,
     qos: QoS,
-    /// What its publisher waits for.
-    published: Token,
-    /// Set once its client has it: what PUBREL waits for.
-    received: Option<Token>,
+    /// The token that the publisher waits for.
+    published: JournalToken,
+    /// The token that PUBREL waits for, once PUBREC is received.
+    received: Option<JournalToken>,
 }
 
 struct Model {
-    writer: Arc<Writer>,
-    store: Arc<Frail>,
-    bodies: Bodies,
-    live: Vec<Live>,
+    writer: Arc<StoreWriter>,
+    store: Arc<FaultyStore>,
+    bodies: BodyRefCounts,
+    live: Vec<LiveCopy>,
     next: [u64; 3],
     messages: usize,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Model {
     fn new(seed: u64) -> Self {
-        let store = Frail::new();
+        let store = FaultyStore::new();
         Self {
-            writer: over(Arc::clone(&store) as Arc<dyn Store>),
+            writer: writer_on(Arc::clone(&store) as Arc<dyn Store>),
             store,
-            bodies: Bodies::default(),
+            bodies: BodyRefCounts::default(),
             live: Vec::new(),
             next: [0; 3],
             messages: 0,
-            dice: Dice(seed),
+            rng: Rng(seed),
         }
     }
 
-    fn place(&mut self) -> CopyKey {
-        let lane = self.dice.roll(LANES.len());
-        self.next[lane] += 1;
-        (LANES[lane], self.next[lane])
+    fn next_key(&mut self) -> CopyKey {
+        let queue = self.rng.below(QUEUES.len());
+        self.next[queue] += 1;
+        (QUEUES[queue], self.next[queue])
     }
 
-    fn queue(&self, live: &Live, from: Option<CopyKey>) -> Token {
+    fn queue(&self, live: &LiveCopy, from: Option<CopyKey>) -> JournalToken {
         let copy = MessageCopy {
-            seq: live.at.1,
+            seq: live.key.1,
             ..MessageCopy::new(Arc::clone(&live.message), live.qos)
         };
-        self.writer.queued(live.at.0, &copy, from, true)
+        self.writer.save_copy(live.key.0, &copy, from, true)
     }
 
     fn publish(&mut self) {
         self.messages += 1;
         let message = test_message(&format!("m{}", self.messages));
-        for _ in 0..=self.dice.roll(2) {
-            let mut live = Live {
-                at: self.place(),
+        for _ in 0..=self.rng.below(2) {
+            let mut live = LiveCopy {
+                key: self.next_key(),
                 message: Arc::clone(&message),
-                qos: [QoS::AtLeastOnce, QoS::ExactlyOnce][self.dice.roll(2)],
-                published: Token::KEPT,
+                qos: [QoS::AtLeastOnce, QoS::ExactlyOnce][self.rng.below(2)],
+                published: JournalToken::COMMITTED,
                 received: None,
             };
             live.published = self.queue(&live, None);
@@ -99,33 +99,34 @@ impl Model {
         if self.live.is_empty() {
             return self.publish();
         }
-        let at = self.dice.roll(self.live.len());
-        match self.dice.roll(8) {
+        let index = self.rng.below(self.live.len());
+        match self.rng.below(8) {
             0..3 => self.publish(),
-            3..5 if self.live[at].received.is_none() => {
-                let to = self.place();
-                let from = std::mem::replace(&mut self.live[at].at, to);
-                self.queue(&self.live[at], Some(from));
+            3..5 if self.live[index].received.is_none() => {
+                let to = self.next_key();
+                let from = std::mem::replace(&mut self.live[index].key, to);
+                self.queue(&self.live[index], Some(from));
             }
-            5 if self.live[at].qos == QoS::ExactlyOnce => {
-                let live = &mut self.live[at];
+            5 if self.live[index].qos == QoS::ExactlyOnce => {
+                let live = &mut self.live[index];
                 if live.received.is_none() {
-                    let token = self.writer.received_by_client(live.at, &live.message);
+                    let token = self.writer.save_pubrec(live.key, &live.message);
                     live.received = Some(token);
                 }
             }
             _ => {
-                let live = self.live.swap_remove(at);
+                let live = self.live.swap_remove(index);
                 let content = match live.received {
-                    Some(_) => Content::Nothing,
-                    None => Content::Of(live.message),
+                    Some(_) => ContentRef::Released,
+                    None => ContentRef::Message(live.message),
                 };
-                self.writer.finished(live.at, content);
+                self.writer.delete_copy(live.key, content);
             }
         }
     }
 
-    /// Keys of copies on the disk with their topics, none where the client has it; and shared messages.
+    /// Returns the stored copies with their topics (`None` after PUBREC), and the IDs of the shared
+    /// bodies.
     async fn disk(&self) -> (BTreeMap<Bytes, Option<String>>, BTreeSet<u64>) {
         let rows = self.store.rows.scan(KeyRange::all(), 10_000).await.unwrap();
         let mut bodies = HashMap::new();
@@ -138,10 +139,10 @@ impl Model {
                 let row: QueueRow<'_> = open(&key, &record).unwrap();
                 // `B` comes before `G` and `Q`.
                 let topic = match row.body {
-                    Body::Own(row) => Some(row.topic.into_owned()),
-                    // A row that nobody was promised may be without its message.
-                    Body::Shared(id) => Some(bodies.get(&id).cloned().unwrap_or_default()),
-                    Body::Released => None,
+                    QueueBody::Own(row) => Some(row.topic.into_owned()),
+                    // An uncommitted row may lack its body.
+                    QueueBody::Shared(id) => Some(bodies.get(&id).cloned().unwrap_or_default()),
+                    QueueBody::Released => None,
                 };
                 copies.insert(key, topic);
             }
@@ -149,18 +150,18 @@ impl Model {
         (copies, bodies.into_keys().collect())
     }
 
-    /// Whoever was told that its message is safe can rely on it.
+    /// Checks that every committed change is in the store.
     async fn check(&self, seed: u64) {
         let (disk, _) = self.disk().await;
-        let mut safe: HashMap<&str, usize> = HashMap::new();
+        let mut committed: HashMap<&str, usize> = HashMap::new();
         for live in &self.live {
             let topic = live.message.topic().as_str();
             match live.received {
-                None if is_kept(&self.writer, live.published) => {
-                    *safe.entry(topic).or_default() += 1;
+                None if is_committed(&self.writer, live.published) => {
+                    *committed.entry(topic).or_default() += 1;
                 }
-                Some(received) if is_kept(&self.writer, received) => {
-                    let key = queued(live.at.0, live.at.1);
+                Some(received) if is_committed(&self.writer, received) => {
+                    let key = queued(live.key.0, live.key.1);
                     assert_eq!(
                         disk.get(&key),
                         Some(&None),
@@ -170,43 +171,47 @@ impl Model {
                 _ => {}
             }
         }
-        for (topic, count) in safe {
-            let there = disk.values().flatten().filter(|it| *it == topic).count();
-            assert!(there >= count, "seed {seed}: {topic} {there} of {count}");
+        for (topic, count) in committed {
+            let stored = disk
+                .values()
+                .flatten()
+                .filter(|stored_topic| *stored_topic == topic)
+                .count();
+            assert!(stored >= count, "seed {seed}: {topic} {stored} of {count}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn mqtt_12_1_random_lives_of_copies_leave_what_is_promised() {
-    let groups = [
-        Which::All,
-        Which::All,
-        Which::Small,
-        Which::Lives,
-        Which::Removals,
-        Which::Nothing,
+async fn committed_changes_survive_random_store_failures() {
+    let filters = [
+        BatchFilter::All,
+        BatchFilter::All,
+        BatchFilter::Metadata,
+        BatchFilter::Sessions,
+        BatchFilter::Deletions,
+        BatchFilter::Nothing,
     ];
-    let ways = [
+    let failures = [
         None,
         None,
-        Some(Fails::Refuses),
-        Some(Fails::Before),
-        Some(Fails::After),
+        Some(Fault::Full),
+        Some(Fault::BeforeWrite),
+        Some(Fault::AfterWrite),
     ];
     for seed in 0..400 {
         let mut model = Model::new(seed);
         for _ in 0..60 {
-            for _ in 0..model.dice.roll(5) {
+            for _ in 0..model.rng.below(5) {
                 model.step();
             }
-            model.store.fail(ways[model.dice.roll(ways.len())]);
-            let which = groups[model.dice.roll(groups.len())];
-            // What comes while a group is on its way is told to the next one.
+            model.store.fail(failures[model.rng.below(failures.len())]);
+            let filter = filters[model.rng.below(filters.len())];
+            // Changes made during the write go into the next batch.
             let writer = Arc::clone(&model.writer);
             let mut bodies = std::mem::take(&mut model.bodies);
             let writing = async {
-                let _: Result<bool, StoreError> = writer.write(which, &mut bodies).await;
+                let _: Result<bool, StoreError> = writer.write(filter, &mut bodies).await;
             };
             let meanwhile = async {
                 for _ in 0..3 {
@@ -220,30 +225,30 @@ async fn mqtt_12_1_random_lives_of_copies_leave_what_is_promised() {
         model.store.fail(None);
         model
             .writer
-            .write(Which::All, &mut model.bodies)
+            .write(BatchFilter::All, &mut model.bodies)
             .await
             .unwrap();
         let (disk, bodies) = model.disk().await;
-        let wanted = |live: &Live| {
+        let expected = |live: &LiveCopy| {
             let topic = live.message.topic().as_str().to_owned();
             let topic = live.received.is_none().then_some(topic);
-            (queued(live.at.0, live.at.1), topic)
+            (queued(live.key.0, live.key.1), topic)
         };
-        let wanted: BTreeMap<_, _> = model.live.iter().map(wanted).collect();
-        assert_eq!(disk, wanted, "seed {seed}");
+        let expected: BTreeMap<_, _> = model.live.iter().map(expected).collect();
+        assert_eq!(disk, expected, "seed {seed}");
         for live in &model.live {
-            assert!(is_kept(&model.writer, live.published));
+            assert!(is_committed(&model.writer, live.published));
         }
         while let Some(live) = model.live.pop() {
             let content = match live.received {
-                Some(_) => Content::Nothing,
-                None => Content::Of(live.message),
+                Some(_) => ContentRef::Released,
+                None => ContentRef::Message(live.message),
             };
-            model.writer.finished(live.at, content);
+            model.writer.delete_copy(live.key, content);
         }
         model
             .writer
-            .write(Which::All, &mut model.bodies)
+            .write(BatchFilter::All, &mut model.bodies)
             .await
             .unwrap();
         let (disk, left) = model.disk().await;

@@ -1,4 +1,4 @@
-//! What reaches the store, what does not, and who is told when.
+//! Tests of which changes the writer stores and when their tokens commit.
 
 use std::task::Waker;
 
@@ -7,21 +7,21 @@ use weida_bridge::{BoxFuture, CommitToken, MemoryStore};
 
 use super::*;
 use crate::router::test_message;
-use crate::session::{Journal, Waiter};
-use crate::store::keys::{Lane, StoredKey, Table};
+use crate::session::{CommitWaiter, Journal};
+use crate::store::keys::{QueueId, StoredKey, Table};
 
-const ONE: Lane = Lane::Session(StoredKey([1; 16]));
-const TWO: Lane = Lane::Session(StoredKey([2; 16]));
-const LINE: Lane = Lane::Shared(StoredKey([3; 16]));
+const SESSION_A: QueueId = QueueId::Session(StoredKey([1; 16]));
+const SESSION_B: QueueId = QueueId::Session(StoredKey([2; 16]));
+const SHARED: QueueId = QueueId::Shared(StoredKey([3; 16]));
 
-pub(super) fn over(store: Arc<dyn Store>) -> Arc<Writer> {
-    let clock = Clock::new(Instant::now(), SystemTime::now(), None);
-    Arc::new(Writer::new(store, clock))
+pub(super) fn writer_on(store: Arc<dyn Store>) -> Arc<StoreWriter> {
+    let clock = StoreClock::new(Instant::now(), SystemTime::now(), None);
+    Arc::new(StoreWriter::new(store, clock))
 }
 
-fn memory() -> (Arc<Writer>, Arc<MemoryStore>) {
+fn memory_writer() -> (Arc<StoreWriter>, Arc<MemoryStore>) {
     let store = Arc::new(MemoryStore::new(100, 1 << 20));
-    (over(Arc::clone(&store) as Arc<dyn Store>), store)
+    (writer_on(Arc::clone(&store) as Arc<dyn Store>), store)
 }
 
 fn copy(message: &Arc<Message>, seq: u64) -> MessageCopy {
@@ -31,209 +31,203 @@ fn copy(message: &Arc<Message>, seq: u64) -> MessageCopy {
     }
 }
 
-pub(super) fn is_kept(writer: &Arc<Writer>, token: Token) -> bool {
+pub(super) fn is_committed(writer: &Arc<StoreWriter>, token: JournalToken) -> bool {
     let journal = Arc::clone(writer) as Arc<dyn Journal>;
     let mut cx = Context::from_waker(Waker::noop());
-    Waiter::new(&journal).poll(token, &mut cx).is_ready()
+    CommitWaiter::new(&journal).poll(token, &mut cx).is_ready()
 }
 
-fn finish(writer: &Writer, lane: Lane, seq: u64, message: &Arc<Message>) {
-    writer.finished((lane, seq), Content::Of(Arc::clone(message)));
+fn finish(writer: &StoreWriter, queue_id: QueueId, seq: u64, message: &Arc<Message>) {
+    writer.delete_copy((queue_id, seq), ContentRef::Message(Arc::clone(message)));
 }
 
-/// Tables of the rows that are there, in order; the sign of life is always one.
+/// Returns the table letter of each stored row, in order, excluding the heartbeat.
 async fn tables(store: &MemoryStore) -> String {
     let rows = store.scan(KeyRange::all(), 100).await.unwrap();
     let tables = rows.iter().map(|(key, _)| char::from(key[0]));
     tables.filter(|table| *table != 'M').collect()
 }
 
-/// Writes what has gathered and stops.
-async fn write_all(writer: &Writer, bodies: Bodies) {
+/// Writes the pending changes and stops.
+async fn write_all(writer: &StoreWriter, bodies: BodyRefCounts) {
     let stop = CancellationToken::new();
     stop.cancel();
     writer.run(bodies, stop).await.unwrap();
 }
 
-/// A copy that its client had finished before it was written never is, and its publisher does not wait. [mqtt 12.2]
 #[tokio::test(start_paused = true)]
-async fn mqtt_12_2_what_is_over_is_not_written() {
-    let (writer, store) = memory();
+async fn copy_acknowledged_before_the_write_is_never_stored() {
+    let (writer, store) = memory_writer();
     let message = test_message("a");
-    let token = writer.queued(ONE, &copy(&message, 7), None, true);
-    assert!(!is_kept(&writer, token));
-    finish(&writer, ONE, 7, &message);
+    let token = writer.save_copy(SESSION_A, &copy(&message, 7), None, true);
+    assert!(!is_committed(&writer, token));
+    finish(&writer, SESSION_A, 7, &message);
     assert!(
-        is_kept(&writer, token),
+        is_committed(&writer, token),
         "the acknowledgement commits the token"
     );
-    write_all(&writer, Bodies::default()).await;
+    write_all(&writer, BodyRefCounts::default()).await;
     let rows = store.scan(KeyRange::all(), 9).await.unwrap();
     assert!(rows.is_empty(), "not even a heartbeat is written: {rows:?}");
-    let slow = writer.queued(ONE, &copy(&message, 8), None, false);
-    write_all(&writer, Bodies::default()).await;
-    assert!(is_kept(&writer, slow));
+    let slow = writer.save_copy(SESSION_A, &copy(&message, 8), None, false);
+    write_all(&writer, BodyRefCounts::default()).await;
+    assert!(is_committed(&writer, slow));
     assert_eq!(tables(&store).await, "Q");
 }
 
-/// Copies of one message share its content, which goes with the last of them.
 #[tokio::test(start_paused = true)]
-async fn mqtt_12_1_a_body_lives_as_long_as_its_copies() {
-    let (writer, store) = memory();
+async fn shared_body_is_deleted_with_its_last_copy() {
+    let (writer, store) = memory_writer();
     let stop = CancellationToken::new();
     let message = test_message("a");
     let work = async {
-        for lane in [ONE, TWO] {
-            writer.queued(lane, &copy(&message, 1), None, false);
+        for queue_id in [SESSION_A, SESSION_B] {
+            writer.save_copy(queue_id, &copy(&message, 1), None, false);
         }
-        sleep(PATIENCE).await;
+        sleep(LAZY_WRITE_DELAY).await;
         assert_eq!(tables(&store).await, "BQQ");
-        // One client says that it has the message, and later that it is done with its number.
-        let token = writer.received_by_client((ONE, 1), &message);
-        sleep(PATIENCE).await;
-        assert!(is_kept(&writer, token));
+        // One client sends PUBREC and later PUBCOMP.
+        let token = writer.save_pubrec((SESSION_A, 1), &message);
+        sleep(LAZY_WRITE_DELAY).await;
+        assert!(is_committed(&writer, token));
         assert_eq!(tables(&store).await, "BQQ");
-        writer.finished((ONE, 1), Content::Nothing);
-        finish(&writer, TWO, 1, &message);
-        sleep(PATIENCE * 2).await;
+        writer.delete_copy((SESSION_A, 1), ContentRef::Released);
+        finish(&writer, SESSION_B, 1, &message);
+        sleep(LAZY_WRITE_DELAY * 2).await;
         assert_eq!(tables(&store).await, "");
         stop.cancel();
     };
-    let (written, ()) = tokio::join!(writer.run(Bodies::default(), stop.clone()), work);
+    let (written, ()) = tokio::join!(writer.run(BodyRefCounts::default(), stop.clone()), work);
     written.unwrap();
 }
 
-/// Whoever published a copy waits for the row that it has now, wherever it went, however often. [mqtt 5.5]
 #[tokio::test(start_paused = true)]
-async fn mqtt_5_5_a_publisher_waits_for_the_copy_that_moved() {
-    let (writer, store) = memory();
+async fn token_follows_a_copy_that_moves_between_queues() {
+    let (writer, store) = memory_writer();
     let message = test_message("a");
-    let published = writer.queued(LINE, &copy(&message, 1), None, false);
-    writer.queued(ONE, &copy(&message, 7), Some((LINE, 1)), true);
-    assert!(!is_kept(&writer, published), "nothing is written yet");
-    writer.queued(LINE, &copy(&message, 0), Some((ONE, 7)), false);
-    assert!(!is_kept(&writer, published));
-    write_all(&writer, Bodies::default()).await;
-    assert!(is_kept(&writer, published));
+    let published = writer.save_copy(SHARED, &copy(&message, 1), None, false);
+    writer.save_copy(SESSION_A, &copy(&message, 7), Some((SHARED, 1)), true);
+    assert!(!is_committed(&writer, published), "nothing is written yet");
+    writer.save_copy(SHARED, &copy(&message, 0), Some((SESSION_A, 7)), false);
+    assert!(!is_committed(&writer, published));
+    write_all(&writer, BodyRefCounts::default()).await;
+    assert!(is_committed(&writer, published));
     assert_eq!(tables(&store).await, "G", "only the final row is written");
-    // The same when the client is quicker than the disk.
-    let published = writer.queued(LINE, &copy(&message, 2), None, false);
-    writer.queued(ONE, &copy(&message, 8), Some((LINE, 2)), true);
-    finish(&writer, ONE, 8, &message);
-    assert!(is_kept(&writer, published));
+    // An acknowledgement before the write also commits the token.
+    let published = writer.save_copy(SHARED, &copy(&message, 2), None, false);
+    writer.save_copy(SESSION_A, &copy(&message, 8), Some((SHARED, 2)), true);
+    finish(&writer, SESSION_A, 8, &message);
+    assert!(is_committed(&writer, published));
 }
 
-/// A full store holds publishers up; whatever is finished makes room. [gateway 12]
 #[tokio::test(start_paused = true)]
-async fn gateway_12_a_full_store_goes_on_when_there_is_room() {
+async fn full_store_resumes_after_a_deletion() {
     let store = Arc::new(MemoryStore::new(2, 1 << 20));
-    let writer = over(Arc::clone(&store) as Arc<dyn Store>);
+    let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
     let stop = CancellationToken::new();
     let message = test_message("a");
     let work = async {
-        let first = writer.queued(ONE, &copy(&message, 1), None, false);
-        sleep(PATIENCE).await;
-        assert!(is_kept(&writer, first));
-        let second = writer.queued(ONE, &copy(&message, 2), None, false);
-        sleep(PAUSE * 3).await;
-        assert!(!is_kept(&writer, second));
-        assert_eq!(writer.condition(), Condition::Full);
-        finish(&writer, ONE, 1, &message);
-        sleep(PAUSE * 3).await;
-        assert!(is_kept(&writer, second));
-        assert_eq!(writer.condition(), Condition::Well);
+        let first = writer.save_copy(SESSION_A, &copy(&message, 1), None, false);
+        sleep(LAZY_WRITE_DELAY).await;
+        assert!(is_committed(&writer, first));
+        let second = writer.save_copy(SESSION_A, &copy(&message, 2), None, false);
+        sleep(RETRY_DELAY * 3).await;
+        assert!(!is_committed(&writer, second));
+        assert_eq!(writer.health(), StoreHealth::Full);
+        finish(&writer, SESSION_A, 1, &message);
+        sleep(RETRY_DELAY * 3).await;
+        assert!(is_committed(&writer, second));
+        assert_eq!(writer.health(), StoreHealth::Healthy);
         stop.cancel();
     };
-    let (written, ()) = tokio::join!(writer.run(Bodies::default(), stop.clone()), work);
+    let (written, ()) = tokio::join!(writer.run(BodyRefCounts::default(), stop.clone()), work);
     written.unwrap();
 }
 
-/// While the store is full a copy that moves keeps its old row, for it has no other; clients come and go all the same.
-/// [mqtt 5.5]
+/// While the store is full, a moved copy keeps its old row and clients can still connect.
 #[tokio::test(start_paused = true)]
-async fn mqtt_5_5_a_full_store_loses_no_copy_that_moves() {
-    // A sign of life, a copy, and one place more.
+async fn full_store_loses_no_moved_copy() {
+    // Space for the heartbeat, one copy and one more row.
     let store = Arc::new(MemoryStore::new(3, 1 << 20));
-    let writer = over(Arc::clone(&store) as Arc<dyn Store>);
+    let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
     let stop = CancellationToken::new();
     let message = test_message("a");
     let work = async {
-        writer.queued(LINE, &copy(&message, 1), None, false);
-        sleep(PATIENCE).await;
+        writer.save_copy(SHARED, &copy(&message, 1), None, false);
+        sleep(LAZY_WRITE_DELAY).await;
         assert_eq!(tables(&store).await, "G");
-        writer.queued(ONE, &copy(&message, 7), Some((LINE, 1)), false);
+        writer.save_copy(SESSION_A, &copy(&message, 7), Some((SHARED, 1)), false);
         for seq in 8..10 {
-            writer.queued(TWO, &copy(&message, seq), None, false);
+            writer.save_copy(SESSION_B, &copy(&message, seq), None, false);
         }
         let session = writer.put(
             Bytes::from_static(b"S"),
             Some(Bytes::new()),
-            For::Sessions,
+            AwaitedBy::Session,
             true,
         );
-        sleep(PAUSE * 3).await;
+        sleep(RETRY_DELAY * 3).await;
         assert_eq!(tables(&store).await, "GS", "the copy keeps its old row");
-        assert!(is_kept(&writer, session), "the session row is written");
-        finish(&writer, ONE, 7, &message);
-        finish(&writer, TWO, 9, &message);
-        sleep(PAUSE * 3).await;
+        assert!(is_committed(&writer, session), "the session row is written");
+        finish(&writer, SESSION_A, 7, &message);
+        finish(&writer, SESSION_B, 9, &message);
+        sleep(RETRY_DELAY * 3).await;
         assert_eq!(tables(&store).await, "QS", "the remaining copy fits");
         stop.cancel();
     };
-    let (written, ()) = tokio::join!(writer.run(Bodies::default(), stop.clone()), work);
+    let (written, ()) = tokio::join!(writer.run(BodyRefCounts::default(), stop.clone()), work);
     written.unwrap();
 }
 
-/// Changes that are one are written together, however long they take to tell.
 #[tokio::test]
-async fn mqtt_4_3_no_group_closes_inside_a_change() {
-    let (writer, _) = memory();
-    let whole = writer.whole();
-    let (closes, closed) = std::sync::mpsc::channel();
+async fn atomic_batch_is_never_split() {
+    let (writer, _) = memory_writer();
+    let batch = writer.atomic_batch();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let other = Arc::clone(&writer);
     let thread = std::thread::spawn(move || {
-        let (changes, _) = other.close(Which::All);
-        closes.send(changes.len()).unwrap();
+        let (changes, _) = other.take_batch(BatchFilter::All);
+        sender.send(changes.len()).unwrap();
     });
-    let put = |key| writer.put(Bytes::from_static(key), None, For::Nobody, false);
+    let put = |key| writer.put(Bytes::from_static(key), None, AwaitedBy::None, false);
     put(b"a");
-    assert!(closed.recv_timeout(Duration::from_millis(50)).is_err());
+    assert!(receiver.recv_timeout(Duration::from_millis(50)).is_err());
     put(b"b");
-    drop(whole);
+    drop(batch);
     thread.join().unwrap();
-    assert_eq!(closed.recv().unwrap(), 2, "both changes are in the batch");
+    assert_eq!(receiver.recv().unwrap(), 2, "both changes are in the batch");
 }
 
-/// A store whose medium can fail, after writing or before.
+/// A store that can be made to fail, before or after writing.
 #[derive(Debug)]
-pub(super) struct Frail {
+pub(super) struct FaultyStore {
     pub(super) rows: MemoryStore,
-    fails: Mutex<Option<Fails>>,
+    fault: Mutex<Option<Fault>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Fails {
-    /// It has no room.
-    Refuses,
-    Before,
-    After,
-    ForGood,
+pub(super) enum Fault {
+    /// Reports that it is full.
+    Full,
+    BeforeWrite,
+    AfterWrite,
+    Closed,
 }
 
-impl Frail {
+impl FaultyStore {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             rows: MemoryStore::new(1000, 1 << 20),
-            fails: Mutex::default(),
+            fault: Mutex::default(),
         })
     }
 
-    pub(super) fn fail(&self, how: impl Into<Option<Fails>>) {
-        *self.fails.lock().unwrap() = how.into();
+    pub(super) fn fail(&self, fault: impl Into<Option<Fault>>) {
+        *self.fault.lock().unwrap() = fault.into();
     }
 }
 
-impl Store for Frail {
+impl Store for FaultyStore {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
         self.rows.get(key)
     }
@@ -243,7 +237,7 @@ impl Store for Frail {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<weida_bridge::store::Swap, StoreError>> {
+    ) -> BoxFuture<'_, Result<weida_bridge::store::SwapResult, StoreError>> {
         self.rows.compare_and_set(key, expected, new)
     }
 
@@ -256,21 +250,21 @@ impl Store for Frail {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        let fails = *self.fails.lock().unwrap();
+        let fault = *self.fault.lock().unwrap();
         Box::pin(async move {
-            // Others have their turn before it is over.
+            // Let other tasks run during the write.
             tokio::task::yield_now().await;
             let broken = || StoreError::Io(std::io::ErrorKind::Other.into());
-            match fails {
+            match fault {
                 None => self.rows.batch(batch).await,
-                Some(Fails::Refuses) => Err(StoreError::Full {
+                Some(Fault::Full) => Err(StoreError::Full {
                     needed: 2,
                     bound: 1,
                     unit: "entries",
                 }),
-                Some(Fails::Before) => Err(broken()),
-                Some(Fails::After) => self.rows.batch(batch).await.and(Err(broken())),
-                Some(Fails::ForGood) => Err(StoreError::Closed),
+                Some(Fault::BeforeWrite) => Err(broken()),
+                Some(Fault::AfterWrite) => self.rows.batch(batch).await.and(Err(broken())),
+                Some(Fault::Closed) => Err(StoreError::Closed),
             }
         })
     }
@@ -284,70 +278,66 @@ impl Store for Frail {
     }
 }
 
-/// What comes and goes while nothing can be written leaves nothing behind, neither in memory nor, later, on the disk.
-/// [mqtt 12.1]
 #[tokio::test(start_paused = true)]
-async fn mqtt_12_1_a_failing_store_costs_no_memory() {
-    for how in [Fails::Before, Fails::After] {
-        let store = Frail::new();
-        let writer = over(Arc::clone(&store) as Arc<dyn Store>);
+async fn failing_store_does_not_accumulate_completed_copies() {
+    for fault in [Fault::BeforeWrite, Fault::AfterWrite] {
+        let store = FaultyStore::new();
+        let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
         let stop = CancellationToken::new();
         let message = test_message("a");
         let work = async {
-            store.fail(how);
-            for lane in [ONE, TWO] {
-                writer.queued(lane, &copy(&message, 0), None, false);
+            store.fail(fault);
+            for queue_id in [SESSION_A, SESSION_B] {
+                writer.save_copy(queue_id, &copy(&message, 0), None, false);
             }
-            sleep(PAUSE).await;
-            assert_eq!(writer.condition(), Condition::Failing);
+            sleep(RETRY_DELAY).await;
+            assert_eq!(writer.health(), StoreHealth::Failing);
             for seq in 1..1000 {
-                let token = writer.queued(ONE, &copy(&message, seq), None, true);
-                // Whoever waited for it went away.
-                assert!(!is_kept(&writer, token));
-                finish(&writer, ONE, seq, &message);
+                let token = writer.save_copy(SESSION_A, &copy(&message, seq), None, true);
+                // The waiter is dropped immediately.
+                assert!(!is_committed(&writer, token));
+                finish(&writer, SESSION_A, seq, &message);
                 if seq % 100 == 0 {
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
             let size = writer.state().pending.size();
             assert!(size < 10, "{size}");
-            finish(&writer, ONE, 0, &message);
+            finish(&writer, SESSION_A, 0, &message);
             store.fail(None);
-            sleep(PAUSE * 2).await;
-            assert_eq!(tables(&store.rows).await, "BQ", "{how:?}");
-            finish(&writer, TWO, 0, &message);
-            sleep(PAUSE).await;
-            assert_eq!(tables(&store.rows).await, "", "{how:?}");
-            assert_eq!(writer.condition(), Condition::Well);
+            sleep(RETRY_DELAY * 2).await;
+            assert_eq!(tables(&store.rows).await, "BQ", "{fault:?}");
+            finish(&writer, SESSION_B, 0, &message);
+            sleep(RETRY_DELAY).await;
+            assert_eq!(tables(&store.rows).await, "", "{fault:?}");
+            assert_eq!(writer.health(), StoreHealth::Healthy);
             stop.cancel();
         };
-        let (written, ()) = tokio::join!(writer.run(Bodies::default(), stop.clone()), work);
+        let (written, ()) = tokio::join!(writer.run(BodyRefCounts::default(), stop.clone()), work);
         written.unwrap();
     }
 }
 
-/// Nobody goes on promising what a store that is over can never keep.
 #[tokio::test(start_paused = true)]
-async fn mqtt_12_1_a_store_that_is_over_ends_the_writer() {
-    let store = Frail::new();
-    let writer = over(Arc::clone(&store) as Arc<dyn Store>);
-    store.fail(Fails::ForGood);
-    writer.queued(ONE, &copy(&test_message("a"), 1), None, false);
+async fn closed_store_stops_the_writer() {
+    let store = FaultyStore::new();
+    let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
+    store.fail(Fault::Closed);
+    writer.save_copy(SESSION_A, &copy(&test_message("a"), 1), None, false);
     let ended = writer
-        .run(Bodies::default(), CancellationToken::new())
+        .run(BodyRefCounts::default(), CancellationToken::new())
         .await;
     assert!(matches!(ended, Err(StoreError::Closed)), "{ended:?}");
 }
 
-/// However often a topic gets a new retained message, the store has one. [mqtt 18 #13]
 #[tokio::test(start_paused = true)]
-async fn mqtt_18_13_updates_of_one_topic_leave_the_store_flat() {
-    let (writer, store) = memory();
+async fn retained_updates_do_not_grow_the_store() {
+    let (writer, store) = memory_writer();
     let mut bytes = Vec::new();
     for round in 0..100 {
         let message = test_message("a");
         for _ in 0..10 {
-            writer.retained(&crate::session::RetainedChange {
+            writer.save_retained(&crate::session::RetainedChange {
                 group: "g",
                 topic: message.topic(),
                 message: Some(&message),
@@ -355,7 +345,7 @@ async fn mqtt_18_13_updates_of_one_topic_leave_the_store_flat() {
                 replaces: round > 0,
             });
         }
-        write_all(&writer, Bodies::default()).await;
+        write_all(&writer, BodyRefCounts::default()).await;
         bytes.push(store.stats().await.unwrap().bytes);
     }
     let rows = store.scan(Table::Retained.all(), 9).await.unwrap();

@@ -1,4 +1,4 @@
-//! A client that sends and expects packets or bytes, and does nothing by itself.
+//! A minimal MQTT test client that sends only what the test specifies.
 
 use std::net::SocketAddr;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -15,15 +15,15 @@ use weida_mqtt::codec::{
     UserProperties, Utf8Bytes, Version, Will, WillProperties,
 };
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a CONNECT says.
+/// A builder for the CONNECT packet.
 #[derive(Debug, Clone)]
-pub(crate) struct Options {
+pub(crate) struct ConnectOptions {
     pub(crate) connect: Connect,
 }
 
-impl Options {
+impl ConnectOptions {
     pub(crate) fn v5(id: &str) -> Self {
         Self::new(Version::V5, id)
     }
@@ -90,7 +90,7 @@ impl Options {
     }
 }
 
-/// One connection, over TCP unless a test says otherwise.
+/// A client connection, over TCP by default.
 pub(crate) struct Client<S = TcpStream> {
     pub(crate) stream: S,
     pub(crate) connack: Option<Connack>,
@@ -101,8 +101,8 @@ pub(crate) struct Client<S = TcpStream> {
 }
 
 impl Client {
-    /// Connects and is let in.
-    pub(crate) async fn connect(addr: SocketAddr, options: Options) -> Self {
+    /// Connects and asserts that the server accepts.
+    pub(crate) async fn connect(addr: SocketAddr, options: ConnectOptions) -> Self {
         let mut client = Self::try_connect(addr, options).await;
         let connack = client.connack.take().expect("a CONNACK");
         assert_eq!(connack.reason, ReasonCode::Success);
@@ -110,24 +110,24 @@ impl Client {
         client
     }
 
-    /// Connects and takes whatever answer comes, or none.
-    pub(crate) async fn try_connect(addr: SocketAddr, options: Options) -> Self {
+    /// Connects and stores the CONNACK, if any.
+    pub(crate) async fn try_connect(addr: SocketAddr, options: ConnectOptions) -> Self {
         let mut client = Self::open(addr, options.connect.version).await;
-        client.say_connect(options).await;
+        client.handshake(options).await;
         client
     }
 
-    /// Only TCP.
+    /// Opens a TCP connection without sending CONNECT.
     pub(crate) async fn open(addr: SocketAddr, version: Version) -> Self {
         let stream = TcpStream::connect(addr).await.unwrap();
         stream.set_nodelay(true).unwrap();
-        Self::over(stream, version)
+        Self::from_stream(stream, version)
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// A transport that is connected already.
-    pub(crate) fn over(stream: S, version: Version) -> Self {
+    /// Wraps a connected transport.
+    pub(crate) fn from_stream(stream: S, version: Version) -> Self {
         Self {
             stream,
             connack: None,
@@ -138,8 +138,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    /// Sends CONNECT and takes whatever answer comes, or none.
-    pub(crate) async fn say_connect(&mut self, options: Options) {
+    /// Sends CONNECT and stores the CONNACK, if any.
+    pub(crate) async fn handshake(&mut self, options: ConnectOptions) {
         self.send(&Packet::Connect(Box::new(options.connect))).await;
         self.connack = match self.next().await {
             Some(Packet::Connack(connack)) => Some(*connack),
@@ -148,7 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         };
     }
 
-    pub(crate) fn refusal(&self) -> Option<ReasonCode> {
+    pub(crate) fn connack_reason(&self) -> Option<ReasonCode> {
         self.connack.as_ref().map(|connack| connack.reason)
     }
 
@@ -158,12 +158,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.send_raw(&bytes).await;
     }
 
-    /// Writes bytes; the other side may be gone already.
+    /// Writes bytes, ignoring errors because the server may have closed the connection.
     pub(crate) async fn send_raw(&mut self, bytes: &[u8]) {
         let _: std::io::Result<()> = self.stream.write_all(bytes).await;
     }
 
-    /// Hex with spaces, as in the tables of the specification.
+    /// Writes bytes given as hex with optional spaces.
     pub(crate) async fn send_hex(&mut self, hex: &str) {
         let digits: String = hex.split_whitespace().collect();
         let bytes: Vec<u8> = (0..digits.len())
@@ -173,9 +173,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.send_raw(&bytes).await;
     }
 
-    /// The next packet; `None` when the other side closed.
+    /// Returns the next packet, or `None` if the server closed the connection.
     pub(crate) async fn next(&mut self) -> Option<Packet> {
-        timeout(PATIENCE, self.next_unbounded())
+        timeout(TIMEOUT, self.next_unbounded())
             .await
             .expect("timed out waiting for a packet")
     }
@@ -192,14 +192,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    /// Asserts that nothing comes for a while.
+    /// Asserts that no packet arrives within `duration`.
     pub(crate) async fn silent_for(&mut self, duration: Duration) {
-        if let Ok(came) = timeout(duration, self.next_unbounded()).await {
-            panic!("expected silence, got {came:?}");
+        if let Ok(packet) = timeout(duration, self.next_unbounded()).await {
+            panic!("expected silence, got {packet:?}");
         }
     }
 
-    /// The reason in DISCONNECT, then the close; `None` = closed without a word.
+    /// Waits for the connection to close. Returns the reason code of the last DISCONNECT or
+    /// CONNACK, if any.
     pub(crate) async fn closed(&mut self) -> Option<ReasonCode> {
         let mut reason = None;
         loop {
@@ -337,7 +338,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    /// The next publish; a QoS 1 one is not acknowledged.
+    /// Returns the next PUBLISH without acknowledging it.
     pub(crate) async fn message(&mut self) -> Publish {
         match self.next().await {
             Some(Packet::Publish(publish)) => publish,

@@ -1,21 +1,21 @@
-//! A store that outlives its processes: what a killed one had written is there for the next.
+//! An in-memory store that survives simulated crashes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::store::{Batch, KeyRange, StoreStats, Swap};
+use weida_bridge::store::{Batch, KeyRange, StoreStats, SwapResult};
 use weida_bridge::{BoxFuture, CommitToken, MemoryStore, Store, StoreError};
 
-/// The disk of a machine whose gateway is started and killed.
+/// Storage shared by successive runs of a test server.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk(pub(crate) Arc<MemoryStore>);
 
-/// The disk as one process sees it. After its end nothing of that process is written any more.
+/// One run's view of a [`Disk`]. All operations fail once it is killed.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct DiskHandle {
     disk: Arc<MemoryStore>,
-    over: AtomicBool,
+    failed: AtomicBool,
 }
 
 impl Disk {
@@ -23,37 +23,37 @@ impl Disk {
         Self(Arc::new(MemoryStore::new(1 << 20, 1 << 30)))
     }
 
-    /// A disk with room for so many rows.
+    /// Creates a disk with space for `rows` rows.
     pub(crate) fn small(rows: usize) -> Self {
         Self(Arc::new(MemoryStore::new(rows as u64, 1 << 30)))
     }
 
-    pub(crate) fn run(&self) -> Arc<Run> {
-        Arc::new(Run {
+    pub(crate) fn open(&self) -> Arc<DiskHandle> {
+        Arc::new(DiskHandle {
             disk: Arc::clone(&self.0),
-            over: AtomicBool::new(false),
+            failed: AtomicBool::new(false),
         })
     }
 }
 
-impl Run {
+impl DiskHandle {
     pub(crate) fn kill(&self) {
-        self.over.store(true, Ordering::SeqCst);
+        self.failed.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn mend(&self) {
-        self.over.store(false, Ordering::SeqCst);
+    pub(crate) fn restore(&self) {
+        self.failed.store(false, Ordering::SeqCst);
     }
 
     fn alive(&self) -> Result<&MemoryStore, StoreError> {
-        if self.over.load(Ordering::SeqCst) {
+        if self.failed.load(Ordering::SeqCst) {
             return Err(StoreError::Io(std::io::ErrorKind::NotConnected.into()));
         }
         Ok(&self.disk)
     }
 }
 
-impl Store for Run {
+impl Store for DiskHandle {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
         Box::pin(async move { self.alive()?.get(key).await })
     }
@@ -63,7 +63,7 @@ impl Store for Run {
         key: Bytes,
         expected: Option<Bytes>,
         new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<Swap, StoreError>> {
+    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
         Box::pin(async move { self.alive()?.compare_and_set(key, expected, new).await })
     }
 

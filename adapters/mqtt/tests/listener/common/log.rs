@@ -1,4 +1,4 @@
-//! What the adapter writes into the log, as text.
+//! Captures log output.
 
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
@@ -7,16 +7,16 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Lines of one level and all above it.
+/// A subscriber that records log lines at or above a level.
 #[derive(Clone)]
-pub(crate) struct Lines {
+pub(crate) struct LogCapture {
     lines: Arc<Mutex<Vec<String>>>,
     level: Level,
 }
 
-impl Lines {
-    /// Runs `test` on a runtime of one thread, whose lines are kept.
-    pub(crate) fn of(level: Level, test: impl AsyncFnOnce(&Self)) {
+impl LogCapture {
+    /// Runs `test` on a single-threaded runtime and captures its log.
+    pub(crate) fn run(level: Level, test: impl AsyncFnOnce(&Self)) {
         if !weida_testkit::in_own_process() {
             return;
         }
@@ -31,22 +31,22 @@ impl Lines {
         tracing::subscriber::with_default(lines.clone(), || runtime.block_on(test(&lines)));
     }
 
-    /// The first line with that message.
-    pub(crate) fn with(&self, message: &str) -> Option<String> {
+    /// Returns the first line that contains `message`.
+    pub(crate) fn find(&self, message: &str) -> Option<String> {
         let lines = self.lines.lock().unwrap();
         lines.iter().find(|line| line.contains(message)).cloned()
     }
 }
 
-struct Text(String);
+struct FieldWriter(String);
 
-impl Visit for Text {
+impl Visit for FieldWriter {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let _: std::fmt::Result = write!(self.0, "{}={value:?} ", field.name());
     }
 }
 
-impl Subscriber for Lines {
+impl Subscriber for LogCapture {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= self.level
     }
@@ -60,7 +60,7 @@ impl Subscriber for Lines {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = Text(String::new());
+        let mut text = FieldWriter(String::new());
         event.record(&mut text);
         self.lines.lock().unwrap().push(text.0);
     }

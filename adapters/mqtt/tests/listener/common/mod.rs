@@ -1,4 +1,4 @@
-//! A world of one adapter over a fabric in memory, and clients that speak bytes.
+//! A test server with an in-memory route table, and configuration helpers.
 
 pub(crate) mod client;
 pub(crate) mod disk;
@@ -15,34 +15,34 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::Process;
 use weida_bridge::auth::CredentialFile;
 use weida_bridge::{
-    AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, Fabric, GatewayId,
-    MemoryFabric, Route, RouteId, Store, Template, Topic, WEIDA,
+    AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
+    Route, RouteId, RouteTable, Store, Template, Topic, WEIDA,
 };
 use weida_mqtt::config::{
-    AuthMethod, Config, EgressRoute, Grant, GrantFilter, IngressRoute, Listener, TopicFilter,
+    AclFilter, AuthMethod, Config, EgressRoute, IngressRoute, Listener, ParsedAclRule, TopicFilter,
 };
 use weida_mqtt::metrics::ListenerMetrics;
-use weida_mqtt::{Drained, MQTT, MqttServer, RunError};
+use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
-pub(crate) use client::{Client, Options};
+pub(crate) use client::{Client, ConnectOptions};
 pub(crate) use disk::Disk;
 
-/// A running adapter; dropping it stops everything.
-pub(crate) struct World {
+/// A running MQTT server, stopped on drop.
+pub(crate) struct TestServer {
     pub(crate) addr: SocketAddr,
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) metrics: Arc<ListenerMetrics>,
-    pub(crate) server: MqttServer,
+    pub(crate) handle: MqttServer,
     stop: CancellationToken,
-    tasks: JoinSet<Result<Drained, RunError>>,
-    run: Option<Arc<disk::Run>>,
+    tasks: JoinSet<Result<DrainReport, RunError>>,
+    store: Option<Arc<disk::DiskHandle>>,
 }
 
-/// A configuration with one anonymous loopback listener called `mqtt`.
+/// Returns a configuration with one anonymous loopback listener named `mqtt`.
 pub(crate) fn config() -> Config {
     Config {
         listeners: vec![listener("mqtt", "127.0.0.1:0")],
-        grants: vec![allow("anonymous", &["#"], &["#"])],
+        acl: vec![allow("anonymous", &["#"], &["#"])],
         drain_timeout: Duration::from_secs(5),
         ..Config::default()
     }
@@ -53,7 +53,10 @@ pub(crate) fn listener(name: &str, bind: &str) -> Listener {
 }
 
 /// Returns the context of a new process.
-pub(crate) fn context(routes: Arc<dyn Fabric>, store: Option<Arc<dyn Store>>) -> ComponentContext {
+pub(crate) fn context(
+    routes: Arc<dyn RouteTable>,
+    store: Option<Arc<dyn Store>>,
+) -> ComponentContext {
     let process = Process {
         gateway_id: GatewayId([0xab; 8]),
         store,
@@ -65,19 +68,19 @@ pub(crate) fn context(routes: Arc<dyn Fabric>, store: Option<Arc<dyn Store>>) ->
     }
 }
 
-pub(crate) fn allow(who: &str, publish: &[&str], subscribe: &[&str]) -> Grant {
-    Grant {
-        principals: vec![who.parse().unwrap()],
+pub(crate) fn allow(principal: &str, publish: &[&str], subscribe: &[&str]) -> ParsedAclRule {
+    ParsedAclRule {
+        principals: vec![principal.parse().unwrap()],
         publish: filters(publish),
         subscribe: filters(subscribe),
-        ..Grant::default()
+        ..ParsedAclRule::default()
     }
 }
 
-pub(crate) fn filters(texts: &[&str]) -> Vec<GrantFilter> {
+pub(crate) fn filters(texts: &[&str]) -> Vec<AclFilter> {
     texts
         .iter()
-        .map(|text| GrantFilter::parse(text).unwrap())
+        .map(|text| AclFilter::parse(text).unwrap())
         .collect()
 }
 
@@ -128,50 +131,54 @@ pub(crate) fn envelope(topic: &str, payload: &[u8]) -> Envelope {
     Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
 }
 
-impl World {
-    /// Local exchange only.
+impl TestServer {
+    /// Starts a server without routes.
     pub(crate) async fn local() -> Self {
-        Self::start(config(), MemoryFabric::new()).await
+        Self::start(config(), MemoryRouteTable::new()).await
     }
 
-    pub(crate) async fn start(config: Config, fabric: MemoryFabric) -> Self {
-        let mut cx = context(Arc::new(fabric.clone()), None);
-        Arc::get_mut(&mut cx.process).unwrap().pressure = fabric.context().pressure();
+    pub(crate) async fn start(config: Config, route_table: MemoryRouteTable) -> Self {
+        let mut cx = context(Arc::new(route_table.clone()), None);
+        Arc::get_mut(&mut cx.process).unwrap().pressure = route_table.context().pressure();
         Self::serve(&config, &cx, None).await
     }
 
-    pub(crate) async fn over(config: Config, fabric: Arc<dyn Fabric>) -> Self {
-        Self::serve(&config, &context(fabric, None), None).await
+    pub(crate) async fn with_route_table(config: Config, route_table: Arc<dyn RouteTable>) -> Self {
+        Self::serve(&config, &context(route_table, None), None).await
     }
 
-    /// Whatever is on the disk is back; what is promised is written there.
-    pub(crate) async fn on(config: Config, disk: &Disk) -> Self {
-        Self::on_with(config, disk, MemoryFabric::new()).await
+    /// Starts a server that restores from and persists to `disk`.
+    pub(crate) async fn with_disk(config: Config, disk: &Disk) -> Self {
+        Self::with_disk_and_routes(config, disk, MemoryRouteTable::new()).await
     }
 
-    /// The same with routes.
-    pub(crate) async fn on_with(config: Config, disk: &Disk, fabric: MemoryFabric) -> Self {
-        let run = disk.run();
+    /// Like `with_disk`, with routes.
+    pub(crate) async fn with_disk_and_routes(
+        config: Config,
+        disk: &Disk,
+        route_table: MemoryRouteTable,
+    ) -> Self {
+        let store = disk.open();
         let mut cx = context(
-            Arc::new(fabric.clone()),
-            Some(Arc::clone(&run) as Arc<dyn Store>),
+            Arc::new(route_table.clone()),
+            Some(Arc::clone(&store) as Arc<dyn Store>),
         );
-        Arc::get_mut(&mut cx.process).unwrap().pressure = fabric.context().pressure();
-        Self::serve(&config, &cx, Some(run)).await
+        Arc::get_mut(&mut cx.process).unwrap().pressure = route_table.context().pressure();
+        Self::serve(&config, &cx, Some(store)).await
     }
 
     pub(crate) async fn serve(
         config: &Config,
         cx: &ComponentContext,
-        run: Option<Arc<disk::Run>>,
+        store: Option<Arc<disk::DiskHandle>>,
     ) -> Self {
-        let (server, task) = MqttServer::new(config, cx).await.unwrap();
-        let addrs: Vec<_> = server
+        let (handle, task) = MqttServer::new(config, cx).await.unwrap();
+        let addrs: Vec<_> = handle
             .addresses()
             .iter()
             .filter_map(|(_, bind)| bind.ip())
             .collect();
-        let metrics = Arc::clone(&server.metrics()[0].1);
+        let metrics = Arc::clone(&handle.metrics()[0].1);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(task.run(stop.clone()));
@@ -179,85 +186,88 @@ impl World {
             addr: addrs[0],
             addrs,
             metrics,
-            server,
+            handle,
             stop,
             tasks,
-            run,
+            store,
         }
     }
 
     /// Disconnects the session with this client ID, and with `purge` deletes it.
     pub(crate) fn end_session(&self, client_id: &str, purge: bool) -> bool {
-        let mut sessions = self.server.sessions().into_iter();
+        let mut sessions = self.handle.sessions().into_iter();
         let session = sessions.find(|session| session.client_id == client_id);
-        session.is_some_and(|session| self.server.end_session(session.number, purge))
+        session.is_some_and(|session| self.handle.end_session(session.number, purge))
     }
 
-    /// From now on nothing of what happens reaches the disk.
-    pub(crate) fn cut_disk(&self) {
-        if let Some(run) = &self.run {
-            run.kill();
+    /// Makes all further store operations fail.
+    pub(crate) fn fail_disk(&self) {
+        if let Some(store) = &self.store {
+            store.kill();
         }
     }
 
-    /// The disk works again.
-    pub(crate) fn mend_disk(&self) {
-        if let Some(run) = &self.run {
-            run.mend();
+    /// Makes store operations succeed again.
+    pub(crate) fn restore_disk(&self) {
+        if let Some(store) = &self.store {
+            store.restore();
         }
     }
 
-    /// Ends the process from one moment to the next.
+    /// Simulates a crash.
     pub(crate) async fn kill(&mut self) {
-        self.cut_disk();
+        self.fail_disk();
         self.tasks.shutdown().await;
     }
 
     pub(crate) async fn client(&self, id: &str) -> Client {
-        Client::connect(self.addr, Options::v5(id)).await
+        Client::connect(self.addr, ConnectOptions::v5(id)).await
     }
 
     pub(crate) async fn client_v4(&self, id: &str) -> Client {
-        Client::connect(self.addr, Options::v4(id)).await
+        Client::connect(self.addr, ConnectOptions::v4(id)).await
     }
 
-    /// Stops the adapter and returns its report.
-    pub(crate) async fn stop(mut self) -> Drained {
+    /// Stops the server and returns its drain report.
+    pub(crate) async fn stop(mut self) -> DrainReport {
         self.stop.cancel();
         let joined = tokio::time::timeout(Duration::from_secs(20), self.tasks.join_next()).await;
         joined.unwrap().unwrap().unwrap().unwrap()
     }
 }
 
-impl Drop for World {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-/// Moves the clock of everything that runs here forward.
-pub(crate) async fn later(time: Duration) {
+/// Advances tokio's clock.
+pub(crate) async fn advance_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
 /// Waits until `condition` holds, with a deadline.
-pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// A configuration whose listener wants passwords, with one user per name; each password is the
-/// name. The file lives as long as the guard.
+/// Returns a configuration with password authentication, where each password equals the user name.
+/// The guard owns the password file.
 pub(crate) fn with_passwords(users: &[&str]) -> (Config, tempfile::TempDir) {
     with_hashes(users, argon2::Params::new(8, 1, 1, None).unwrap())
 }
 
-/// The same with one user, whose password takes as long to check as a real one.
+/// Like `with_passwords`, with one user whose hash has realistic cost parameters.
 pub(crate) fn with_slow_password(user: &str) -> (Config, tempfile::TempDir) {
     with_hashes(&[user], argon2::Params::new(19_456, 4, 1, None).unwrap())
 }
@@ -286,6 +296,6 @@ fn with_hashes(users: &[&str], params: argon2::Params) -> (Config, tempfile::Tem
         file: path.into(),
         tenant: None,
     }];
-    config.grants = vec![allow("user:*", &["#"], &["#"])];
+    config.acl = vec![allow("user:*", &["#"], &["#"])];
     (config, dir)
 }

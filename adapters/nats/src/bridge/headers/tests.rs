@@ -1,3 +1,5 @@
+//! Tests of the header conversion.
+
 use bytes::Bytes;
 use weida_bridge::{MessageId, Topic};
 
@@ -9,28 +11,28 @@ fn envelope() -> Envelope {
     Envelope::new(Topic::default(), Bytes::new(), Instant::now())
 }
 
-fn cross_from(
+fn map_delivery(
     pairs: &[(&str, &str)],
-    delivered: Option<&AckAddress>,
-) -> Result<(Envelope, u64), MetaError> {
-    let mut headers = Headers::new();
+    delivered: Option<&AckSubject>,
+) -> Result<(Envelope, u64), HeadersError> {
+    let mut headers = HeaderList::new();
     for (name, value) in pairs {
         headers.push(name, value).unwrap();
     }
-    let crossing = Crossing {
+    let mapping = MappedProperties {
         subject: "a.b",
         has_reply: false,
         headers: &headers,
         delivered,
         queue: None,
     };
-    let mut crossed = envelope();
-    let removed = crossing.fill(&mut crossed)?;
-    Ok((crossed, removed))
+    let mut mapped = envelope();
+    let removed = mapping.fill(&mut mapped)?;
+    Ok((mapped, removed))
 }
 
-fn cross(pairs: &[(&str, &str)]) -> Result<(Envelope, u64), MetaError> {
-    cross_from(pairs, None)
+fn map(pairs: &[(&str, &str)]) -> Result<(Envelope, u64), HeadersError> {
+    map_delivery(pairs, None)
 }
 
 fn encoder(destination: Destination, allowed: &[&str]) -> HeaderEncoder {
@@ -45,19 +47,19 @@ fn lines(encoder: &mut HeaderEncoder, envelope: &Envelope) -> Result<Vec<String>
         .collect())
 }
 
-fn back(envelope: &Envelope) -> Result<Vec<String>, String> {
+fn encode_lines(envelope: &Envelope) -> Result<Vec<String>, String> {
     lines(&mut encoder(Destination::Subject, &[]), envelope)
 }
 
 #[test]
-fn senders_id_commands_a_stream_only_if_the_route_allows_it() {
-    let (from_nats, _) = cross(&[("Nats-Msg-Id", "7")]).unwrap();
+fn sender_id_becomes_nats_msg_id_only_if_allowed() {
+    let (from_nats, _) = map(&[("Nats-Msg-Id", "7")]).unwrap();
     let mut from_mqtt = envelope();
-    from_mqtt.meta.push("message-id", "7").unwrap();
-    let (plain, commanding) = (["message-id: 7"], ["Nats-Msg-Id: 7"]);
-    assert_eq!(back(&from_nats).unwrap(), commanding);
+    from_mqtt.headers.push("message-id", "7").unwrap();
+    let (plain, as_command) = (["message-id: 7"], ["Nats-Msg-Id: 7"]);
+    assert_eq!(encode_lines(&from_nats).unwrap(), as_command);
     assert_eq!(
-        back(&from_mqtt).unwrap(),
+        encode_lines(&from_mqtt).unwrap(),
         plain,
         "a stream may capture the subject"
     );
@@ -67,25 +69,28 @@ fn senders_id_commands_a_stream_only_if_the_route_allows_it() {
             lines(&mut encoder(Destination::Stream, &[]), &message).unwrap(),
             plain
         );
-        assert_eq!(lines(&mut allowing, &message).unwrap(), commanding);
-        message.id = MessageId::anew();
+        assert_eq!(lines(&mut allowing, &message).unwrap(), as_command);
+        message.id = MessageId::next_replay();
         assert_eq!(
             lines(&mut allowing, &message).unwrap(),
             plain,
             "replayed on purpose"
         );
     }
-    let (both, _) = cross(&[("Nats-Msg-Id", "7"), ("message-id", "8")]).unwrap();
-    assert_eq!(back(&both).unwrap(), ["Nats-Msg-Id: 7", "message-id: 8"]);
+    let (both, _) = map(&[("Nats-Msg-Id", "7"), ("message-id", "8")]).unwrap();
+    assert_eq!(
+        encode_lines(&both).unwrap(),
+        ["Nats-Msg-Id: 7", "message-id: 8"]
+    );
 }
 
 #[test]
 fn reused_encoder_keeps_nothing_of_the_previous_message() {
     let mut encoder = encoder(Destination::Subject, &[]);
-    let (mut first, _) = cross(&[("a", "1"), ("Content-Type", "text/plain")]).unwrap();
+    let (mut first, _) = map(&[("a", "1"), ("Content-Type", "text/plain")]).unwrap();
     let mut rejected = envelope();
-    rejected.meta.push("b", "2").unwrap();
-    rejected.meta.push("Nats-Rollup", "all").unwrap();
+    rejected.headers.push("b", "2").unwrap();
+    rejected.headers.push("Nats-Rollup", "all").unwrap();
     assert_eq!(
         lines(&mut encoder, &first).unwrap(),
         ["a: 1", "Content-Type: text/plain"]
@@ -98,7 +103,7 @@ fn reused_encoder_keeps_nothing_of_the_previous_message() {
 }
 
 #[test]
-fn nats_5_headers_cross_and_come_back() {
+fn headers_round_trip() {
     let sent = [
         ("site", "1"),
         ("site", "2"),
@@ -107,20 +112,19 @@ fn nats_5_headers_cross_and_come_back() {
         ("traceparent", PARENT),
         ("tracestate", "vendor=1"),
     ];
-    let (mut crossed, removed) = cross(&sent).unwrap();
+    let (mut mapped, removed) = map(&sent).unwrap();
     assert_eq!(removed, 0);
-    assert_eq!(crossed.meta.get("message-id"), Some("m1"));
-    assert_eq!(crossed.trace.as_ref().unwrap().parent, PARENT);
-    crossed.via.push([7; 8]).unwrap();
+    assert_eq!(mapped.headers.get("message-id"), Some("m1"));
+    assert_eq!(mapped.trace.as_ref().unwrap().parent, PARENT);
+    mapped.via.push([7; 8]).unwrap();
     let mut expected: Vec<_> = sent.map(|(a, b)| format!("{a}: {b}")).into();
     expected.push("Weida-Via: 0707070707070707".to_owned());
-    assert_eq!(back(&crossed).unwrap(), expected);
+    assert_eq!(encode_lines(&mapped).unwrap(), expected);
 }
 
-/// What a stream was told about a message is not told to the next one; what only gateways write is removed.
 #[test]
-fn nats_5_names_of_the_server_and_of_gateways_do_not_cross() {
-    let (crossed, removed) = cross(&[
+fn server_commands_and_reserved_headers_are_removed() {
+    let (mapped, removed) = map(&[
         ("Nats-Expected-Stream", "A"),
         ("Weida-Peer", "sha256:00"),
         ("mqtt.retain", "1"),
@@ -129,13 +133,13 @@ fn nats_5_names_of_the_server_and_of_gateways_do_not_cross() {
     .unwrap();
     assert_eq!(removed, 2);
     assert_eq!(
-        crossed.meta.iter().collect::<Vec<_>>(),
+        mapped.headers.iter().collect::<Vec<_>>(),
         [("x", "y"), ("nats.subject", "a.b")]
     );
 }
 
 #[test]
-fn nats_14_a_header_that_cannot_be_spelled_refuses_the_transfer() {
+fn invalid_or_disallowed_header_rejects_the_message() {
     for (name, value) in [
         ("a:b", "v"),
         ("a b", "v"),
@@ -144,11 +148,14 @@ fn nats_14_a_header_that_cannot_be_spelled_refuses_the_transfer() {
         ("nats-ttl", "1"),
     ] {
         let mut envelope = envelope();
-        envelope.meta.push(name, value).unwrap();
-        assert!(back(&envelope).unwrap_err().contains(name), "{name:?}");
+        envelope.headers.push(name, value).unwrap();
+        assert!(
+            encode_lines(&envelope).unwrap_err().contains(name),
+            "{name:?}"
+        );
     }
     let mut allowed = envelope();
-    allowed.meta.push("Nats-Rollup", "sub").unwrap();
+    allowed.headers.push("Nats-Rollup", "sub").unwrap();
     let headers = lines(
         &mut encoder(Destination::Stream, &["Nats-Rollup"]),
         &allowed,
@@ -158,26 +165,26 @@ fn nats_14_a_header_that_cannot_be_spelled_refuses_the_transfer() {
 
 #[test]
 fn headers_are_limited_by_bytes_only() {
-    let (crossed, _) = cross(&[("k", "v"); 1000]).unwrap();
-    assert_eq!(back(&crossed).unwrap().len(), 1000);
+    let (mapped, _) = map(&[("k", "v"); 1000]).unwrap();
+    assert_eq!(encode_lines(&mapped).unwrap().len(), 1000);
 }
 
 #[test]
-fn nats_5_a_delivery_says_where_it_comes_from() {
-    let from = AckAddress::parse("$JS.ACK.ORDERS.weida.3.17.21.1700000000000000000.4").unwrap();
-    let (crossed, _) = cross_from(&[], Some(&from)).unwrap();
+fn delivery_gets_origin_headers() {
+    let address = AckSubject::parse("$JS.ACK.ORDERS.weida.3.17.21.1700000000000000000.4").unwrap();
+    let (mapped, _) = map_delivery(&[], Some(&address)).unwrap();
     for (name, value) in [
         ("nats.stream", "ORDERS"),
         ("nats.stream-seq", "17"),
         ("nats.delivered", "3"),
     ] {
-        assert_eq!(crossed.meta.get(name), Some(value));
+        assert_eq!(mapped.headers.get(name), Some(value));
     }
 }
 
 #[test]
-fn gateway_8_the_lifetime_of_a_message_goes_on_inside() {
-    for (text, lives) in [
+fn ttl_sets_the_expiry() {
+    for (text, expected) in [
         ("60", Some(60)),
         ("1h30m", Some(5400)),
         ("5s", Some(5)),
@@ -185,13 +192,13 @@ fn gateway_8_the_lifetime_of_a_message_goes_on_inside() {
         ("s", None),
         ("5", Some(5)),
     ] {
-        assert_eq!(lifetime(text), lives.map(Duration::from_secs), "{text}");
+        assert_eq!(parse_ttl(text), expected.map(Duration::from_secs), "{text}");
     }
-    let (crossed, _) = cross(&[("Nats-TTL", "60")]).unwrap();
-    let left = crossed.expires_at.unwrap() - crossed.received_at;
-    assert_eq!(left, Duration::from_secs(60));
-    // Taken long ago: its time is over.
-    let old = AckAddress::parse("$JS.ACK.S.C.1.1.1.1700000000000000000.0").unwrap();
-    let (crossed, _) = cross_from(&[("Nats-TTL", "60")], Some(&old)).unwrap();
-    assert!(crossed.is_expired(crossed.received_at));
+    let (mapped, _) = map(&[("Nats-TTL", "60")]).unwrap();
+    let remaining = mapped.expires_at.unwrap() - mapped.received_at;
+    assert_eq!(remaining, Duration::from_secs(60));
+    // Stored long ago, so it has expired.
+    let old = AckSubject::parse("$JS.ACK.S.C.1.1.1.1700000000000000000.0").unwrap();
+    let (mapped, _) = map_delivery(&[("Nats-TTL", "60")], Some(&old)).unwrap();
+    assert!(mapped.is_expired(mapped.received_at));
 }

@@ -6,16 +6,16 @@ use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, 
 use super::BrokerSink;
 use crate::bridge::headers::{Destination, HeaderEncoder, MSG_ID, push};
 use crate::bridge::names::reserved_subjects;
-use crate::codec::{Headers, Subject};
+use crate::codec::{HeaderList, Subject};
 use crate::config::Target;
 
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
 /// The outcome of a message that cannot be published, and the reason.
-pub(super) type Rejection = (Outcome, String);
+pub(super) type EncodeFailure = (Outcome, String);
 
 /// Turns the messages of one route into subjects and headers.
-pub(super) struct Encoder {
+pub(super) struct MessageEncoder {
     route: Route,
     target: Target,
     reserved: ReservedNames,
@@ -24,10 +24,10 @@ pub(super) struct Encoder {
     headers: HeaderEncoder,
 }
 
-impl Encoder {
+impl MessageEncoder {
     pub(super) fn new(inbox_prefix: &Subject, config: &BrokerSink) -> Self {
         let destination = match config.to {
-            Target::Subject | Target::Ask(_) => Destination::Subject,
+            Target::Subject | Target::Request(_) => Destination::Subject,
             Target::Stream { .. } => Destination::Stream,
             Target::Put { .. } | Target::Get { .. } => Destination::Bucket,
         };
@@ -40,7 +40,10 @@ impl Encoder {
         }
     }
 
-    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(Subject, &Headers), Rejection> {
+    pub(super) fn encode(
+        &mut self,
+        envelope: &Envelope,
+    ) -> Result<(Subject, &HeaderList), EncodeFailure> {
         let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
         if size > limit {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
@@ -52,7 +55,7 @@ impl Encoder {
         Ok((subject, &self.headers.headers))
     }
 
-    fn subject(&mut self, envelope: &Envelope) -> Result<Subject, Rejection> {
+    fn subject(&mut self, envelope: &Envelope) -> Result<Subject, EncodeFailure> {
         if let Some((topic, subject)) = &self.last
             && *topic == envelope.topic
         {
@@ -62,7 +65,7 @@ impl Encoder {
         let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
         let subject = match &self.target {
             Target::Put { bucket } | Target::Get { bucket } => key_subject(bucket, &name),
-            Target::Subject | Target::Ask(_) | Target::Stream { .. } => {
+            Target::Subject | Target::Request(_) | Target::Stream { .. } => {
                 Subject::parse(&name).map_err(|error| format!("invalid subject {name:?}: {error}"))
             }
         };
@@ -118,8 +121,8 @@ fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32]
     hash.update(process.to_be_bytes());
     hash.update(number.to_be_bytes());
     let digest = hash.finalize();
-    std::array::from_fn(|at| {
-        let nibble = (digest[at / 2] >> (4 - at % 2 * 4)) & 15;
+    std::array::from_fn(|index| {
+        let nibble = (digest[index / 2] >> (4 - index % 2 * 4)) & 15;
         b"0123456789abcdef"[usize::from(nibble)]
     })
 }
@@ -127,20 +130,20 @@ fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32]
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
-    use weida_bridge::{MessageId, MetaNames, Template};
+    use weida_bridge::{HeaderNames, MessageId, Template};
 
     use super::*;
     use crate::NATS;
 
-    fn encode(to: Target, envelope: &Envelope) -> Result<(Subject, Headers), Rejection> {
+    fn encode(to: Target, envelope: &Envelope) -> Result<(Subject, HeaderList), EncodeFailure> {
         let sink = BrokerSink {
             route: Route::new("jobs".into(), Template::identity(&NATS)),
             to,
-            allow_headers: MetaNames::default(),
+            allow_headers: HeaderNames::default(),
             needs_subscriber: false,
             max_pending: 1,
         };
-        let mut encoder = Encoder::new(&"_INBOX".parse().unwrap(), &sink);
+        let mut encoder = MessageEncoder::new(&"_INBOX".parse().unwrap(), &sink);
         let (subject, headers) = encoder.encode(envelope)?;
         Ok((subject, headers.clone()))
     }
@@ -155,7 +158,7 @@ mod tests {
         let id = |number, sender_id| {
             let mut envelope = envelope("out.a");
             envelope.id = MessageId::from_parts(1, number);
-            envelope.meta.push("message-id", sender_id).unwrap();
+            envelope.headers.push("message-id", sender_id).unwrap();
             let to = Target::Stream {
                 stream: "S".to_owned(),
                 dedup: true,
@@ -183,7 +186,7 @@ mod tests {
     #[test]
     fn revision_header_makes_a_put_conditional() {
         let mut envelope = envelope("a");
-        envelope.meta.push("revision", "7").unwrap();
+        envelope.headers.push("revision", "7").unwrap();
         let (subject, headers) = encode(
             Target::Put {
                 bucket: "cfg".into(),

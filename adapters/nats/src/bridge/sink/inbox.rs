@@ -2,7 +2,7 @@
 
 use weida_net::Disconnect;
 
-use crate::client::{Connection, Seat, reason};
+use crate::client::{Connection, ConnectionContext, reason};
 use crate::codec::{HeaderBlock, MessageRef, Subject};
 
 const NO_RESPONDERS: u16 = 503;
@@ -11,15 +11,21 @@ const NO_RESPONDERS: u16 = 503;
 pub(super) async fn subscribe(
     prefix: &Subject,
     connection: &mut Connection,
-    seat: &Seat,
+    context: &ConnectionContext,
 ) -> Result<Subject, Disconnect> {
     let inbox = format!("{prefix}.{:016x}", rand::random::<u64>());
     let (Ok(replies), Ok(inbox)) = (format!("{inbox}.*").parse(), inbox.parse()) else {
         return Err(reason::misconfigured("nats.inbox_prefix is too long"));
     };
     connection.subscribe(&replies, None, 0);
-    let subscribed = seat.ping(connection, |_| {}).await;
-    subscribed.map_err(|end| if end.is_broken { reason::NO_INBOX } else { end })?;
+    let subscribed = context.ping(connection, |_| {}).await;
+    subscribed.map_err(|disconnect| {
+        if disconnect.is_broken {
+            reason::NO_INBOX
+        } else {
+            disconnect
+        }
+    })?;
     Ok(inbox)
 }
 

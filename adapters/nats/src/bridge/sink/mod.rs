@@ -1,12 +1,12 @@
-//! From a route to a server.
+//! Route sinks that write to a NATS server.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
 //! | `encode` | builds the subject and headers of a message |
-//! | `inbox` | the replies to publishes |
-//! | `outbox` | the deliveries that a publisher holds |
+//! | `inbox` | the inbox for replies to publishes |
+//! | `outbox` | unsent and unconfirmed deliveries of a publisher |
 //! | `publisher` | publishes to subjects, streams and buckets |
-//! | `stream` | the acknowledgements of a stream or bucket |
+//! | `stream` | handles the acknowledgements of a stream or bucket |
 //! | `requester` | sends requests and gets values from a bucket |
 
 mod encode;
@@ -18,11 +18,11 @@ mod stream;
 
 use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{FabricError, MetaNames, Route};
+use weida_bridge::{HeaderNames, Route, RouteTableError};
 
 pub(super) use self::publisher::Publisher;
 pub(super) use self::requester::Requester;
-use super::Work;
+use super::RouteHandler;
 use crate::client::Broker;
 use crate::config::{SinkConfig, Target};
 
@@ -30,11 +30,11 @@ use crate::config::{SinkConfig, Target};
 struct BrokerSink {
     route: Route,
     to: Target,
-    allow_headers: MetaNames,
+    allow_headers: HeaderNames,
     /// Whether a message to a core subject counts as delivered only if it has a subscriber. Such
     /// messages carry a reply subject, at which the server reports "no responders".
     needs_subscriber: bool,
-    /// The most requests that wait for a reply at once.
+    /// Maximum number of requests that await a reply.
     max_pending: usize,
 }
 
@@ -42,12 +42,12 @@ struct BrokerSink {
 pub(crate) fn sink(
     cx: &ComponentContext,
     broker: &Broker,
-    end: &RouteEndSpec<SinkConfig>,
-) -> Result<Work, FabricError> {
-    let (spec, headers) = (&end.spec, &end.config.allow_nats_headers);
+    endpoint: &RouteEndSpec<SinkConfig>,
+) -> Result<RouteHandler, RouteTableError> {
+    let (spec, headers) = (&endpoint.spec, &endpoint.config.allow_nats_headers);
     let config = &BrokerSink {
         route: spec.sink_route(),
-        to: end.config.target(spec.route.is_request),
+        to: endpoint.config.target(spec.route.is_request),
         allow_headers: headers.iter().map(String::as_str).collect(),
         needs_subscriber: spec.on_unroutable != Unroutable::Filter
             && (spec.sets_on_unroutable || !spec.accepts_loss)
@@ -58,10 +58,10 @@ pub(crate) fn sink(
     let sink = cx.sink(&config.route.id)?;
     Ok(match &config.to {
         Target::Subject | Target::Stream { .. } | Target::Put { .. } => {
-            Work::Publish(Box::new(Publisher::new(broker, config, sink)))
+            RouteHandler::Publish(Box::new(Publisher::new(broker, config, sink)))
         }
-        Target::Ask(_) | Target::Get { .. } => {
-            Work::Request(Box::new(Requester::new(broker, config, sink)))
+        Target::Request(_) | Target::Get { .. } => {
+            RouteHandler::Request(Box::new(Requester::new(broker, config, sink)))
         }
     })
 }

@@ -9,7 +9,7 @@ use weida_bridge::{
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::BrokerSink;
-use super::encode::Encoder;
+use super::encode::MessageEncoder;
 use crate::client::{Broker, Connection};
 use crate::codec::{PublishRef, Subject};
 use crate::config::Target;
@@ -32,7 +32,7 @@ pub(super) struct InFlight {
 /// The unsent and unconfirmed messages of one route.
 pub(super) struct Outbox {
     pub(super) sink: SinkHandle,
-    encoder: Encoder,
+    encoder: MessageEncoder,
     pub(super) unsent: VecDeque<Delivery>,
     pub(super) in_flight: VecDeque<InFlight>,
     /// Delivered messages that have not been reported yet.
@@ -46,7 +46,7 @@ impl Outbox {
     pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
         let route = &config.route;
         let mut success = match config.to {
-            Target::Subject if route.ack_on == AckOn::Sent => Outcome::Fanned {
+            Target::Subject if route.ack_on == AckOn::Sent => Outcome::Published {
                 copies: 1,
                 dropped: 0,
             },
@@ -64,7 +64,7 @@ impl Outbox {
         }
         Self {
             sink,
-            encoder: Encoder::new(&broker.nats.inbox_prefix, config),
+            encoder: MessageEncoder::new(&broker.nats.inbox_prefix, config),
             unsent: VecDeque::new(),
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
@@ -125,7 +125,7 @@ impl Outbox {
     pub(super) fn deny(&mut self, subject: &str) -> bool {
         let mut in_flight = self.in_flight.iter();
         let position = in_flight.position(|message| message.subject.as_str() == subject);
-        if let Some(message) = position.and_then(|at| self.in_flight.remove(at)) {
+        if let Some(message) = position.and_then(|index| self.in_flight.remove(index)) {
             let reason = format!("Permissions Violation for Publish to {subject:?}");
             self.sink.fail(
                 message.id,
@@ -136,8 +136,8 @@ impl Outbox {
         position.is_some()
     }
 
-    /// Returns a message to the route, and with it the unsent messages of its key.
-    pub(super) fn turn_back(&mut self, message: &InFlight, outcome: Outcome, reason: &str) {
+    /// Returns a message to the route, together with the unsent messages of its key.
+    pub(super) fn return_to_route(&mut self, message: &InFlight, outcome: Outcome, reason: &str) {
         self.sink.fail(message.id, outcome, reason.to_owned());
         let sink = &self.sink;
         self.unsent.retain(|later| {
@@ -157,10 +157,10 @@ impl Outbox {
     }
 
     /// Returns everything to the route after the connection has ended.
-    pub(super) fn abandon(&mut self, end: &Disconnect, metrics: &BrokerMetrics) {
+    pub(super) fn abandon(&mut self, disconnect: &Disconnect, metrics: &BrokerMetrics) {
         // Only a connection that the server closed counts toward poison.
         let closed_by_server = matches!(
-            end.kind,
+            disconnect.kind,
             DisconnectKind::Lost | DisconnectKind::ProtocolError
         );
         let in_flight = self
@@ -168,7 +168,7 @@ impl Outbox {
             .drain(..)
             .map(|message| match closed_by_server {
                 true => (message.id, Outcome::Indeterminate),
-                false => (message.id, message.unanswered()),
+                false => (message.id, message.timeout_outcome()),
             });
         let unsent = self
             .unsent
@@ -181,7 +181,7 @@ impl Outbox {
 
 impl InFlight {
     /// Returns the outcome for a message that the gateway has stopped waiting for.
-    pub(super) const fn unanswered(&self) -> Outcome {
+    pub(super) const fn timeout_outcome(&self) -> Outcome {
         match self.may_repeat {
             true => Outcome::Unavailable,
             false => Outcome::Indeterminate,
@@ -194,6 +194,6 @@ pub(super) fn stored_size(delivery: &Delivery) -> u64 {
     /// The gateway's headers and the server's record.
     const OVERHEAD: usize = 384;
     let envelope = &delivery.envelope;
-    let content = envelope.payload.len() + envelope.meta.bytes() + envelope.topic.as_str().len();
+    let content = envelope.payload.len() + envelope.headers.bytes() + envelope.topic.as_str().len();
     (content + OVERHEAD) as u64
 }

@@ -17,15 +17,17 @@ use super::BrokerSink;
 use super::inbox;
 use super::outbox::Outbox;
 use super::stream::{StreamOptions, StreamSession};
-use crate::bridge::ended;
-use crate::client::{Broker, Connection, Event, Notice, Role, Seat, reason};
+use crate::bridge::into_disconnect;
+use crate::client::{
+    Broker, Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, reason,
+};
 use crate::codec::{MessageRef, Subject};
 
-/// The most deliveries taken from the route at once.
-const BATCH: usize = 1024;
-/// The most deliveries held, whatever the route's `in_flight`.
-const MAX_HELD: usize = 65_536;
-/// How often a stream's unanswered publishes are checked.
+/// Maximum number of deliveries received from the route at once.
+const BATCH_SIZE: usize = 1024;
+/// Maximum number of buffered deliveries, regardless of the route's `in_flight`.
+const MAX_BUFFERED: usize = 65_536;
+/// Interval for checking a stream's unacknowledged publishes.
 const TICK: Duration = Duration::from_millis(250);
 /// The token of a core publish is the number of its `PING`, followed by this many bits of its
 /// position among the held messages.
@@ -37,10 +39,10 @@ pub(crate) struct Publisher {
     /// `None` for core subjects.
     stream: Option<StreamOptions>,
     /// Whether a core publish waits for its `PONG`.
-    wants_receipt: bool,
+    needs_receipt: bool,
     /// Set if a core publish needs a subscriber.
     inbox_prefix: Option<Subject>,
-    /// Where the server reports on this connection that a core publish had no subscriber.
+    /// The inbox at which the server reports that a core publish had no subscriber.
     inbox: Option<Subject>,
 }
 
@@ -49,7 +51,7 @@ impl Publisher {
         Self {
             outbox: Outbox::new(broker, config, sink),
             stream: StreamOptions::new(broker, &config.to),
-            wants_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
+            needs_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
             inbox_prefix: config
                 .needs_subscriber
                 .then(|| broker.nats.inbox_prefix.clone()),
@@ -60,17 +62,17 @@ impl Publisher {
     async fn run(
         &mut self,
         connection: &mut Connection,
-        seat: &Seat,
+        context: &ConnectionContext,
     ) -> Result<Infallible, Disconnect> {
         let mut stream = match &self.stream {
-            Some(options) => Some(StreamSession::open(options, connection, seat).await?),
+            Some(options) => Some(StreamSession::open(options, connection, context).await?),
             None => None,
         };
         if let (None, Some(prefix)) = (&stream, &self.inbox_prefix) {
-            self.inbox = match inbox::subscribe(prefix, connection, seat).await {
-                Err(end) if end.is_broken => {
+            self.inbox = match inbox::subscribe(prefix, connection, context).await {
+                Err(disconnect) if disconnect.is_broken => {
                     warn!(
-                        reason = end.reason,
+                        reason = disconnect.reason,
                         "cannot detect whether messages have a subscriber"
                     );
                     None
@@ -81,35 +83,38 @@ impl Publisher {
         self.set_state(ConnectionState::Connected);
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stopped = pin!(seat.stop.cancelled());
-        // Set when the publisher takes no more messages, and finishes its own until `deadline`.
-        let mut leaving: Option<Disconnect> = None;
+        let mut stopped = pin!(context.stop.cancelled());
+        // Set when the publisher stops receiving messages and drains until `deadline`.
+        let mut draining: Option<Disconnect> = None;
         let mut deadline = pin!(sleep(Duration::ZERO));
         let mut batch = Vec::new();
         loop {
-            if self.take_events(connection, &mut stream, seat)? && leaving.is_none() {
-                leaving = Some(reason::LAME_DUCK);
+            if self.handle_events(connection, &mut stream, context)? && draining.is_none() {
+                draining = Some(reason::LAME_DUCK);
                 deadline
                     .as_mut()
-                    .reset(Instant::now() + connection.answer_timeout);
+                    .reset(Instant::now() + connection.response_timeout);
             }
             match &mut stream {
-                Some(stream) => stream.send(&mut self.outbox, connection, &seat.metrics),
+                Some(stream) => stream.send(&mut self.outbox, connection, &context.metrics),
                 None => self.send_core(connection),
             }
-            self.outbox.report(&seat.metrics);
-            let held = self.outbox.len();
-            if let Some(end) = leaving.take_if(|_| held == 0 && connection.buffered() == 0) {
-                return Err(end);
+            self.outbox.report(&context.metrics);
+            let buffered = self.outbox.len();
+            if let Some(disconnect) =
+                draining.take_if(|_| buffered == 0 && connection.buffered() == 0)
+            {
+                return Err(disconnect);
             }
-            let takes = leaving.is_none() && connection.is_writable() && held < MAX_HELD;
+            let can_receive =
+                draining.is_none() && connection.is_writable() && buffered < MAX_BUFFERED;
             let awaits_stream = stream.is_some() && !self.outbox.in_flight.is_empty();
-            let is_over = tokio::select! {
+            let is_stopping = tokio::select! {
                 biased;
-                () = &mut stopped, if leaving.is_none() => true,
-                () = &mut deadline, if leaving.is_some() => {
-                    info!(remaining = held, "drain timed out with unconfirmed messages");
-                    return Err(leaving.unwrap_or(Disconnect::SHUTDOWN));
+                () = &mut stopped, if draining.is_none() => true,
+                () = &mut deadline, if draining.is_some() => {
+                    info!(remaining = buffered, "drain timed out with unconfirmed messages");
+                    return Err(draining.unwrap_or(Disconnect::SHUTDOWN));
                 }
                 _ = tick.tick(), if awaits_stream => {
                     if let Some(stream) = &mut stream {
@@ -118,24 +123,24 @@ impl Publisher {
                     false
                 }
                 exchanged = connection.exchange() => exchanged.map(|()| false)?,
-                taken = self.outbox.sink.recv_many(&mut batch, BATCH), if takes => {
+                received = self.outbox.sink.recv_many(&mut batch, BATCH_SIZE), if can_receive => {
                     self.outbox.unsent.extend(batch.drain(..));
-                    taken.is_none()
+                    received.is_none()
                 }
             };
-            if is_over {
-                leaving = Some(Disconnect::SHUTDOWN);
-                deadline.as_mut().reset(Instant::now() + seat.drain);
+            if is_stopping {
+                draining = Some(Disconnect::SHUTDOWN);
+                deadline.as_mut().reset(Instant::now() + context.drain);
             }
         }
     }
 
-    /// Handles what the server has sent. Returns whether to move to another server.
-    fn take_events(
+    /// Handles the events received from the server. Returns whether to move to another server.
+    fn handle_events(
         &mut self,
         connection: &mut Connection,
         stream: &mut Option<StreamSession>,
-        seat: &Seat,
+        context: &ConnectionContext,
     ) -> Result<bool, Disconnect> {
         let outbox = &mut self.outbox;
         let mut is_lame_duck = false;
@@ -152,9 +157,9 @@ impl Publisher {
                     outbox.delivered.extend(read.map(|message| message.id));
                 }
                 (Event::Notice(notice), stream) => {
-                    is_lame_duck |= seat.record(&notice).is_err();
+                    is_lame_duck |= context.record(&notice).is_err();
                     match notice {
-                        Notice::MayNotPublish(subject) => match stream {
+                        ServerNotice::PublishDenied(subject) => match stream {
                             Some(stream) => {
                                 outbox.deny(&subject);
                                 stream.on_denied(&subject);
@@ -162,8 +167,8 @@ impl Publisher {
                             // The permission may have ended at any message of the batch.
                             None => while outbox.deny(&subject) {},
                         },
-                        Notice::MayNotSubscribe { .. } => return Err(reason::NO_INBOX),
-                        Notice::LameDuck | Notice::Other(_) => {}
+                        ServerNotice::SubscribeDenied { .. } => return Err(reason::NO_INBOX),
+                        ServerNotice::LameDuck | ServerNotice::Other(_) => {}
                     }
                 }
             }
@@ -171,7 +176,7 @@ impl Publisher {
         Ok(is_lame_duck)
     }
 
-    /// Writes unsent messages to core subjects while the connection has room.
+    /// Writes unsent messages to core subjects while the write buffer has space.
     fn send_core(&mut self, connection: &mut Connection) {
         let outbox = &mut self.outbox;
         let (ping, unconfirmed) = (connection.next_ping(), outbox.in_flight.len());
@@ -180,7 +185,7 @@ impl Publisher {
         {
             let token = (ping << POSITION_BITS) | outbox.in_flight.len() as u64;
             match outbox.write(connection, &delivery, self.inbox.as_ref(), token) {
-                Some(message) if self.wants_receipt => outbox.in_flight.push_back(message),
+                Some(message) if self.needs_receipt => outbox.in_flight.push_back(message),
                 Some(message) => outbox.delivered.push(message.id),
                 None => {}
             }
@@ -203,22 +208,26 @@ fn on_core_reply(reply: MessageRef<'_>, outbox: &mut Outbox) {
             "no responders for subject {}: it has no subscriber",
             message.subject
         );
-        outbox.turn_back(&message, Outcome::Dropped(DropCause::NoSubscriber), &reason);
+        outbox.return_to_route(&message, Outcome::Dropped(DropCause::NoSubscriber), &reason);
     }
 }
 
-impl Role for Publisher {
+impl ConnectionHandler for Publisher {
     type Connection = Connection;
 
-    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> Disconnect {
-        ended(self.run(&mut connection, seat).await)
+    async fn serve(
+        &mut self,
+        mut connection: Connection,
+        context: &ConnectionContext,
+    ) -> Disconnect {
+        into_disconnect(self.run(&mut connection, context).await)
     }
 
     fn set_state(&self, state: ConnectionState) {
         self.outbox.sink.set_state(state);
     }
 
-    fn disconnected(&mut self, end: &Disconnect, seat: &Seat) {
-        self.outbox.abandon(end, &seat.metrics);
+    fn disconnected(&mut self, disconnect: &Disconnect, context: &ConnectionContext) {
+        self.outbox.abandon(disconnect, &context.metrics);
     }
 }

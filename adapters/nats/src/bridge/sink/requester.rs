@@ -1,6 +1,6 @@
-//! Sends a route's requests to responders, or answers them from a bucket.
+//! Sends a route's requests to responders, or serves them from a bucket.
 
-mod ask;
+mod request;
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -15,24 +15,25 @@ use weida_bridge::{ConnectionState, Delivery, DeliveryId, Outcome, Refusal, Repl
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::BrokerSink;
-use super::encode::Encoder;
-use crate::bridge::ended;
+use super::encode::MessageEncoder;
 use crate::bridge::headers::REVISION;
-use crate::bridge::settle::of_unsent;
+use crate::bridge::into_disconnect;
+use crate::bridge::settle::request_error_outcome;
 use crate::client::{
-    Api, ApiError, Broker, Heard, Notice, Outgoing, Role, Seat, Unsent, Value, Wire, code,
-    last_value, reason,
+    ApiError, Broker, ConnectionContext, ConnectionEvent, ConnectionHandler, JetStreamApi,
+    LibraryConnection, OutgoingMessage, RequestError, ServerNotice, StoredMessage, code,
+    last_message, reason,
 };
 use crate::codec::Subject;
-use crate::config::{Answers, Target};
+use crate::config::{ReplyPolicy, Target};
 
 /// The outcome of a request, with the reason if it failed.
-type Finished = (DeliveryId, Outcome, Option<String>);
+type RequestResult = (DeliveryId, Outcome, Option<String>);
 
-/// The sink of a route whose messages are answered.
+/// The sink of a request route.
 pub(crate) struct Requester {
     sink: SinkHandle,
-    encoder: Encoder,
+    encoder: MessageEncoder,
     target: Target,
     timeout: Option<Duration>,
     domain: Option<Box<str>>,
@@ -44,7 +45,7 @@ impl Requester {
     pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
         Self {
             sink,
-            encoder: Encoder::new(&broker.nats.inbox_prefix, config),
+            encoder: MessageEncoder::new(&broker.nats.inbox_prefix, config),
             target: config.to.clone(),
             timeout: config.route.timeout,
             domain: broker.nats.jetstream_domain.as_deref().map(Box::from),
@@ -53,61 +54,65 @@ impl Requester {
         }
     }
 
-    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, Disconnect> {
-        if !wire.facts.inbox {
+    async fn run(
+        &mut self,
+        connection: &mut LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Result<Infallible, Disconnect> {
+        if !connection.server_info.has_inbox {
             return Err(reason::NO_INBOX);
         }
-        let line = wire.line.clone();
-        let api = Api::new(line.clone(), self.domain.as_deref());
+        let client = connection.client.clone();
+        let api = JetStreamApi::new(client.clone(), self.domain.as_deref());
         self.set_state(ConnectionState::Connected);
         let mut requests = FuturesUnordered::new();
-        // Set when the sink takes no more requests, and waits for replies until the deadline.
-        let mut leaving: Option<(Disconnect, Instant)> = None;
+        // Set when the sink stops receiving requests and waits for replies until the deadline.
+        let mut draining: Option<(Disconnect, Instant)> = None;
         let mut batch = Vec::new();
         loop {
-            if leaving.is_none() && line.is_worn() {
-                let within = self.timeout.unwrap_or_else(|| line.answer_timeout());
-                leaving = Some((reason::WORN, Instant::now() + within));
+            if draining.is_none() && client.needs_replacement() {
+                let timeout = self.timeout.unwrap_or_else(|| client.response_timeout());
+                draining = Some((reason::TOO_MANY_TIMEOUTS, Instant::now() + timeout));
             }
-            let is_over = |(_, until): &mut (Disconnect, Instant)| {
+            let is_drained = |(_, until): &mut (Disconnect, Instant)| {
                 requests.is_empty() || *until <= Instant::now()
             };
-            if let Some((end, _)) = leaving.take_if(is_over) {
+            if let Some((disconnect, _)) = draining.take_if(is_drained) {
                 if !requests.is_empty() {
                     info!(
                         remaining = requests.len(),
                         "drain timed out with messages awaiting a reply"
                     );
                 }
-                return Err(end);
+                return Err(disconnect);
             }
-            let until = leaving.as_ref().map(|(_, until)| *until);
-            let room = self.max_pending.saturating_sub(requests.len());
+            let until = draining.as_ref().map(|(_, until)| *until);
+            let capacity = self.max_pending.saturating_sub(requests.len());
             tokio::select! {
-                () = seat.stop.cancelled(), if leaving.is_none() => {
-                    leaving = Some((Disconnect::SHUTDOWN, Instant::now() + seat.drain));
+                () = context.stop.cancelled(), if draining.is_none() => {
+                    draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
                 }
-                heard = wire.watch.next() => match seat.judge(&line, heard) {
-                    Ok(Heard::Notice(Notice::MayNotSubscribe { subject, .. }))
-                        if line.is_inbox(&subject) => return Err(reason::NO_INBOX),
+                event = connection.events.next() => match context.handle_event(&client, event) {
+                    Ok(ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. }))
+                        if client.is_inbox(&subject) => return Err(reason::NO_INBOX),
                     Ok(_) => {}
-                    Err(end) if end.kind == DisconnectKind::LameDuck && leaving.is_none() => {
-                        leaving = Some((end, Instant::now() + line.answer_timeout()));
+                    Err(disconnect) if disconnect.kind == DisconnectKind::LameDuck && draining.is_none() => {
+                        draining = Some((disconnect, Instant::now() + client.response_timeout()));
                     }
-                    Err(end) => return Err(end),
+                    Err(disconnect) => return Err(disconnect),
                 },
                 Some(finished) = requests.next(), if !requests.is_empty() => {
-                    self.finish(finished, seat);
+                    self.finish(finished, context);
                     while let Some(finished) = requests.next().now_or_never().flatten() {
-                        self.finish(finished, seat);
+                        self.finish(finished, context);
                     }
                 }
-                taken = self.sink.recv_many(&mut batch, room), if leaving.is_none() => {
+                received = self.sink.recv_many(&mut batch, capacity), if draining.is_none() => {
                     for delivery in batch.drain(..) {
-                        requests.extend(self.start(&delivery, &api, seat));
+                        requests.extend(self.start(&delivery, &api, context));
                     }
-                    if taken.is_none() {
-                        leaving = Some((Disconnect::SHUTDOWN, Instant::now() + seat.drain));
+                    if received.is_none() {
+                        draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
                     }
                 }
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
@@ -119,12 +124,12 @@ impl Requester {
     fn start(
         &mut self,
         delivery: &Delivery,
-        api: &Api,
-        seat: &Seat,
-    ) -> Option<BoxFuture<'static, Finished>> {
+        api: &JetStreamApi,
+        context: &ConnectionContext,
+    ) -> Option<BoxFuture<'static, RequestResult>> {
         let (id, deadline) = (delivery.id, delivery.deadline);
         let message = match self.encoder.encode(&delivery.envelope) {
-            Ok((subject, headers)) => Outgoing {
+            Ok((subject, headers)) => OutgoingMessage {
                 subject,
                 headers: headers.clone(),
                 payload: delivery.envelope.payload.clone(),
@@ -135,9 +140,9 @@ impl Requester {
             }
         };
         self.pending.insert(id);
-        seat.metrics.in_flight.set(self.pending.len());
+        context.metrics.in_flight.set(self.pending.len());
         let (api, timeout, subject) = (api.clone(), self.timeout, message.subject.clone());
-        let answers = match &self.target {
+        let policy = match &self.target {
             Target::Get { bucket } => {
                 let stream = format!("KV_{bucket}");
                 return Some(Box::pin(async move {
@@ -145,28 +150,28 @@ impl Requester {
                         Ok(outcome) => (id, outcome, None),
                         Err(error) => {
                             let reason = format!("cannot get {subject}: {error}");
-                            (id, of_api_error(&error), Some(reason))
+                            (id, api_error_outcome(&error), Some(reason))
                         }
                     }
                 }));
             }
-            Target::Ask(answers) => *answers,
-            Target::Subject | Target::Stream { .. } | Target::Put { .. } => Answers::First,
+            Target::Request(policy) => *policy,
+            Target::Subject | Target::Stream { .. } | Target::Put { .. } => ReplyPolicy::First,
         };
         Some(Box::pin(async move {
-            match ask::ask(&api.line, message, answers, timeout, deadline).await {
+            match request::send_request(&api.client, message, policy, timeout, deadline).await {
                 Ok(outcome) => (id, outcome, None),
                 Err(error) => {
                     let reason = format!("request to subject {subject} failed: {error}");
-                    (id, of_unsent(error), Some(reason))
+                    (id, request_error_outcome(error), Some(reason))
                 }
             }
         }))
     }
 
-    fn finish(&mut self, (id, outcome, reason): Finished, seat: &Seat) {
+    fn finish(&mut self, (id, outcome, reason): RequestResult, context: &ConnectionContext) {
         self.pending.remove(&id);
-        seat.metrics.in_flight.set(self.pending.len());
+        context.metrics.in_flight.set(self.pending.len());
         match reason {
             Some(reason) => self.sink.fail(id, outcome, reason),
             None => self.sink.complete([(id, outcome)]),
@@ -175,12 +180,12 @@ impl Requester {
 }
 
 /// Gets the value of a key with its revision. A missing or deleted key is not an empty value.
-async fn get(api: &Api, stream: &str, key: &Subject) -> Result<Outcome, ApiError> {
-    let is_deleted = |value: &Value| {
+async fn get(api: &JetStreamApi, stream: &str, key: &Subject) -> Result<Outcome, ApiError> {
+    let is_deleted = |value: &StoredMessage| {
         let headers = value.headers.as_ref();
         headers.is_ok_and(|headers| headers.get("KV-Operation").is_some())
     };
-    let value = last_value(api, stream, key).await?;
+    let value = last_message(api, stream, key).await?;
     let Some(value) = value.filter(|value| !is_deleted(value)) else {
         return Ok(Outcome::Refused(Refusal::UnknownEndpoint));
     };
@@ -188,37 +193,42 @@ async fn get(api: &Api, stream: &str, key: &Subject) -> Result<Outcome, ApiError
         payload: value.payload,
         ..Reply::default()
     };
-    let _: Result<(), _> = reply.meta.push(REVISION, value.revision.to_string()); // the first one fits
+    // The first header always fits.
+    let _: Result<(), _> = reply.headers.push(REVISION, value.revision.to_string());
     Ok(Outcome::Reply(Box::new(reply)))
 }
 
-fn of_api_error(error: &ApiError) -> Outcome {
+fn api_error_outcome(error: &ApiError) -> Outcome {
     match error {
-        ApiError::Unsent(Unsent::NoResponders) => Outcome::Refused(Refusal::UnknownEndpoint),
-        ApiError::Unsent(unsent) => of_unsent(*unsent),
+        ApiError::Request(RequestError::NoResponders) => Outcome::Refused(Refusal::UnknownEndpoint),
+        ApiError::Request(error) => request_error_outcome(*error),
         ApiError::Malformed => Outcome::Indeterminate,
-        ApiError::Refused { .. } if error.is(code::NO_STREAM) => {
+        ApiError::Server { .. } if error.is(code::NO_STREAM) => {
             Outcome::Refused(Refusal::UnknownEndpoint)
         }
-        ApiError::Refused { description, .. } => {
+        ApiError::Server { description, .. } => {
             Outcome::Refused(Refusal::LimitExceeded(Some(description.to_string())))
         }
     }
 }
 
-impl Role for Requester {
-    type Connection = Wire;
+impl ConnectionHandler for Requester {
+    type Connection = LibraryConnection;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
-        ended(self.run(&mut wire, seat).await)
+    async fn serve(
+        &mut self,
+        mut connection: LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Disconnect {
+        into_disconnect(self.run(&mut connection, context).await)
     }
 
     fn set_state(&self, state: ConnectionState) {
         self.sink.set_state(state);
     }
 
-    fn disconnected(&mut self, _: &Disconnect, seat: &Seat) {
-        seat.metrics.in_flight.set(0);
+    fn disconnected(&mut self, _: &Disconnect, context: &ConnectionContext) {
+        context.metrics.in_flight.set(0);
         self.sink
             .complete(self.pending.drain().map(|id| (id, Outcome::Indeterminate)));
     }

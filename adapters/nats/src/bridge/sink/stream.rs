@@ -11,12 +11,13 @@ use weida_net::Disconnect;
 use super::inbox;
 use super::outbox::{InFlight, Outbox, stored_size};
 use crate::client::{
-    ApiError, Broker, Connection, Seat, Unsent, api_prefix, code, read_ack, read_answer,
+    ApiError, Broker, Connection, ConnectionContext, RequestError, api_prefix, code, parse_pub_ack,
+    parse_response,
 };
-use crate::codec::{Headers, MessageRef, PublishRef, Subject, matches};
+use crate::codec::{HeaderList, MessageRef, PublishRef, Subject, matches};
 use crate::config::Target;
 use crate::metrics::BrokerMetrics;
-use crate::state::{PublishWindow, Room, Stall};
+use crate::state::{Capacity, PublishWindow, StallAction};
 
 /// The reply token of `STREAM.INFO` requests. Publishes count from 1.
 const INFO_TOKEN: u64 = 0;
@@ -24,7 +25,7 @@ const INFO_TOKEN: u64 = 0;
 /// The stream that a publisher writes to.
 #[derive(Debug, Clone)]
 pub(super) struct StreamOptions {
-    /// How reasons name the stream.
+    /// The stream's name in error messages.
     name: String,
     /// The subject that returns its limits and state, unless the user may not publish to it.
     info_subject: Option<Subject>,
@@ -37,7 +38,7 @@ impl StreamOptions {
         let stream = match target {
             Target::Stream { stream, .. } => stream.clone(),
             Target::Put { bucket } => format!("KV_{bucket}"),
-            Target::Subject | Target::Ask(_) | Target::Get { .. } => return None,
+            Target::Subject | Target::Request(_) | Target::Get { .. } => return None,
         };
         let api = api_prefix(broker.nats.jetstream_domain.as_deref());
         Some(Self {
@@ -57,10 +58,10 @@ pub(super) struct StreamSession {
     window: PublishWindow,
     /// The subjects of the stream, when it was last found.
     subjects: Option<Vec<String>>,
-    /// What the stream is assumed to accept if its state cannot be read: nothing until it has
+    /// The capacity to assume if the stream's state cannot be read. It is zero until the stream has
     /// stored a message, because it may still be starting.
-    assumed_room: Room,
-    /// The publishes that the stream has stored, or had already, since the last `send`.
+    assumed_capacity: Capacity,
+    /// The publishes that the stream has stored, or reported as duplicates, since the last `send`.
     stored: u64,
     duplicates: u64,
 }
@@ -70,17 +71,17 @@ impl StreamSession {
     pub(super) async fn open(
         options: &StreamOptions,
         connection: &mut Connection,
-        seat: &Seat,
+        context: &ConnectionContext,
     ) -> Result<Self, Disconnect> {
-        let inbox = inbox::subscribe(&options.inbox_prefix, connection, seat).await?;
+        let inbox = inbox::subscribe(&options.inbox_prefix, connection, context).await?;
         let mut session = Self {
             options: options.clone(),
             inbox,
-            timeout: connection.answer_timeout,
+            timeout: connection.response_timeout,
             next_token: INFO_TOKEN + 1,
-            window: PublishWindow::new(connection.answer_timeout, Instant::now()),
+            window: PublishWindow::new(connection.response_timeout, Instant::now()),
             subjects: None,
-            assumed_room: Room::NONE,
+            assumed_capacity: Capacity::NONE,
             stored: 0,
             duplicates: 0,
         };
@@ -94,16 +95,18 @@ impl StreamSession {
             return;
         }
         let Some(subject) = &self.options.info_subject else {
-            return self.window.on_info(self.assumed_room, Room::NONE, now);
+            return self
+                .window
+                .on_info(self.assumed_capacity, Capacity::NONE, now);
         };
         let request = PublishRef {
             subject,
             reply: Some((&self.inbox, INFO_TOKEN)),
-            headers: &Headers::new(),
+            headers: &HeaderList::new(),
             payload: b"",
         };
         // An empty message is never too large.
-        let _: Result<(), Unsent> = connection.publish(request);
+        let _: Result<(), RequestError> = connection.publish(request);
     }
 
     /// Writes the unsent messages that cannot overtake an earlier one of their key.
@@ -159,10 +162,10 @@ impl StreamSession {
             return self.on_info(reply.payload, outbox);
         }
         let result = match inbox::has_no_responders(reply) {
-            true => Err(ApiError::Unsent(Unsent::NoResponders)),
-            false => read_ack(reply.payload),
+            true => Err(ApiError::Request(RequestError::NoResponders)),
+            false => parse_pub_ack(reply.payload),
         };
-        // A subscriber that is not a stream may answer too.
+        // A subscriber that is not a stream may reply too.
         if result == Err(ApiError::Malformed) {
             return;
         }
@@ -172,12 +175,15 @@ impl StreamSession {
         if position == Ok(0) {
             self.window.on_progress();
         }
-        let Some(message) = position.ok().and_then(|at| outbox.in_flight.remove(at)) else {
+        let Some(message) = position
+            .ok()
+            .and_then(|index| outbox.in_flight.remove(index))
+        else {
             return;
         };
         match result {
             Ok(is_duplicate) => {
-                self.assumed_room = Room::UNLIMITED;
+                self.assumed_capacity = Capacity::UNLIMITED;
                 self.stored += u64::from(!is_duplicate);
                 self.duplicates += u64::from(is_duplicate);
                 outbox.delivered.push(message.id);
@@ -188,38 +194,38 @@ impl StreamSession {
 
     fn on_error(&mut self, message: &InFlight, error: &ApiError, outbox: &mut Outbox) {
         let (stream, subject) = (&self.options.name, message.subject.as_str());
-        let is_foreign =
+        let is_not_captured =
             |subjects: &Vec<String>| !subjects.iter().any(|filter| matches(filter, subject));
         let (outcome, reason) = match error {
-            ApiError::Unsent(_) if self.subjects.as_ref().is_some_and(is_foreign) => (
+            ApiError::Request(_) if self.subjects.as_ref().is_some_and(is_not_captured) => (
                 Outcome::Dropped(DropCause::Unroutable),
                 format!("no responders for subject {subject}: it is not a subject of {stream}"),
             ),
-            ApiError::Unsent(_) => (
+            ApiError::Request(_) => (
                 Outcome::Unavailable,
                 format!(
                     "no responders for subject {subject}: {stream} does not exist or has no leader"
                 ),
             ),
-            ApiError::Refused { .. } | ApiError::Malformed => (
+            ApiError::Server { .. } | ApiError::Malformed => (
                 classify(error),
                 format!("{stream} refused the message for subject {subject}: {error}"),
             ),
         };
         if outcome == Outcome::Unavailable {
             self.window.on_unavailable();
-            outbox.turn_back(message, outcome, &reason);
+            outbox.return_to_route(message, outcome, &reason);
         } else {
             outbox.sink.fail(message.id, outcome, reason);
         }
     }
 
     fn on_info(&mut self, payload: &[u8], outbox: &Outbox) {
-        let info = read_answer(payload).ok();
+        let info = parse_response(payload).ok();
         self.subjects = info.as_ref().and_then(|info| {
             serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()
         });
-        let in_flight = Room {
+        let in_flight = Capacity {
             messages: outbox.in_flight.len() as u64,
             bytes: outbox
                 .in_flight
@@ -227,7 +233,7 @@ impl StreamSession {
                 .map(|message| message.stored_size)
                 .sum(),
         };
-        let free = info.as_ref().map_or(self.assumed_room, free_room);
+        let free = info.as_ref().map_or(self.assumed_capacity, free_capacity);
         self.window.on_info(free, in_flight, Instant::now());
     }
 
@@ -238,7 +244,7 @@ impl StreamSession {
             .is_some()
         {
             self.window
-                .on_info(self.assumed_room, Room::NONE, Instant::now());
+                .on_info(self.assumed_capacity, Capacity::NONE, Instant::now());
         }
     }
 
@@ -246,7 +252,8 @@ impl StreamSession {
         self.window.on_pong(pong, Instant::now());
     }
 
-    /// Gives up publishes that the server has read and not answered, so that they are resent.
+    /// Returns publishes that the server has read but not acknowledged to the route, which resends
+    /// them.
     pub(super) fn on_tick(&mut self, outbox: &mut Outbox, connection: &mut Connection) {
         let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
             return;
@@ -254,32 +261,32 @@ impl StreamSession {
         let (next_ping, now) = (connection.next_ping(), Instant::now());
         match self.window.on_tick(oldest, self.next_token, next_ping, now) {
             None => {}
-            Some(Stall::Ping) => {
+            Some(StallAction::Ping) => {
                 connection.ping();
             }
-            Some(Stall::Resend { below }) => {
+            Some(StallAction::Resend { below }) => {
                 self.window.on_unavailable();
-                let unanswered = outbox
+                let unacked = outbox
                     .in_flight
                     .partition_point(|message| message.token < below);
-                let unanswered: Vec<_> = outbox.in_flight.drain(..unanswered).collect();
-                for message in unanswered {
+                let unacked: Vec<_> = outbox.in_flight.drain(..unacked).collect();
+                for message in unacked {
                     let reason = format!(
                         "{} did not acknowledge the message for subject {} within {:?}",
                         self.options.name, message.subject, self.timeout
                     );
-                    outbox.turn_back(&message, message.unanswered(), &reason);
+                    outbox.return_to_route(&message, message.timeout_outcome(), &reason);
                 }
             }
         }
     }
 }
 
-/// Tells a refusal of this message from a stream that cannot take messages now.
+/// Distinguishes the rejection of this message from a stream that is temporarily unavailable.
 fn classify(error: &ApiError) -> Outcome {
-    let ApiError::Refused {
+    let ApiError::Server {
         status,
-        number,
+        err_code: number,
         description,
     } = error
     else {
@@ -296,20 +303,20 @@ fn classify(error: &ApiError) -> Outcome {
     }
 }
 
-/// Returns how much a stream accepts before it refuses messages.
-fn free_room(info: &Value) -> Room {
+/// Returns how much a stream can accept before it rejects messages.
+fn free_capacity(info: &Value) -> Capacity {
     let (config, state) = (&info["config"], &info["state"]);
     if config["discard"] != "new" {
-        return Room::UNLIMITED;
+        return Capacity::UNLIMITED;
     }
     if config["discard_new_per_subject"] == true {
-        return Room::NONE;
+        return Capacity::NONE;
     }
     let free = |limit: &str, used: &str| match config[limit].as_u64() {
         Some(limit @ 1..) => limit.saturating_sub(state[used].as_u64().unwrap_or(0)),
         _ => u64::MAX,
     };
-    Room {
+    Capacity {
         messages: free("max_msgs", "messages"),
         bytes: free("max_bytes", "bytes"),
     }
@@ -346,9 +353,9 @@ mod tests {
             ),
             (503, 10077, "message to large", Some(too_large)),
         ] {
-            let error = ApiError::Refused {
+            let error = ApiError::Server {
                 status,
-                number,
+                err_code: number,
                 description: description.into(),
             };
             let expected = refusal.map_or(Outcome::Unavailable, Outcome::Refused);
@@ -358,16 +365,16 @@ mod tests {
 
     #[test]
     fn only_a_stream_that_discards_new_messages_can_fill_up() {
-        let room = |discard| {
-            free_room(&json!({
+        let capacity = |discard| {
+            free_capacity(&json!({
                 "config": { "discard": discard, "max_msgs": 10, "max_bytes": -1 },
                 "state": { "messages": 4, "bytes": 400 },
             }))
         };
-        assert_eq!(room("old"), Room::UNLIMITED);
+        assert_eq!(capacity("old"), Capacity::UNLIMITED);
         assert_eq!(
-            room("new"),
-            Room {
+            capacity("new"),
+            Capacity {
                 messages: 6,
                 bytes: u64::MAX
             }

@@ -1,12 +1,12 @@
 //! Feeds the messages of a durable consumer into a route, and acknowledges them afterwards.
 //!
-//! A message that waits in the route is kept with progress acknowledgements, which do not count
-//! toward `max_deliver`. What the source holds outlives a connection, because an acknowledgement is
-//! valid on any.
+//! A message that waits in the route is kept alive with progress acknowledgements, which do not
+//! count toward `max_deliver`. Unacknowledged messages outlive a connection, because they can be
+//! acknowledged on any.
 
-mod exhausted;
+mod max_deliver;
+mod poison;
 mod session;
-mod unreadable;
 
 use std::convert::Infallible;
 
@@ -17,19 +17,22 @@ use weida_bridge::{
 };
 use weida_net::{Disconnect, DisconnectKind};
 
-pub(super) use self::exhausted::is_advisory;
+pub(super) use self::max_deliver::is_advisory;
 
-use self::exhausted::Exhausted;
-use self::session::Session;
-use self::unreadable::Suspicion;
-use super::convert::{Converted, Converter};
-use crate::client::{Bound, Incoming, Role, Seat, StreamOrigin, Unreadable, Wire};
+use self::max_deliver::ExhaustedMessages;
+use self::poison::PoisonDetector;
+use self::session::ConsumerSession;
+use super::convert::{ConvertedMessage, Converter};
+use crate::client::{
+    BoundConsumer, ConnectionContext, ConnectionHandler, ConsumerSpec, IncomingMessage,
+    LibraryConnection, MalformedMessage,
+};
 use crate::metrics::BrokerMetrics;
-use crate::state::{AckAddress, AckKind, PendingAcks};
+use crate::state::{AckKind, AckSubject, PendingAcks};
 
 /// The source of a route that reads a stream. Its tags are stream sequences.
-pub(crate) struct Consumer {
-    origin: StreamOrigin,
+pub(crate) struct StreamSource {
+    origin: ConsumerSpec,
     domain: Option<Box<str>>,
     is_at_most_once: bool,
     /// Makes the message IDs of two consumers of one stream differ.
@@ -39,23 +42,24 @@ pub(crate) struct Consumer {
     acks: Vec<Ack>,
     pending: PendingAcks,
     /// Messages that have not been offered to the route, because earlier ones may be missing.
-    received: Vec<(u64, Converted)>,
-    /// The route's messages were recalled for the current suspension.
+    received: Vec<(u64, ConvertedMessage)>,
+    /// Whether the route's messages have been recalled for the current suspension.
     recalled: bool,
     /// Whether another client has taken messages from the consumer; `None` before the first pull.
     is_shared: Option<bool>,
     /// The inbox of the last pull requests.
     inbox: Option<String>,
-    /// The held messages were given up, and the next connection has to recover them.
+    /// Whether the pending messages were discarded, so that the next connection has to recover
+    /// them.
     was_reset: bool,
-    exhausted: Exhausted,
-    suspicion: Suspicion,
+    exhausted: ExhaustedMessages,
+    poison: PoisonDetector,
 }
 
-impl Consumer {
+impl StreamSource {
     pub(super) fn new(
         route: &Route,
-        origin: StreamOrigin,
+        origin: ConsumerSpec,
         domain: Option<Box<str>>,
         converter: Converter,
         source: SourceHandle,
@@ -74,8 +78,8 @@ impl Consumer {
             is_shared: None,
             inbox: None,
             was_reset: false,
-            exhausted: Exhausted::default(),
-            suspicion: Suspicion::default(),
+            exhausted: ExhaustedMessages::default(),
+            poison: PoisonDetector::default(),
         }
     }
 
@@ -87,14 +91,14 @@ impl Consumer {
     /// Records a delivery. Returns its address, and whether the message is new to this source.
     fn receive(
         &mut self,
-        message: Result<Incoming, Unreadable>,
+        message: Result<IncomingMessage, MalformedMessage>,
         now: Instant,
         metrics: &BrokerMetrics,
-    ) -> Option<(AckAddress, bool)> {
+    ) -> Option<(AckSubject, bool)> {
         let reply = message
             .as_ref()
-            .map_or_else(|bad| &bad.reply, |message| &message.reply);
-        let Ok(address) = AckAddress::parse(reply.as_deref().unwrap_or_default()) else {
+            .map_or_else(|malformed| &malformed.reply, |message| &message.reply);
+        let Ok(address) = AckSubject::parse(reply.as_deref().unwrap_or_default()) else {
             metrics.no_ack_subject.inc();
             return None;
         };
@@ -144,7 +148,7 @@ impl Consumer {
     ///
     /// Each return uses up a delivery. Under a `max_deliver`, only a first delivery is returned, so
     /// that repeated outages or pauses cannot exhaust the limit.
-    fn may_return(&self, bound: &Bound) -> bool {
+    fn may_return(&self, bound: &BoundConsumer) -> bool {
         bound.max_deliver.is_none_or(|max| {
             self.pending
                 .held()
@@ -154,7 +158,7 @@ impl Consumer {
 
     /// Moves waiting messages to the spool once one of them has used more than half of its
     /// `max_deliver`, because each restart of the gateway costs another delivery.
-    fn park_if_nearly_exhausted(&mut self, bound: &Bound) {
+    fn park_if_nearly_exhausted(&mut self, bound: &BoundConsumer) {
         let is_at_risk = |max: u64| {
             self.pending
                 .held()
@@ -171,19 +175,23 @@ impl Consumer {
     }
 }
 
-impl Role for Consumer {
-    type Connection = Wire;
+impl ConnectionHandler for StreamSource {
+    type Connection = LibraryConnection;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
-        let end = match Session::open(self, &mut wire, seat).await {
-            Ok(session) => crate::bridge::ended(session.run().await),
-            Err(end) => end,
+    async fn serve(
+        &mut self,
+        mut connection: LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Disconnect {
+        let disconnect = match ConsumerSession::open(self, &mut connection, context).await {
+            Ok(session) => crate::bridge::into_disconnect(session.run().await),
+            Err(disconnect) => disconnect,
         };
-        if end.kind == DisconnectKind::Lost {
-            self.suspicion.lost(Instant::now());
+        if disconnect.kind == DisconnectKind::Lost {
+            self.poison.on_connection_lost(Instant::now());
         }
-        wire.line.flush().await;
-        end
+        connection.client.flush().await;
+        disconnect
     }
 
     async fn idle(&mut self) -> Infallible {
@@ -198,7 +206,7 @@ impl Role for Consumer {
     }
 }
 
-impl Drop for Consumer {
+impl Drop for StreamSource {
     /// Withdraws the route's messages, which the server is going to redeliver.
     fn drop(&mut self) {
         self.source.reset();

@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{AckTag, DropCause, Envelope, Meta, Route, SessionRef, SourceHandle, Topic};
+use weida_bridge::{AckTag, DropCause, Envelope, Headers, Route, SessionRef, SourceHandle, Topic};
 
-use crate::bridge::headers::Crossing;
+use crate::bridge::headers::MappedProperties;
 use crate::bridge::names::NATS;
-use crate::client::{Broker, Incoming, Unreadable};
-use crate::codec::{BadHeaders, HeaderBlock, Headers, MessageRef, QueueGroup};
+use crate::client::{Broker, IncomingMessage, MalformedMessage};
+use crate::codec::{HeaderBlock, HeaderError, HeaderList, MessageRef, QueueGroup};
 use crate::metrics::BrokerMetrics;
-use crate::state::AckAddress;
+use crate::state::AckSubject;
 
 /// A message for the route.
-pub(super) struct Converted {
+pub(super) struct ConvertedMessage {
     pub(super) envelope: Envelope,
     /// Why the message has to be dead-lettered instead of delivered.
     error: Option<(DropCause, String)>,
 }
 
-impl Converted {
+impl ConvertedMessage {
     /// Adds the message to the source's backlog.
     pub(super) fn offer(self, source: &mut SourceHandle, tag: Option<AckTag>) {
         match self.error {
@@ -38,7 +38,7 @@ pub(super) struct Converter {
     /// Shared by consecutive messages with the same subject.
     last_topic: Topic,
     /// The metadata of a core message to `last_topic` without headers or a reply subject.
-    plain_meta: Option<Meta>,
+    plain_headers: Option<Headers>,
     session: Arc<SessionRef>,
 }
 
@@ -48,12 +48,12 @@ impl Converter {
             max_message_bytes: route.max_message_bytes,
             queue: queue.map(|queue| queue.as_str().into()),
             last_topic: Topic::new(&NATS, ""),
-            plain_meta: None,
+            plain_headers: None,
             session: Arc::new(SessionRef {
                 adapter: "nats",
                 listener: (*broker.name).into(),
                 principal: None,
-                foreign: (&*broker.name).into(),
+                client_id: (&*broker.name).into(),
                 address: broker.urls.first().map(ToString::to_string),
             }),
         }
@@ -65,19 +65,19 @@ impl Converter {
         message: MessageRef<'_>,
         now: Instant,
         metrics: &BrokerMetrics,
-    ) -> Option<Converted> {
+    ) -> Option<ConvertedMessage> {
         let mut error = None;
         let mut block = HeaderBlock::default();
         if !message.headers.is_empty() {
             match HeaderBlock::parse(message.headers) {
                 Ok(parsed) => block = parsed,
-                Err(why) => error = Some(malformed(why)),
+                Err(cause) => error = Some(malformed(cause)),
             }
         }
         if block.status.is_some() {
             return None;
         }
-        if block.unreadable > 0 {
+        if block.skipped > 0 {
             error = Some((
                 DropCause::BadPayload,
                 "a header value is not UTF-8".to_owned(),
@@ -91,16 +91,16 @@ impl Converter {
                     format!("subject {subject:?} is not UTF-8"),
                 ));
             }
-            (self.last_topic, self.plain_meta) = (Topic::new(&NATS, subject), None);
+            (self.last_topic, self.plain_headers) = (Topic::new(&NATS, subject), None);
         }
         let mut converted = self.start(Bytes::copy_from_slice(message.payload), error, now);
         let has_reply = message.reply.is_some();
         let is_plain = !has_reply && block.headers.is_empty();
-        match &self.plain_meta {
-            Some(meta) if is_plain => converted.envelope.meta = meta.clone(),
+        match &self.plain_headers {
+            Some(headers) if is_plain => converted.envelope.headers = headers.clone(),
             _ => {
                 self.add_headers(&mut converted, &block.headers, has_reply, None, metrics);
-                self.plain_meta = is_plain.then(|| converted.envelope.meta.clone());
+                self.plain_headers = is_plain.then(|| converted.envelope.headers.clone());
             }
         }
         Some(converted)
@@ -109,18 +109,18 @@ impl Converter {
     /// Converts a message that a consumer delivered.
     pub(super) fn delivery(
         &mut self,
-        message: Result<Incoming, Unreadable>,
-        address: &AckAddress,
+        message: Result<IncomingMessage, MalformedMessage>,
+        address: &AckSubject,
         now: Instant,
         metrics: &BrokerMetrics,
-    ) -> Converted {
+    ) -> ConvertedMessage {
         let (subject, payload, headers, error) = match message {
             Ok(message) => (message.subject, message.payload, message.headers, None),
-            Err(bad) => (
-                bad.subject,
-                bad.payload,
-                Headers::new(),
-                Some(malformed(bad.why)),
+            Err(message) => (
+                message.subject,
+                message.payload,
+                HeaderList::new(),
+                Some(malformed(message.error)),
             ),
         };
         if self.last_topic.as_str() != subject.as_str() {
@@ -137,7 +137,7 @@ impl Converter {
         payload: Bytes,
         mut error: Option<(DropCause, String)>,
         now: Instant,
-    ) -> Converted {
+    ) -> ConvertedMessage {
         let (size, limit) = (payload.len(), self.max_message_bytes);
         if size > limit {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
@@ -145,38 +145,38 @@ impl Converter {
         }
         let mut envelope = Envelope::new(self.last_topic.clone(), payload, now);
         envelope.session = Some(Arc::clone(&self.session));
-        Converted { envelope, error }
+        ConvertedMessage { envelope, error }
     }
 
     fn add_headers(
         &self,
-        converted: &mut Converted,
-        headers: &Headers,
+        converted: &mut ConvertedMessage,
+        headers: &HeaderList,
         has_reply: bool,
-        delivered: Option<&AckAddress>,
+        delivered: Option<&AckSubject>,
         metrics: &BrokerMetrics,
     ) {
-        let crossing = Crossing {
+        let mapped = MappedProperties {
             subject: self.last_topic.as_str(),
             has_reply,
             headers,
             delivered,
             queue: self.queue.as_deref(),
         };
-        match crossing.fill(&mut converted.envelope) {
+        match mapped.fill(&mut converted.envelope) {
             Ok(0) => {}
             Ok(removed) => {
-                metrics.reserved_meta_removed.inc_by(removed);
+                metrics.reserved_headers_removed.inc_by(removed);
             }
-            Err(error) => converted.error = Some((DropCause::MetaTooLarge, error.to_string())),
+            Err(error) => converted.error = Some((DropCause::HeadersTooLarge, error.to_string())),
         }
     }
 }
 
-fn malformed(why: BadHeaders) -> (DropCause, String) {
-    let cause = match why {
-        BadHeaders::TooLong { .. } => DropCause::MetaTooLarge,
+fn malformed(error: HeaderError) -> (DropCause, String) {
+    let cause = match error {
+        HeaderError::TooLong { .. } => DropCause::HeadersTooLarge,
         _ => DropCause::BadPayload,
     };
-    (cause, format!("invalid NATS headers: {why}"))
+    (cause, format!("invalid NATS headers: {error}"))
 }

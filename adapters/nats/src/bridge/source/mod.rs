@@ -1,12 +1,12 @@
-//! From a server into a route.
+//! Route sources that read from a NATS server.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `convert` | turns a NATS message into an envelope |
-//! | `subscribe` | a subject: messages into a route, and replies to requesters |
-//! | `fetcher` | how a consumer is asked for messages |
-//! | `consume` | a durable consumer: messages into a route, acknowledged last |
-//! | `watch` | the values of a bucket into a route |
+//! | `convert` | converts a NATS message into an envelope |
+//! | `subscribe` | reads core subjects and replies to requesters |
+//! | `fetcher` | sends pull requests to a consumer |
+//! | `consume` | reads a durable consumer, acknowledging after the route |
+//! | `watch` | reads the values of a bucket |
 
 mod consume;
 mod convert;
@@ -14,37 +14,37 @@ mod fetcher;
 mod subscribe;
 mod watch;
 
-use weida_bridge::FabricError;
+use weida_bridge::RouteTableError;
 use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 
-pub(super) use self::consume::Consumer;
+pub(super) use self::consume::StreamSource;
 use self::convert::Converter;
-pub(super) use self::subscribe::Subscriber;
-pub(super) use self::watch::Watch;
-use super::Work;
-use crate::client::{Broker, StreamOrigin};
+pub(super) use self::subscribe::SubjectSource;
+pub(super) use self::watch::BucketSource;
+use super::RouteHandler;
+use crate::client::{Broker, ConsumerSpec};
 use crate::config::SourceConfig;
 
 /// Attaches a source to its route.
 pub(crate) fn source(
     cx: &ComponentContext,
     broker: &Broker,
-    end: &RouteEndSpec<SourceConfig>,
-) -> Result<Work, FabricError> {
-    let (config, route) = (&end.config, end.spec.source_route());
+    endpoint: &RouteEndSpec<SourceConfig>,
+) -> Result<RouteHandler, RouteTableError> {
+    let (config, route) = (&endpoint.config, endpoint.spec.source_route());
     let source = cx.source(&route.id)?;
     let converter = Converter::new(broker, &route, config.queue.as_ref());
     let domain = broker.nats.jetstream_domain.as_deref().map(Box::from);
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
-        Work::Watch(Box::new(Watch::new(
+        RouteHandler::Watch(Box::new(BucketSource::new(
             bucket, keys, domain, converter, source,
         )))
-    } else if let Some(origin) = StreamOrigin::new(end, cx.process.gateway_id) {
-        Work::Consume(Box::new(Consumer::new(
+    } else if let Some(origin) = ConsumerSpec::new(endpoint, cx.process.gateway_id) {
+        RouteHandler::Consume(Box::new(StreamSource::new(
             &route, origin, domain, converter, source,
         )))
     } else {
-        Work::Subscribe(Box::new(Subscriber::new(end, converter, source)))
+        RouteHandler::Subscribe(Box::new(SubjectSource::new(endpoint, converter, source)))
     })
 }

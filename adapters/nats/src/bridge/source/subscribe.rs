@@ -1,7 +1,7 @@
 //! Feeds the messages of a core subscription into a route, and sends replies to requesters.
 //!
-//! The socket is always read, because a server disconnects a slow consumer. Messages that neither
-//! the route nor the backlog has room for are dropped and counted.
+//! The socket is always read, because a server disconnects a slow consumer. Messages that fit
+//! neither the route nor the backlog are dropped and counted.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -14,15 +14,17 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use weida_bridge::adapter::RouteEndSpec;
 use weida_bridge::{
-    Ack, AckTag, Claim, ConnectionState, DropCause, Outcome, Refusal, SourceHandle,
+    Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, SourceHandle, Untrusted,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
 use crate::bridge::headers::from_reply;
 use crate::bridge::settle::ServiceError;
-use crate::client::{Connection, Event, Notice, Role, Seat, may_not_read};
-use crate::codec::{Headers, MessageRef, PublishRef, QueueGroup, Subject, matches};
+use crate::client::{
+    Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
+};
+use crate::codec::{HeaderList, MessageRef, PublishRef, QueueGroup, Subject, matches};
 use crate::config::SourceConfig;
 use crate::metrics::BrokerMetrics;
 
@@ -34,7 +36,7 @@ const MAX_BUFFERED_REPLIES: usize = 64 << 20;
 const HANDOVER: Duration = Duration::from_secs(1);
 
 /// The source of a route that reads core subjects.
-pub(crate) struct Subscriber {
+pub(crate) struct SubjectSource {
     /// One subscription each. The index of a subject is its subscription ID.
     subjects: Vec<Subject>,
     queue: Option<QueueGroup>,
@@ -56,18 +58,18 @@ pub(crate) struct Subscriber {
     previous: Option<(Connection, Arc<BrokerMetrics>)>,
 }
 
-impl Subscriber {
+impl SubjectSource {
     pub(super) fn new(
-        end: &RouteEndSpec<SourceConfig>,
+        endpoint: &RouteEndSpec<SourceConfig>,
         converter: Converter,
         source: SourceHandle,
     ) -> Self {
         Self {
-            subjects: end.config.distinct_subjects(),
-            queue: end.config.queue.clone(),
-            max_messages: end.spec.buffer.0,
-            max_bytes: end.spec.buffer.1,
-            is_request: end.spec.route.is_request,
+            subjects: endpoint.config.distinct_subjects(),
+            queue: endpoint.config.queue.clone(),
+            max_messages: endpoint.spec.buffer.0,
+            max_bytes: endpoint.spec.buffer.1,
+            is_request: endpoint.spec.route.is_request,
             converter,
             source,
             is_full: false,
@@ -80,37 +82,41 @@ impl Subscriber {
     }
 
     /// Serves the subscription until shutdown.
-    async fn run(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), Disconnect> {
-        self.subscribe(connection, seat).await?;
+    async fn run(
+        &mut self,
+        connection: &mut Connection,
+        context: &ConnectionContext,
+    ) -> Result<(), Disconnect> {
+        self.subscribe(connection, context).await?;
         self.set_state(ConnectionState::Connected);
-        let mut stopped = pin!(seat.stop.cancelled());
+        let mut stopped = pin!(context.stop.cancelled());
         let mut handover = pin!(sleep(HANDOVER));
         loop {
             let now = Instant::now();
             while let Some(event) = connection.next_event()? {
                 match event {
-                    Event::Message(message) => self.receive(message, now, &seat.metrics),
+                    Event::Message(message) => self.receive(message, now, &context.metrics),
                     Event::Pong(_) => {}
                     Event::Notice(notice) => {
-                        seat.record(&notice)?;
-                        if let Notice::MayNotSubscribe { subject, .. } = notice {
-                            return Err(may_not_read(&subject));
+                        context.record(&notice)?;
+                        if let ServerNotice::SubscribeDenied { subject, .. } = notice {
+                            return Err(subscribe_denied(&subject));
                         }
                     }
                 }
             }
-            self.write_replies(connection, &seat.metrics);
+            self.write_replies(connection, &context.metrics);
             tokio::select! {
                 biased;
                 () = &mut stopped => return Ok(()),
                 () = self.source.acks(&mut self.acks) => self.take_acks(),
                 () = &mut handover, if self.previous.is_some() => {
-                    self.leave_previous(seat).await;
+                    self.close_previous(context).await;
                 }
                 exchanged = exchange(&mut self.previous) => self.read_previous(exchanged),
                 exchanged = connection.exchange() => {
                     exchanged?;
-                    self.limit_backlog(&seat.metrics);
+                    self.limit_backlog(&context.metrics);
                 }
             }
         }
@@ -120,31 +126,31 @@ impl Subscriber {
     async fn subscribe(
         &mut self,
         connection: &mut Connection,
-        seat: &Seat,
+        context: &ConnectionContext,
     ) -> Result<(), Disconnect> {
-        let metrics = &*seat.metrics;
+        let metrics = &*context.metrics;
         for (sid, subject) in self.subjects.iter().enumerate() {
             connection.subscribe(subject, self.queue.as_ref(), sid);
         }
-        // Outside a queue group both connections receive each message. Servers forward a message to
-        // each other in their own time, so one that is between them now can be missed.
+        // Outside a queue group both connections receive each message. Servers forward messages to
+        // each other asynchronously, so one that is in transit between them now can be missed.
         let is_duplicated = self.previous.is_some() && self.queue.is_none();
         let receive = |message: MessageRef<'_>| {
             if !is_duplicated {
                 self.receive(message, Instant::now(), metrics);
             }
         };
-        seat.ping(connection, receive).await?;
-        if is_duplicated && self.leave_previous(seat).await {
-            seat.ping(connection, |_| {}).await?;
+        context.ping(connection, receive).await?;
+        if is_duplicated && self.close_previous(context).await {
+            context.ping(connection, |_| {}).await?;
         }
         Ok(())
     }
 
     /// Closes the previous connection. Returns whether it delivered everything until now.
-    async fn leave_previous(&mut self, seat: &Seat) -> bool {
+    async fn close_previous(&mut self, context: &ConnectionContext) -> bool {
         match self.previous.take() {
-            Some((mut previous, _)) => self.unsubscribe(&mut previous, seat).await.is_ok(),
+            Some((mut previous, _)) => self.unsubscribe(&mut previous, context).await.is_ok(),
             None => false,
         }
     }
@@ -153,26 +159,30 @@ impl Subscriber {
     async fn unsubscribe(
         &mut self,
         connection: &mut Connection,
-        seat: &Seat,
+        context: &ConnectionContext,
     ) -> Result<(), Disconnect> {
         // In reverse, so that no message is skipped in favor of a subscription that has ended.
         for sid in (0..self.subjects.len()).rev() {
             connection.unsubscribe(sid);
         }
         let receive =
-            |message: MessageRef<'_>| self.receive(message, Instant::now(), &seat.metrics);
-        seat.ping(connection, receive).await
+            |message: MessageRef<'_>| self.receive(message, Instant::now(), &context.metrics);
+        context.ping(connection, receive).await
     }
 
-    /// Unsubscribes, and waits until the route has all messages and all requests are answered.
-    async fn drain(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), Disconnect> {
-        self.leave_previous(seat).await;
-        self.unsubscribe(connection, seat).await?;
+    /// Unsubscribes, and waits until the route has all messages and all replies are sent.
+    async fn drain(
+        &mut self,
+        connection: &mut Connection,
+        context: &ConnectionContext,
+    ) -> Result<(), Disconnect> {
+        self.close_previous(context).await;
+        self.unsubscribe(connection, context).await?;
         loop {
             while connection.next_event()?.is_some() {}
-            self.write_replies(connection, &seat.metrics);
+            self.write_replies(connection, &context.metrics);
             if self.source.backlog() + self.source.outstanding() == 0 {
-                return seat.ping(connection, |_| {}).await;
+                return context.ping(connection, |_| {}).await;
             }
             tokio::select! {
                 () = self.source.acks(&mut self.acks) => self.take_acks(),
@@ -214,7 +224,7 @@ impl Subscriber {
         let Some(mut converted) = self.converter.message(message, now, metrics) else {
             return;
         };
-        // A requester may ask again, and the route knows whether it may be asked twice.
+        // A request may be retried if the route allows it.
         converted.envelope.at_most_once = !self.is_request;
         let tag = reply_subject.map(|subject| {
             self.next_tag += 1;
@@ -250,7 +260,7 @@ impl Subscriber {
                 metrics.reply_undeliverable.inc();
                 continue;
             }
-            let mut send = |headers: &Headers, payload: &[u8]| {
+            let mut send = |headers: &HeaderList, payload: &[u8]| {
                 let (subject, reply) = (&subject, None);
                 connection.publish(PublishRef {
                     subject,
@@ -263,8 +273,10 @@ impl Subscriber {
                 Outcome::Reply(reply) if send(&from_reply(reply), &reply.payload).is_ok() => {
                     continue;
                 }
-                Outcome::Reply(_) => ServiceError::of(&Outcome::Refused(Refusal::TooLarge)),
-                failure => ServiceError::of(failure),
+                Outcome::Reply(_) => {
+                    ServiceError::from_outcome(&Outcome::Refused(Refusal::TooLarge))
+                }
+                failure => ServiceError::from_outcome(failure),
             };
             if send(&error.to_headers(), b"").is_err() {
                 metrics.reply_undeliverable.inc();
@@ -304,32 +316,36 @@ async fn exchange(
 
 /// Returns the subject for the reply, unless it is one of the server's own.
 ///
-/// The requester chooses this subject, so it could have the gateway call a system API or write to
-/// a bucket. Requests that the server itself sends are answered below `$SYS._INBOX`.
+/// The requester chooses this subject, so it could have the gateway call a system API or write to a
+/// bucket. Requests that the server itself sends get their replies below `$SYS._INBOX`.
 fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
     let reply = std::str::from_utf8(message.reply?).ok()?;
     if reply.starts_with('$') && !reply.starts_with("$SYS._INBOX.") {
         // Every message from a stream has such a subject, and a reply would acknowledge it.
         if !reply.starts_with("$JS.ACK.") {
-            warn!(reply = ?Claim(reply), "request ignored: its reply subject is a system subject");
+            warn!(reply = ?Untrusted(reply), "request ignored: its reply subject is a system subject");
         }
         return None;
     }
     Subject::parse(reply).ok()
 }
 
-impl Role for Subscriber {
+impl ConnectionHandler for SubjectSource {
     type Connection = Connection;
 
-    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> Disconnect {
-        if let Err(end) = self.run(&mut connection, seat).await {
-            if end.kind == DisconnectKind::LameDuck {
-                self.previous = Some((connection, Arc::clone(&seat.metrics)));
+    async fn serve(
+        &mut self,
+        mut connection: Connection,
+        context: &ConnectionContext,
+    ) -> Disconnect {
+        if let Err(disconnect) = self.run(&mut connection, context).await {
+            if disconnect.kind == DisconnectKind::LameDuck {
+                self.previous = Some((connection, Arc::clone(&context.metrics)));
                 self.read_previous(Ok(()));
             }
-            return end;
+            return disconnect;
         }
-        if timeout(seat.drain, self.drain(&mut connection, seat))
+        if timeout(context.drain, self.drain(&mut connection, context))
             .await
             .is_err()
         {

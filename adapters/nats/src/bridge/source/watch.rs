@@ -1,7 +1,7 @@
-//! The values of a bucket into a route: those there are, then every change. [nats 7]
+//! Feeds a bucket's current values, and then every change, into a route.
 //!
-//! The topic is the key. A key that was deleted comes with an empty payload and `nats.kv-op`; the last of the values there
-//! were at the beginning has `nats.pending` 0.
+//! The topic is the key. A deleted key has an empty payload and the header `nats.kv-op`. The last
+//! of the initial values has `nats.pending` 0.
 
 use std::convert::Infallible;
 
@@ -12,20 +12,23 @@ use weida_bridge::{Ack, ConnectionState, SourceHandle};
 use weida_net::Disconnect;
 
 use super::convert::Converter;
-use super::fetcher::{Fetcher, of_status};
-use crate::bridge::ended;
-use crate::client::{Api, Incoming, Role, Seat, Unreadable, Wire, reason, watch};
+use super::fetcher::{Fetcher, on_status};
+use crate::bridge::into_disconnect;
+use crate::client::{
+    ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi, LibraryConnection,
+    MalformedMessage, create_watch_consumer, reason,
+};
 use crate::codec::Subject;
 use crate::metrics::BrokerMetrics;
-use crate::state::{AckAddress, Pull, PullTerms};
+use crate::state::{AckSubject, PullOptions, PullTracker};
 
-/// Values that may wait for the route; the rest stays in the bucket.
-const IN_HAND: u32 = 256;
+/// Maximum number of values in flight in the route.
+const MAX_IN_FLIGHT: u32 = 256;
 
-/// A route that reads a bucket.
-pub(crate) struct Watch {
+/// The source of a route that watches a bucket.
+pub(crate) struct BucketSource {
     stream: Box<str>,
-    /// What its keys begin with, as subjects.
+    /// The subject prefix of the bucket's keys.
     prefix: Box<str>,
     keys: Box<str>,
     domain: Option<Box<str>>,
@@ -33,11 +36,11 @@ pub(crate) struct Watch {
     source: SourceHandle,
     /// Unused: the tags only bound the number of values in the route.
     acks: Vec<Ack>,
-    /// The newest revision that came.
-    seen: Option<u64>,
+    /// The newest revision received.
+    last_revision: Option<u64>,
 }
 
-impl Watch {
+impl BucketSource {
     pub(super) fn new(
         bucket: &str,
         keys: &str,
@@ -53,51 +56,61 @@ impl Watch {
             converter,
             source,
             acks: Vec::new(),
-            seen: None,
+            last_revision: None,
         }
     }
 
-    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, Disconnect> {
-        let line = wire.line.clone();
-        let api = Api::new(line.clone(), self.domain.as_deref());
-        if !wire.facts.inbox {
+    async fn run(
+        &mut self,
+        connection: &mut LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Result<Infallible, Disconnect> {
+        let client = connection.client.clone();
+        let api = JetStreamApi::new(client.clone(), self.domain.as_deref());
+        if !connection.server_info.has_inbox {
             return Err(reason::NO_INBOX);
         }
         let filter = Subject::parse(&format!("{}{}", self.prefix, self.keys));
         let filter = filter
             .map_err(|_| reason::misconfigured("the watch pattern is not a valid subject"))?;
-        let after = seat
-            .attend(wire, position(&api, &self.stream, self.seen))
+        let after = context
+            .drive(
+                connection,
+                resume_position(&api, &self.stream, self.last_revision),
+            )
             .await?;
-        let made = watch(&api, &self.stream, &filter, after);
-        let bound = seat.attend(wire, made).await??;
-        let mut ask = Fetcher::new(&api, &bound)?;
-        let mut reader = ask.subscribe(&line, line.new_inbox()).await?;
-        seat.round_trip(wire).await?;
-        let mut pull = Pull::new(PullTerms::new(IN_HAND), Instant::now());
+        let created = create_watch_consumer(&api, &self.stream, &filter, after);
+        let bound = context.drive(connection, created).await??;
+        let mut fetcher = Fetcher::new(&api, &bound)?;
+        let mut reader = fetcher.subscribe(&client, client.new_inbox()).await?;
+        context.round_trip(connection).await?;
+        let mut pull = PullTracker::new(PullOptions::new(MAX_IN_FLIGHT), Instant::now());
         let mut expected = 1;
         self.source.set_state(ConnectionState::Connected);
         loop {
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
-            let room = IN_HAND.saturating_sub(waiting);
-            while let Some(next) = pull.next_ask(room, Instant::now()) {
-                ask.send(&line, next).await.map_err(|_gone| reason::LOST)?;
+            let capacity = MAX_IN_FLIGHT.saturating_sub(waiting);
+            while let Some(request) = pull.next_request(capacity, Instant::now()) {
+                fetcher
+                    .send(&client, request)
+                    .await
+                    .map_err(|_closed| reason::LOST)?;
             }
             let silent_at = pull.watchdog();
             tokio::select! {
-                () = seat.stop.cancelled() => return Err(Disconnect::SHUTDOWN),
-                heard = wire.watch.next() => ask.hear(seat.judge(&line, heard)?)?,
+                () = context.stop.cancelled() => return Err(Disconnect::SHUTDOWN),
+                event = connection.events.next() => fetcher.check_permissions(context.handle_event(&client, event)?)?,
                 () = self.source.acks(&mut self.acks) => self.acks.clear(),
                 message = reader.next() => {
                     let message = message.ok_or(reason::LOST)?;
                     if let Ok(message) = &message
                         && let Some((code, text)) = &message.status
                     {
-                        of_status(&mut pull, message, *code, text)?;
+                        on_status(&mut pull, message, *code, text)?;
                         continue;
                     }
                     pull.on_message(Instant::now());
-                    self.take(message, &mut expected, &seat.metrics)?;
+                    self.on_message(message, &mut expected, &context.metrics)?;
                 }
                 () = sleep_until(silent_at.unwrap_or_else(Instant::now)), if silent_at.is_some() => {
                     if pull.is_silent(Instant::now()) {
@@ -108,9 +121,9 @@ impl Watch {
         }
     }
 
-    fn take(
+    fn on_message(
         &mut self,
-        mut message: Result<Incoming, Unreadable>,
+        mut message: Result<IncomingMessage, MalformedMessage>,
         expected: &mut u64,
         metrics: &BrokerMetrics,
     ) -> Result<(), Disconnect> {
@@ -118,7 +131,7 @@ impl Watch {
             Ok(message) => (&mut message.subject, &message.reply),
             Err(message) => (&mut message.subject, &message.reply),
         };
-        let address = AckAddress::parse(reply.as_deref().unwrap_or_default());
+        let address = AckSubject::parse(reply.as_deref().unwrap_or_default());
         let Ok(address) = address else {
             metrics.no_ack_subject.inc();
             return Ok(());
@@ -141,32 +154,44 @@ impl Watch {
             .converter
             .delivery(message, &address, Instant::now(), metrics);
         let envelope = &mut converted.envelope;
-        if let Some(op) = envelope.meta.get("KV-Operation").map(str::to_owned) {
-            envelope.meta.retain(|name, _| name != "KV-Operation");
-            let _: Result<(), _> = envelope.meta.push("nats.kv-op", op); // it only informs
+        if let Some(op) = envelope.headers.get("KV-Operation").map(str::to_owned) {
+            envelope.headers.retain(|name, _| name != "KV-Operation");
+            // The header is informational.
+            let _: Result<(), _> = envelope.headers.push("nats.kv-op", op);
         }
         envelope.at_most_once = true;
         converted.offer(&mut self.source, Some(address.stream_seq));
-        self.seen = Some(address.stream_seq);
+        self.last_revision = Some(address.stream_seq);
         Ok(())
     }
 }
 
-/// Where to go on: behind what came, unless the bucket began anew since.
-async fn position(api: &Api, stream: &str, seen: Option<u64>) -> Option<u64> {
-    let seen = seen?;
-    let info = api.ask(&format!("STREAM.INFO.{stream}"), &json!({})).await;
+/// Returns the revision to resume after, or `None` if there is no such revision or the bucket was
+/// recreated.
+async fn resume_position(
+    api: &JetStreamApi,
+    stream: &str,
+    last_revision: Option<u64>,
+) -> Option<u64> {
+    let last_revision = last_revision?;
+    let info = api
+        .request(&format!("STREAM.INFO.{stream}"), &json!({}))
+        .await;
     let info = info.ok()?;
     let last = info.get("state").and_then(|state| state.get("last_seq"));
     let last = last.and_then(Json::as_u64)?;
-    (last >= seen).then_some(seen)
+    (last >= last_revision).then_some(last_revision)
 }
 
-impl Role for Watch {
-    type Connection = Wire;
+impl ConnectionHandler for BucketSource {
+    type Connection = LibraryConnection;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
-        ended(self.run(&mut wire, seat).await)
+    async fn serve(
+        &mut self,
+        mut connection: LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Disconnect {
+        into_disconnect(self.run(&mut connection, context).await)
     }
 
     async fn idle(&mut self) -> Infallible {

@@ -13,11 +13,11 @@ use weida_net::{BrokerUrl, Disconnect, DisconnectKind, connect_tcp, start_tls};
 
 use super::{Connection, Event, MIN_READ};
 use crate::client::Broker;
+use crate::client::handler::Connect;
+use crate::client::library::ServerDetails;
 use crate::client::login::{Login, warn_if_expiring};
-use crate::client::notice::Notice;
+use crate::client::notice::ServerNotice;
 use crate::client::reason;
-use crate::client::role::Connect;
-use crate::client::wire::Facts;
 use crate::codec::{ClientOp, ControlOp};
 use crate::metrics::BrokerMetrics;
 
@@ -56,21 +56,21 @@ impl Connect for Connection {
                 None => connection
                     .exchange()
                     .await
-                    .map_err(|end| closed(end, is_tls))?,
+                    .map_err(|disconnect| login_closed(disconnect, is_tls))?,
                 Some(Event::Pong(_)) => return Ok(connection),
-                Some(Event::Notice(Notice::Other(text))) => return Err(refused(&text)),
+                Some(Event::Notice(ServerNotice::Other(text))) => return Err(login_error(&text)),
                 Some(Event::Notice(_) | Event::Message(_)) => {}
             }
         }
     }
 
-    fn facts(&self) -> &Facts {
-        &self.facts
+    fn server_info(&self) -> &ServerDetails {
+        &self.server_info
     }
 }
 
-/// Reads the server's first line. Anything behind it is discarded, so that no plaintext is taken
-/// for part of a TLS session.
+/// Reads the server's `INFO` line. Any bytes after it are discarded, so that no plaintext can be
+/// injected into a TLS session.
 async fn read_info(stream: &mut (impl AsyncRead + Unpin)) -> Result<ServerInfo, Disconnect> {
     let mut buffer = Vec::with_capacity(MIN_READ);
     loop {
@@ -78,7 +78,7 @@ async fn read_info(stream: &mut (impl AsyncRead + Unpin)) -> Result<ServerInfo, 
             Ok(Some((ControlOp::Info(json), _))) => {
                 return serde_json::from_slice(json).map_err(|_| reason::NOT_NATS);
             }
-            Ok(Some((ControlOp::Error(text), _))) => return Err(refused(&text)),
+            Ok(Some((ControlOp::Error(text), _))) => return Err(login_error(&text)),
             Ok(Some(_)) | Err(_) => return Err(reason::NOT_NATS),
             Ok(None) => {}
         }
@@ -142,7 +142,7 @@ fn split_credentials(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Classifies an error that the server sent instead of accepting the login.
-fn refused(text: &str) -> Disconnect {
+fn login_error(text: &str) -> Disconnect {
     let lower = text.to_ascii_lowercase();
     let is_about_login = lower.contains("authorization") || lower.contains("authentication");
     match is_about_login && !lower.contains("timeout") {
@@ -157,8 +157,8 @@ fn refused(text: &str) -> Disconnect {
 
 /// Classifies a connection that ended during the login. With TLS 1.3, a rejected client certificate
 /// is reported only after the TLS handshake.
-fn closed(end: Disconnect, is_tls: bool) -> Disconnect {
-    let detail = end.detail.unwrap_or_default();
+fn login_closed(disconnect: Disconnect, is_tls: bool) -> Disconnect {
+    let detail = disconnect.detail.unwrap_or_default();
     match is_tls && detail.contains("alert") {
         true => reason::TLS.with_detail(&detail),
         false => reason::UNREACHABLE.with_detail(&detail),

@@ -1,14 +1,14 @@
-//! A request to JetStream, and the error it answers with.
+//! Requests to the JetStream API, and their errors.
 
 use serde::Deserialize;
 use serde_json::Value;
 use weida_net::Disconnect;
 
+use crate::client::library::{ClientHandle, OutgoingMessage, RequestError};
 use crate::client::reason;
-use crate::client::wire::{Line, Outgoing, Unsent};
 use crate::codec::Subject;
 
-/// Numbers of errors that mean something to us.
+/// The JetStream error codes that the adapter handles.
 pub(crate) mod code {
     /// The stream has no such consumer.
     pub(crate) const NO_CONSUMER: u64 = 10014;
@@ -24,28 +24,28 @@ pub(crate) mod code {
     pub(crate) const ROLLUP_FAILED: u64 = 10111;
     /// The headers are larger than a stream stores.
     pub(crate) const HEADERS_TOO_LARGE: u64 = 10097;
-    /// Larger than the stream takes.
+    /// The message exceeds the stream's size limit.
     pub(crate) const MESSAGE_TOO_LARGE: u64 = 10054;
 }
 
-/// JetStream as one connection reaches it.
+/// A client of the JetStream API on one connection.
 #[derive(Clone)]
-pub(crate) struct Api {
-    pub(crate) line: Line,
+pub(crate) struct JetStreamApi {
+    pub(crate) client: ClientHandle,
     prefix: Box<str>,
 }
 
-/// Why JetStream did not do what it was asked for.
+/// The error of a JetStream API request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ApiError {
     #[error(transparent)]
-    Unsent(#[from] Unsent),
-    #[error("{description} ({number})")]
-    Refused {
-        /// As in HTTP.
+    Request(#[from] RequestError),
+    #[error("{description} ({err_code})")]
+    Server {
+        /// An HTTP-like status code.
         status: u64,
-        /// One of [`code`] or another.
-        number: u64,
+        /// The JetStream error code. See [`code`].
+        err_code: u64,
         description: Box<str>,
     },
     #[error("invalid JetStream API response")]
@@ -53,32 +53,32 @@ pub(crate) enum ApiError {
 }
 
 impl ApiError {
-    pub(crate) fn is(&self, wanted: u64) -> bool {
-        matches!(self, Self::Refused { number, .. } if *number == wanted)
+    pub(crate) fn is(&self, code: u64) -> bool {
+        matches!(self, Self::Server { err_code, .. } if *err_code == code)
     }
 }
 
-/// A route cannot run on this connection.
+/// Ends the connection, because its route cannot run.
 impl From<ApiError> for Disconnect {
     fn from(error: ApiError) -> Self {
-        let end = match &error {
-            ApiError::Unsent(Unsent::Ended) => return reason::LOST,
-            ApiError::Unsent(Unsent::Denied) => {
+        let disconnect = match &error {
+            ApiError::Request(RequestError::Closed) => return reason::LOST,
+            ApiError::Request(RequestError::Denied) => {
                 reason::misconfigured("no permission to use the JetStream API")
             }
-            ApiError::Unsent(Unsent::NoResponders) => reason::unavailable(
+            ApiError::Request(RequestError::NoResponders) => reason::unavailable(
                 "JetStream is unavailable; check that it is enabled for the account and domain",
             ),
-            ApiError::Unsent(_) => reason::silent("the JetStream API did not respond in time"),
+            ApiError::Request(_) => reason::silent("the JetStream API did not respond in time"),
             _ if error.is(code::NO_STREAM) => reason::unavailable("the stream does not exist"),
             _ if error.is(code::NO_CONSUMER) => reason::unavailable(
                 "the consumer does not exist; create it or set provision = \"ensure\"",
             ),
-            ApiError::Refused { .. } | ApiError::Malformed => {
+            ApiError::Server { .. } | ApiError::Malformed => {
                 reason::unavailable("a JetStream API request failed")
             }
         };
-        end.with_detail(error)
+        disconnect.with_detail(error)
     }
 }
 
@@ -90,57 +90,57 @@ pub(crate) fn api_prefix(domain: Option<&str>) -> Box<str> {
     }
 }
 
-impl Api {
-    pub(crate) fn new(line: Line, domain: Option<&str>) -> Self {
+impl JetStreamApi {
+    pub(crate) fn new(client: ClientHandle, domain: Option<&str>) -> Self {
         let prefix = api_prefix(domain);
-        Self { line, prefix }
+        Self { client, prefix }
     }
 
-    pub(crate) fn subject(&self, what: &str) -> Result<Subject, ApiError> {
-        Subject::parse(&format!("{}.{what}", self.prefix)).map_err(|_| ApiError::Malformed)
+    pub(crate) fn subject(&self, endpoint: &str) -> Result<Subject, ApiError> {
+        Subject::parse(&format!("{}.{endpoint}", self.prefix)).map_err(|_| ApiError::Malformed)
     }
 
-    /// Asks for `what`, with `body` as its terms.
-    pub(crate) async fn ask(&self, what: &str, body: &Value) -> Result<Value, ApiError> {
-        let request = Outgoing::new(self.subject(what)?, body.to_string());
-        let answer = self
-            .line
-            .request(&request, self.line.answer_timeout())
+    /// Sends `body` to an API endpoint, such as `STREAM.INFO.orders`, and returns the response.
+    pub(crate) async fn request(&self, endpoint: &str, body: &Value) -> Result<Value, ApiError> {
+        let request = OutgoingMessage::new(self.subject(endpoint)?, body.to_string());
+        let response = self
+            .client
+            .request(&request, self.client.response_timeout())
             .await?;
-        read_answer(&answer.payload)
+        parse_response(&response.payload)
     }
 }
 
-/// The answer, or the error in it.
-pub(crate) fn read_answer(payload: &[u8]) -> Result<Value, ApiError> {
-    let answer: Value = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
-    match answer.get("error") {
-        None => Ok(answer),
-        Some(error) => Err(Problem::deserialize(error).map_or(ApiError::Malformed, Into::into)),
+/// Parses an API response.
+pub(crate) fn parse_response(payload: &[u8]) -> Result<Value, ApiError> {
+    let response: Value = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
+    match response.get("error") {
+        None => Ok(response),
+        Some(error) => Err(ErrorBody::deserialize(error).map_or(ApiError::Malformed, Into::into)),
     }
 }
 
-/// Whether a stream that has a message now had it before.
-pub(crate) fn read_ack(payload: &[u8]) -> Result<bool, ApiError> {
+/// Parses a publish acknowledgement, and returns whether the message was a duplicate.
+pub(crate) fn parse_pub_ack(payload: &[u8]) -> Result<bool, ApiError> {
     #[derive(Deserialize)]
-    struct Kept {
-        // Whoever else answers there is no stream.
+    struct PubAck {
+        // Absent if the reply is not from a stream.
         seq: Option<u64>,
         #[serde(default)]
         duplicate: bool,
-        error: Option<Problem>,
+        error: Option<ErrorBody>,
     }
-    let kept: Kept = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
-    match (kept.error, kept.seq) {
+    let ack: PubAck = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
+    match (ack.error, ack.seq) {
         (Some(error), _) => Err(error.into()),
-        (None, Some(_)) => Ok(kept.duplicate),
+        (None, Some(_)) => Ok(ack.duplicate),
         (None, None) => Err(ApiError::Malformed),
     }
 }
 
-/// An error as JetStream writes it.
+/// The `error` object of a response.
 #[derive(Deserialize)]
-struct Problem {
+struct ErrorBody {
     #[serde(default)]
     code: u64,
     #[serde(default)]
@@ -148,12 +148,12 @@ struct Problem {
     description: Option<Box<str>>,
 }
 
-impl From<Problem> for ApiError {
-    fn from(problem: Problem) -> Self {
-        let description = problem.description;
-        Self::Refused {
-            status: problem.code,
-            number: problem.err_code,
+impl From<ErrorBody> for ApiError {
+    fn from(body: ErrorBody) -> Self {
+        let description = body.description;
+        Self::Server {
+            status: body.code,
+            err_code: body.err_code,
             description: description.unwrap_or_else(|| "no reason given".into()),
         }
     }
@@ -164,8 +164,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nats_4_an_acknowledgement_of_a_stream_is_read() {
-        let read = |text: &str| read_ack(text.as_bytes());
+    fn publish_acknowledgement_is_parsed() {
+        let read = |text: &str| parse_pub_ack(text.as_bytes());
         assert_eq!(read(r#"{"stream":"S","seq":7,"domain":"x"}"#), Ok(false));
         assert_eq!(read(r#"{"stream":"S","seq":7,"duplicate":true}"#), Ok(true));
         for text in ["", "+OK", "{}", r#"{"answer":"seq"}"#] {
@@ -173,6 +173,6 @@ mod tests {
         }
         let full = r#"{"error":{"code":503,"err_code":10077,"description":"full"},"seq":0}"#;
         assert!(read(full).unwrap_err().is(10077));
-        assert!(read_answer(full.as_bytes()).unwrap_err().is(10077));
+        assert!(parse_response(full.as_bytes()).unwrap_err().is(10077));
     }
 }

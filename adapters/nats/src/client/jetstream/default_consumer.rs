@@ -11,16 +11,16 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::api::{Api, ApiError, code};
+use super::api::{ApiError, JetStreamApi, code};
 use super::consumer::filter_subjects;
-use crate::client::wire::Unsent;
+use crate::client::library::RequestError;
 use crate::codec::{Subject, overlap};
 use crate::config::StreamReader;
 
-/// The most consumers of a stream that are examined.
+/// Maximum number of a stream's consumers to examine.
 const MAX_LISTED: usize = 1 << 20;
 
-/// The facts that identify a route's default consumer among the consumers of its stream.
+/// The data that identifies a route's default consumer among the consumers of its stream.
 #[derive(Debug, Clone)]
 pub(super) struct DefaultConsumer {
     /// The start of the names of this gateway's consumers.
@@ -38,16 +38,16 @@ pub(super) fn description(reader: &StreamReader) -> String {
 
 /// Returns the name of the route's consumer, which may have yet to be created.
 pub(super) async fn resolve(
-    api: &Api,
+    api: &JetStreamApi,
     stream: &str,
     consumer: &DefaultConsumer,
 ) -> Result<String, ApiError> {
-    let usual = unused_name(consumer, &HashMap::new());
+    let preferred = unused_name(consumer, &HashMap::new());
     match api
-        .ask(&format!("CONSUMER.INFO.{stream}.{usual}"), &json!({}))
+        .request(&format!("CONSUMER.INFO.{stream}.{preferred}"), &json!({}))
         .await
     {
-        Ok(info) if last_reader(&info).as_ref() == Some(&consumer.reader) => return Ok(usual),
+        Ok(info) if last_reader(&info).as_ref() == Some(&consumer.reader) => return Ok(preferred),
         Err(error) if !error.is(code::NO_CONSUMER) => return Err(error),
         Ok(_) | Err(_) => {}
     }
@@ -58,7 +58,7 @@ pub(super) async fn resolve(
 
 /// Fetches the consumers whose names start with `prefix`, each with the route that read it last.
 async fn list(
-    api: &Api,
+    api: &JetStreamApi,
     stream: &str,
     prefix: &str,
 ) -> Result<HashMap<String, StreamReader>, ApiError> {
@@ -66,12 +66,12 @@ async fn list(
     while offset < MAX_LISTED {
         let request = json!({ "offset": offset });
         let page = api
-            .ask(&format!("CONSUMER.LIST.{stream}"), &request)
+            .request(&format!("CONSUMER.LIST.{stream}"), &request)
             .await?;
         // A cluster lists a consumer as missing while it has no leader.
         let mut missing = page["missing"].as_array().into_iter().flatten();
         if missing.any(|name| name.as_str().is_some_and(|name| name.starts_with(prefix))) {
-            return Err(Unsent::TimedOut.into());
+            return Err(RequestError::TimedOut.into());
         }
         let infos = page["consumers"].as_array().map_or(&[][..], Vec::as_slice);
         for info in infos {

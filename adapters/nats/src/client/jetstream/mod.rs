@@ -1,17 +1,19 @@
-//! Streams and their consumers, asked over ordinary requests.
+//! The JetStream API, used through ordinary requests.
 //!
-//! | File | Job |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `api` | a request to JetStream, and the error it answers with |
-//! | `consumer` | a durable consumer: found or made, and compared with what was asked for |
+//! | `api` | API requests and their errors |
+//! | `consumer` | finds, creates and validates a durable consumer |
 //! | `default_consumer` | finds the consumer of a route that does not name one |
-//! | `values` | the last message of a subject, which is the value of a key |
+//! | `stored` | reads individual messages, such as the value of a key |
 
 mod api;
 mod consumer;
 mod default_consumer;
-mod values;
+mod stored;
 
-pub(crate) use api::{Api, ApiError, api_prefix, code, read_ack, read_answer};
-pub(crate) use consumer::{Bound, StreamOrigin, bind, consumer_state, watch};
-pub(crate) use values::{Value, last_value, message, message_from};
+pub(crate) use api::{ApiError, JetStreamApi, api_prefix, code, parse_pub_ack, parse_response};
+pub(crate) use consumer::{
+    BoundConsumer, ConsumerSpec, bind_consumer, consumer_state, create_watch_consumer,
+};
+pub(crate) use stored::{StoredMessage, get_message, last_message, next_message};

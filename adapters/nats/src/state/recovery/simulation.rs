@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
 use super::{ConsumerState, Recovery};
-use crate::state::{AckAddress, AckKind, PendingAcks, Pull, PullTerms};
+use crate::state::{AckKind, AckSubject, PendingAcks, PullOptions, PullTracker};
 
 const SEEDS: u64 = 1000;
 const STEP: Duration = Duration::from_millis(100);
@@ -38,12 +38,12 @@ struct Server {
     credit: u32,
 }
 
-/// What is in transit. The queues are independent, because each has its own subscription.
+/// The data in transit. The queues are independent, because each has its own subscription.
 #[derive(Default)]
 struct Link {
     acks: VecDeque<(u64, AckKind)>,
     confirmations: VecDeque<u64>,
-    deliveries: VecDeque<AckAddress>,
+    deliveries: VecDeque<AckSubject>,
 }
 
 impl Server {
@@ -84,7 +84,7 @@ impl Server {
             (*last, self.credit) = (seq.max(*last), self.credit - 1);
             let subject = format!("$JS.ACK.S.C.{delivered}.{seq}.1.{timestamp}.0");
             link.deliveries
-                .push_back(AckAddress::parse(&subject).unwrap());
+                .push_back(AckSubject::parse(&subject).unwrap());
         }
     }
 }
@@ -103,7 +103,7 @@ struct Source {
     received: Vec<(u64, u64)>,
     /// The sequences that the route has not finished.
     routed: Vec<u64>,
-    pull: Option<Pull>,
+    pull: Option<PullTracker>,
     recovery: Option<Recovery>,
 }
 
@@ -143,8 +143,8 @@ impl Simulation {
                 self.server.redeliveries.clear();
                 if kind == 4 {
                     // A power failure also loses messages, whose sequences are then used again.
-                    let kept = usize::try_from(self.server.consumer.last).unwrap();
-                    self.server.stream.truncate(kept);
+                    let retained = usize::try_from(self.server.consumer.last).unwrap();
+                    self.server.stream.truncate(retained);
                 }
             }
             // The connection or the process stalls.
@@ -170,7 +170,7 @@ impl Simulation {
             .pending
             .reconnected(state.last_stream_seq, &mut source.received);
         source.recovery = Recovery::start(&state, &source.pending, ACK_WAIT, self.now);
-        source.pull = Some(Pull::new(PullTerms::new(4), self.now));
+        source.pull = Some(PullTracker::new(PullOptions::new(4), self.now));
         if self.rng.random_bool(0.3) {
             // A takeover.
             let pending = self.server.consumer.pending.keys();
@@ -239,13 +239,13 @@ impl Simulation {
                 source.routed.push(seq);
             }
         }
-        let room = match &mut source.recovery {
+        let capacity = match &mut source.recovery {
             _ if now < self.suspended_until => 0,
             Some(recovery) => recovery.pull(&source.pending, self.in_flight, now),
-            None => source.pending.room(self.in_flight),
+            None => source.pending.capacity(self.in_flight),
         };
-        while let Some(ask) = pull.next_ask(room, now) {
-            self.server.credit += ask.messages;
+        while let Some(request) = pull.next_request(capacity, now) {
+            self.server.credit += request.messages;
         }
         Ok(())
     }

@@ -1,9 +1,9 @@
-//! Two machines, no sockets: every mechanism, golden octets, and what a liar gets.
+//! Tests of the handshake state machine: all mechanisms, their wire format, and hostile peers.
 
 use super::*;
 
-fn hex(octets: &[u8]) -> String {
-    octets.iter().map(|octet| format!("{octet:02x}")).collect()
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn random(seed: u8) -> CurveRandom {
@@ -45,12 +45,12 @@ fn plain_client() -> Mechanism {
     }
 }
 
-/// Both ends with what each has not read yet, and the transcript of what was sent.
+/// Two connected handshakes, with their unread input and a transcript of their output.
 struct Pair {
     ends: [Handshake; 2],
     inbox: [BytesMut; 2],
     sent: [Vec<u8>; 2],
-    asked: Vec<Credentials>,
+    auth_requests: Vec<Credentials>,
 }
 
 impl Pair {
@@ -60,11 +60,11 @@ impl Pair {
             ends: [end(a), end(b)],
             inbox: [BytesMut::new(), BytesMut::new()],
             sent: [Vec::new(), Vec::new()],
-            asked: Vec::new(),
+            auth_requests: Vec::new(),
         }
     }
 
-    /// Runs until both are done or one fails; octets travel `chunk` at a time.
+    /// Runs until both sides finish or one fails, transferring `chunk` bytes at a time.
     fn run(&mut self, chunk: usize) -> Result<[Box<Established>; 2], (usize, Violation)> {
         let mut done = [None, None];
         let mut wire: [BytesMut; 2] = [BytesMut::new(), BytesMut::new()];
@@ -76,20 +76,20 @@ impl Pair {
             }
             for side in 0..2 {
                 let count = chunk.min(wire[side].len());
-                let arrived = wire[side].split_to(count);
-                self.inbox[side].extend_from_slice(&arrived);
+                let input = wire[side].split_to(count);
+                self.inbox[side].extend_from_slice(&input);
                 if done[side].is_some() {
                     continue;
                 }
                 match self.ends[side].advance(&mut self.inbox[side]) {
                     Ok(Progress::NeedMore) => {}
                     Ok(Progress::Done(established)) => done[side] = Some(established),
-                    Ok(Progress::Admit) => {
-                        let admitted = self.ends[side].admit();
-                        done[side] = Some(admitted.map_err(|error| (side, error))?);
+                    Ok(Progress::CheckIdentity) => {
+                        let accepted = self.ends[side].accept_identity();
+                        done[side] = Some(accepted.map_err(|error| (side, error))?);
                     }
                     Ok(Progress::Authenticate(credentials)) => {
-                        self.asked.push(credentials);
+                        self.auth_requests.push(credentials);
                         done[side] = self.ends[side].accept().map_err(|error| (side, error))?;
                     }
                     Err(violation) => return Err((side, violation)),
@@ -107,7 +107,7 @@ impl Pair {
 }
 
 #[test]
-fn zmq_2_1_golden_null_handshake_of_a_sub() {
+fn null_handshake_matches_the_wire_format() {
     let mut sub = Handshake::new(
         LocalPeer::new(SocketType::Sub),
         Mechanism::Null {
@@ -134,14 +134,14 @@ fn zmq_2_1_golden_null_handshake_of_a_sub() {
 }
 
 #[test]
-fn zmq_2_3_golden_null_ready_of_a_pull() {
+fn ready_metadata_matches_the_wire_format() {
     let mut local = BytesMut::new();
     local.put_slice(&LocalPeer::new(SocketType::Pull).metadata());
     assert_eq!(&local[..], b"\x0bSocket-Type\0\0\0\x04PULL");
 }
 
 #[test]
-fn zmq_3_1_null_meets_null_in_any_chunks() {
+fn null_handshake_succeeds_with_any_chunk_size() {
     for chunk in [1, 3, 64, 10_000] {
         let mut pair = Pair::new(
             (
@@ -160,12 +160,12 @@ fn zmq_3_1_null_meets_null_in_any_chunks() {
         let [a, b] = pair.run(chunk).unwrap();
         assert_eq!(a.socket_type, Some(SocketType::Router));
         assert_eq!(b.socket_type, Some(SocketType::Req));
-        assert!(a.speaks_3_1 && b.speaks_3_1);
+        assert!(a.is_zmtp_3_1 && b.is_zmtp_3_1);
     }
 }
 
 #[test]
-fn zmq_3_1_null_with_a_handler_sends_ready_only_after_the_verdict() {
+fn null_with_zap_sends_ready_only_after_authentication() {
     let mut server = Handshake::new(
         LocalPeer::new(SocketType::Pull),
         Mechanism::Null { authenticate: true },
@@ -193,7 +193,7 @@ fn zmq_3_1_null_with_a_handler_sends_ready_only_after_the_verdict() {
 }
 
 #[test]
-fn zmq_4_refusals_have_the_words_of_their_status() {
+fn rejection_sends_the_zap_status() {
     for (status, wire) in [
         (300, &b""[..]),
         (400, b"\x04\x0a\x05ERROR\x03400"),
@@ -214,14 +214,14 @@ fn zmq_4_refusals_have_the_words_of_their_status() {
 }
 
 #[test]
-fn zmq_3_2_plain_octets_are_exact() {
+fn plain_handshake_matches_the_wire_format() {
     let mut pair = Pair::new(
         (SocketType::Push, plain_client()),
         (SocketType::Pull, Mechanism::PlainServer),
     );
     pair.run(7).unwrap();
     assert_eq!(
-        pair.asked,
+        pair.auth_requests,
         [Credentials::Plain {
             user: Bytes::from_static(b"ann"),
             password: Zeroizing::new(b"pw".to_vec())
@@ -238,12 +238,12 @@ fn zmq_3_2_plain_octets_are_exact() {
     assert_eq!((pair.sent[0][32], pair.sent[1][32]), (0, 1), "as-server");
 }
 
-/// As it was recorded from libzmq 4.3.5, and as the standard has it.
+/// Covers libzmq 4.3.5's malformed ERROR as well as the standard one.
 #[test]
-fn zmq_3_2_a_refusal_is_understood_in_both_spellings() {
+fn plain_client_accepts_both_error_encodings() {
     for refusal in [&b"\x04\x09^RROR\x03400"[..], b"\x04\x0a\x05ERROR\x03400"] {
         let mut client = Handshake::new(LocalPeer::new(SocketType::Push), plain_client());
-        let mut wire = BytesMut::from(&Greeting::ours(MechanismName::PLAIN, true).encode()[..]);
+        let mut wire = BytesMut::from(&Greeting::new(MechanismName::PLAIN, true).encode()[..]);
         wire.put_slice(refusal);
         let reason = "400".to_owned();
         assert_eq!(
@@ -254,14 +254,14 @@ fn zmq_3_2_a_refusal_is_understood_in_both_spellings() {
 }
 
 #[test]
-fn zmq_15_plain_hello_with_wrong_lengths_closes() {
+fn malformed_plain_hello_is_rejected() {
     for hello in [
         &b"\x04\x0b\x05HELLO\x03ann\xff"[..],
         b"\x04\x0c\x05HELLO\x01a\x01bXX",
         b"\x04\x06\x05HELLO",
     ] {
         let mut server = Handshake::new(LocalPeer::new(SocketType::Pull), Mechanism::PlainServer);
-        let mut wire = BytesMut::from(&Greeting::ours(MechanismName::PLAIN, false).encode()[..]);
+        let mut wire = BytesMut::from(&Greeting::new(MechanismName::PLAIN, false).encode()[..]);
         wire.put_slice(hello);
         assert_eq!(
             server.advance(&mut wire).unwrap_err(),
@@ -271,15 +271,18 @@ fn zmq_15_plain_hello_with_wrong_lengths_closes() {
 }
 
 #[test]
-fn zmq_3_3_curve_sizes_are_those_of_the_table() {
+fn curve_command_sizes_match_the_rfc() {
     let mut pair = Pair::new(
         (SocketType::Dealer, curve_client()),
         (SocketType::Router, curve_server()),
     );
     let [client, server] = pair.run(5).unwrap();
     assert_eq!(server.curve_key, Some(client_secret().public()));
-    assert_eq!(pair.asked, [Credentials::Curve(client_secret().public())]);
-    assert!(client.seal.is_some() && server.open.is_some());
+    assert_eq!(
+        pair.auth_requests,
+        [Credentials::Curve(client_secret().public())]
+    );
+    assert!(client.encryptor.is_some() && server.decryptor.is_some());
     let from_client = &pair.sent[0][64..];
     assert_eq!(from_client[..2], [0x04, 200]);
     assert_eq!(&from_client[2..10], b"\x05HELLO\x01\x00");
@@ -306,12 +309,17 @@ fn established_curve() -> [Box<Established>; 2] {
 }
 
 #[test]
-fn zmq_3_3_curve_messages_travel_sealed_both_ways() {
-    use super::super::traffic::{Incoming, Limits, TrafficDecoder, encode_frame, encode_message};
+fn curve_encrypts_messages_in_both_directions() {
+    use super::super::traffic::{
+        Incoming, MessageLimits, TrafficDecoder, encode_frame, encode_message,
+    };
     use crate::zmtp::Frames;
 
     let [client, server] = established_curve();
-    let ends = [(client.seal, server.open), (server.seal, client.open)];
+    let ends = [
+        (client.encryptor, server.decryptor),
+        (server.encryptor, client.decryptor),
+    ];
     for (mut seal, open) in ends {
         let mut wire = BytesMut::new();
         let message = Frames::many(vec![
@@ -326,7 +334,7 @@ fn zmq_3_3_curve_messages_travel_sealed_both_ways() {
             "a MESSAGE travels in a message frame"
         );
         assert!(!wire.windows(5).any(|window| window == b"topic"));
-        let mut decoder = TrafficDecoder::new(Limits::default(), open);
+        let mut decoder = TrafficDecoder::new(MessageLimits::default(), open);
         assert_eq!(
             decoder.decode(&mut wire),
             Ok(Some(Incoming::Message(message)))
@@ -339,39 +347,43 @@ fn zmq_3_3_curve_messages_travel_sealed_both_ways() {
 }
 
 #[test]
-fn zmq_15_curve_traffic_that_is_replayed_altered_or_clear_closes() {
+fn curve_rejects_replayed_altered_and_cleartext_messages() {
     let [client, server] = established_curve();
-    let (mut seal, mut open) = (client.seal.unwrap(), server.open.unwrap());
+    let (mut seal, mut open) = (client.encryptor.unwrap(), server.decryptor.unwrap());
     let mut body = BytesMut::new();
-    seal.message(0, b"x", &mut body).unwrap();
+    seal.encrypt(0, b"x", &mut body).unwrap();
     let mut altered = body.clone();
     altered[30] ^= 1;
-    assert_eq!(open.message(altered), Err(Violation::Cryptographic));
+    assert_eq!(open.decrypt(altered), Err(Violation::Cryptographic));
     assert_eq!(
-        open.message(body.clone()).unwrap(),
+        open.decrypt(body.clone()).unwrap(),
         (0, Bytes::from_static(b"x"))
     );
-    assert_eq!(open.message(body), Err(Violation::InvalidSequence));
+    assert_eq!(open.decrypt(body), Err(Violation::InvalidSequence));
     assert_eq!(
-        open.message(BytesMut::from(&b"clear text"[..])),
+        open.decrypt(BytesMut::from(&b"clear text"[..])),
         Err(Violation::UnexpectedMessage)
     );
     assert_eq!(
-        open.message(BytesMut::from(&b"\x07MESSAGE short"[..])),
+        open.decrypt(BytesMut::from(&b"\x07MESSAGE short"[..])),
         Err(Violation::MalformedMessage)
     );
 }
 
 #[test]
-fn zmq_15_curve_payload_flags_above_two_bits_close() {
-    use super::super::traffic::{Limits, TrafficDecoder};
+fn curve_rejects_invalid_payload_flags() {
+    use super::super::traffic::{MessageLimits, TrafficDecoder};
 
     for bits in [3, 4, 8, 0x80] {
         let [client, server] = established_curve();
         let mut wire = BytesMut::new();
-        frame::encode_header(FrameFlags::LAST, CurveSeal::sealed_bytes(1), &mut wire);
-        client.seal.unwrap().message(bits, b"x", &mut wire).unwrap();
-        let mut decoder = TrafficDecoder::new(Limits::default(), server.open);
+        frame::encode_header(FrameFlags::LAST, CurveEncryptor::sealed_bytes(1), &mut wire);
+        client
+            .encryptor
+            .unwrap()
+            .encrypt(bits, b"x", &mut wire)
+            .unwrap();
+        let mut decoder = TrafficDecoder::new(MessageLimits::default(), server.decryptor);
         assert_eq!(
             decoder.decode(&mut wire),
             Err(Violation::MalformedMessage),
@@ -381,7 +393,7 @@ fn zmq_15_curve_payload_flags_above_two_bits_close() {
 }
 
 #[test]
-fn zmq_3_3_a_wrong_server_key_is_known_on_the_server_at_hello() {
+fn wrong_server_key_fails_at_hello() {
     let wrong = Mechanism::CurveClient {
         secret: client_secret(),
         server: client_secret().public(),
@@ -394,9 +406,8 @@ fn zmq_3_3_a_wrong_server_key_is_known_on_the_server_at_hello() {
     assert_eq!(pair.run(10_000).unwrap_err(), (1, Violation::Cryptographic));
 }
 
-/// An INITIATE recorded on one connection opens nothing on another. [zmq 3.3]
 #[test]
-fn zmq_3_3_a_replayed_initiate_fails_on_another_connection() {
+fn replayed_initiate_fails_on_another_connection() {
     let mut pair = Pair::new(
         (SocketType::Dealer, curve_client()),
         (SocketType::Router, curve_server()),
@@ -414,9 +425,9 @@ fn zmq_3_3_a_replayed_initiate_fails_on_another_connection() {
     assert_eq!(result.unwrap_err(), Violation::KeyExchange);
 }
 
-/// The vouch must name our long-term key, not only the client's transient one.
+/// The vouch must name the server's long-term key, not only the client's transient key.
 #[test]
-fn zmq_3_3_a_vouch_for_another_server_is_refused() {
+fn vouch_for_another_server_is_rejected() {
     let mut server = CurveServer::new(server_secret(), random(0x44));
     let mut client = CurveClient::new(client_secret(), server_secret().public(), random(0x33));
     let welcome = server.hello(&client.hello()).unwrap();
@@ -430,30 +441,30 @@ fn zmq_3_3_a_vouch_for_another_server_is_refused() {
 }
 
 #[test]
-fn zmq_15_curve_sizes_and_version_are_checked() {
+fn curve_sizes_and_version_are_checked() {
     let hello = CurveClient::new(client_secret(), server_secret().public(), random(0x33)).hello();
-    let refused = |body: &[u8]| {
+    let hello_error = |body: &[u8]| {
         CurveServer::new(server_secret(), random(0x44))
             .hello(body)
             .unwrap_err()
     };
     for length in 0..200 {
         assert_eq!(
-            refused(&hello[..length]),
+            hello_error(&hello[..length]),
             Violation::MalformedHello,
             "{length}"
         );
     }
     let mut version = hello.clone();
     version[6] = 2;
-    assert_eq!(refused(&version), Violation::MalformedHello);
+    assert_eq!(hello_error(&version), Violation::MalformedHello);
     let mut altered = hello;
     altered[199] ^= 1;
-    assert_eq!(refused(&altered), Violation::Cryptographic);
+    assert_eq!(hello_error(&altered), Violation::Cryptographic);
 }
 
 #[test]
-fn zmq_2_6_an_incompatible_type_is_told_before_ready() {
+fn incompatible_socket_type_gets_error_before_ready() {
     for (kind, client, server) in [
         (SocketType::Push, plain_client(), Mechanism::PlainServer),
         (SocketType::Push, curve_client(), curve_server()),
@@ -474,14 +485,14 @@ fn zmq_2_6_an_incompatible_type_is_told_before_ready() {
     }
 }
 
-fn null_answer(after_greeting: &[u8]) -> Result<Progress, Violation> {
+fn advance_null_router(after_greeting: &[u8]) -> Result<Progress, Violation> {
     let mut router = Handshake::new(
         LocalPeer::new(SocketType::Router),
         Mechanism::Null {
             authenticate: false,
         },
     );
-    let mut wire = BytesMut::from(&Greeting::ours(MechanismName::NULL, false).encode()[..]);
+    let mut wire = BytesMut::from(&Greeting::new(MechanismName::NULL, false).encode()[..]);
     wire.put_slice(after_greeting);
     router.advance(&mut wire)
 }
@@ -496,28 +507,28 @@ fn ready(identity: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn zmq_8_routing_ids_are_one_to_255_octets_and_start_above_zero() {
+fn routing_id_length_and_first_byte_are_validated() {
     assert!(
-        matches!(null_answer(&ready(b"")), Ok(Progress::Done(_))),
+        matches!(advance_null_router(&ready(b"")), Ok(Progress::Done(_))),
         "empty means none"
     );
     assert!(matches!(
-        null_answer(&ready(&[1; 255])),
+        advance_null_router(&ready(&[1; 255])),
         Ok(Progress::Done(_))
     ));
     for bad in [vec![1; 256], vec![0, 1, 2, 3, 4]] {
-        let result = null_answer(&ready(&bad));
+        let result = advance_null_router(&ready(&bad));
         assert_eq!(
             result.unwrap_err(),
-            Violation::InvalidMetadata { fact: "Identity" }
+            Violation::InvalidMetadata { reason: "Identity" }
         );
     }
 }
 
 #[test]
-fn zmq_15_handshake_takes_only_its_own_commands() {
+fn traffic_during_the_handshake_is_rejected() {
     assert_eq!(
-        null_answer(b"\x00\x01x").unwrap_err(),
+        advance_null_router(b"\x00\x01x").unwrap_err(),
         Violation::UnexpectedMessage
     );
     for command in [
@@ -526,26 +537,26 @@ fn zmq_15_handshake_takes_only_its_own_commands() {
         b"\x04\x0b\x09SUBSCRIBEA",
     ] {
         assert!(matches!(
-            null_answer(command),
+            advance_null_router(command),
             Err(Violation::UnexpectedCommand { .. })
         ));
     }
     let reason = "no".to_owned();
     assert_eq!(
-        null_answer(b"\x04\x09\x05ERROR\x02no").unwrap_err(),
+        advance_null_router(b"\x04\x09\x05ERROR\x02no").unwrap_err(),
         Violation::PeerError { reason }
     );
     assert_eq!(
-        null_answer(b"\x04\x08\x05ERROR\x09n").unwrap_err(),
+        advance_null_router(b"\x04\x08\x05ERROR\x09n").unwrap_err(),
         Violation::MalformedError
     );
 }
 
 #[test]
-fn zmq_15_a_handshake_command_is_at_most_64_kib() {
+fn a_handshake_command_is_at_most_64_kib() {
     let wire = [0x06, 0, 0, 0, 0, 0, 1, 0, 1];
     assert!(matches!(
-        null_answer(&wire),
+        advance_null_router(&wire),
         Err(Violation::TooLarge {
             max_bytes: 65_536,
             ..
@@ -554,9 +565,9 @@ fn zmq_15_a_handshake_command_is_at_most_64_kib() {
 }
 
 #[test]
-fn zmq_15_both_as_server_is_refused() {
+fn two_servers_are_rejected() {
     let mut server = Handshake::new(LocalPeer::new(SocketType::Pull), Mechanism::PlainServer);
-    let mut wire = BytesMut::from(&Greeting::ours(MechanismName::PLAIN, true).encode()[..]);
+    let mut wire = BytesMut::from(&Greeting::new(MechanismName::PLAIN, true).encode()[..]);
     assert_eq!(
         server.advance(&mut wire).unwrap_err(),
         Violation::BothServers
@@ -564,9 +575,9 @@ fn zmq_15_both_as_server_is_refused() {
 }
 
 #[test]
-fn zmq_15_another_mechanism_is_refused() {
+fn mechanism_mismatch_is_rejected() {
     let mut server = Handshake::new(LocalPeer::new(SocketType::Pull), Mechanism::PlainServer);
-    let mut wire = BytesMut::from(&Greeting::ours(MechanismName::NULL, false).encode()[..]);
+    let mut wire = BytesMut::from(&Greeting::new(MechanismName::NULL, false).encode()[..]);
     assert_eq!(
         server.advance(&mut wire).unwrap_err(),
         Violation::MechanismMismatch
@@ -574,7 +585,7 @@ fn zmq_15_another_mechanism_is_refused() {
 }
 
 #[test]
-fn secrets_are_never_shown() {
+fn debug_output_omits_secrets() {
     let text = format!(
         "{:?} {:?} {:?}",
         client_secret(),
@@ -584,9 +595,8 @@ fn secrets_are_never_shown() {
     assert!(!text.contains("17") && !text.contains("pw"), "{text}");
 }
 
-/// The side that accepted can judge a routing id before it says READY. [zmq 8.5]
 #[test]
-fn zmq_8_5_the_routing_id_is_known_before_ready() {
+fn routing_id_can_be_checked_before_ready() {
     for (mechanism, greeting) in [
         (
             Mechanism::Null {
@@ -600,24 +610,24 @@ fn zmq_8_5_the_routing_id_is_known_before_ready() {
         local.check_identity = true;
         let mut router = Handshake::new(local, mechanism);
         router.take_output();
-        let mut wire = BytesMut::from(&Greeting::ours(greeting, false).encode()[..]);
+        let mut wire = BytesMut::from(&Greeting::new(greeting, false).encode()[..]);
         wire.put_slice(&ready(b"ann"));
         let mut progress = router.advance(&mut wire).unwrap();
         if let Progress::Authenticate(_) = progress {
             assert!(router.accept().unwrap().is_none());
             progress = router.advance(&mut wire).unwrap();
         }
-        assert!(matches!(progress, Progress::Admit));
-        assert_eq!(router.claimed_identity().unwrap(), "ann");
+        assert!(matches!(progress, Progress::CheckIdentity));
+        assert_eq!(router.announced_identity().unwrap(), "ann");
         assert!(router.take_output().is_empty(), "no READY yet");
-        assert_eq!(router.admit().unwrap().identity, "ann");
+        assert_eq!(router.accept_identity().unwrap().identity, "ann");
         assert!(!router.take_output().is_empty());
-        assert!(router.admit().is_err());
+        assert!(router.accept_identity().is_err());
     }
 }
 
 #[test]
-fn zmq_8_5_plain_waits_with_ready_as_well() {
+fn plain_handshake_succeeds_with_identity_check() {
     let mut local = LocalPeer::new(SocketType::Router);
     local.check_identity = true;
     let mut pair = Pair::new(

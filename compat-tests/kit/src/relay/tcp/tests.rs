@@ -1,9 +1,11 @@
+//! Tests of the TCP relay.
+
 use super::*;
 use crate::wait::eventually;
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A server that echoes, and the address of it.
+/// Starts an echo server and returns its address.
 async fn echo() -> (SocketAddr, JoinSet<()>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -27,13 +29,13 @@ async fn relay_to_echo() -> (TcpRelay, JoinSet<()>) {
 
 async fn round_trip(socket: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
     socket.write_all(bytes).await?;
-    let mut back = vec![0; bytes.len()];
-    socket.read_exact(&mut back).await?;
-    assert_eq!(back, bytes);
+    let mut echoed = vec![0; bytes.len()];
+    socket.read_exact(&mut echoed).await?;
+    assert_eq!(echoed, bytes);
     Ok(())
 }
 
-/// Nothing arrives within a while that is long for loopback.
+/// Returns whether nothing arrives for 200 ms.
 async fn stays_silent(socket: &mut TcpStream) -> bool {
     let mut byte = [0];
     tokio::time::timeout(Duration::from_millis(200), socket.read(&mut byte))
@@ -42,7 +44,7 @@ async fn stays_silent(socket: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn without_faults_bytes_and_ends_pass() {
+async fn data_and_fin_are_forwarded_without_faults() {
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, &vec![7; 300_000]).await.unwrap();
@@ -58,31 +60,31 @@ async fn without_faults_bytes_and_ends_pass() {
 }
 
 #[tokio::test]
-async fn delay_holds_every_piece() {
+async fn delay_applies_in_both_directions() {
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     relay.faults(|faults| {
         faults.delay = Duration::from_millis(60);
         faults.jitter = Duration::from_millis(5);
     });
-    let begun = Instant::now();
+    let started = Instant::now();
     round_trip(&mut socket, b"x").await.unwrap();
-    assert!(begun.elapsed() >= Duration::from_millis(120), "both ways");
+    assert!(started.elapsed() >= Duration::from_millis(120), "both ways");
 }
 
 #[tokio::test]
-async fn a_rate_is_kept() {
+async fn rate_limit_is_enforced() {
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, &[1; 50_000]).await.unwrap();
     relay.faults(|faults| faults.bytes_per_second = Some(100_000));
-    let begun = Instant::now();
+    let started = Instant::now();
     round_trip(&mut socket, &[1; 50_000]).await.unwrap();
-    assert!(begun.elapsed() >= Duration::from_millis(450));
+    assert!(started.elapsed() >= Duration::from_millis(450));
 }
 
 #[tokio::test]
-async fn a_frozen_relay_reads_nothing_and_loses_nothing() {
+async fn frozen_relay_applies_backpressure_without_loss() {
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, b"before").await.unwrap();
@@ -90,7 +92,7 @@ async fn a_frozen_relay_reads_nothing_and_loses_nothing() {
     socket.write_all(b"during").await.unwrap();
     assert!(stays_silent(&mut socket).await);
     assert_eq!(relay.forwarded(Direction::Up), 6);
-    // Nobody reads: our own writes stop once the buffers on the way are full.
+    // Writes block once all buffers on the path are full.
     let chunk = vec![0; 1 << 20];
     let stuck = tokio::time::timeout(Duration::from_millis(500), async {
         for _ in 0..64 {
@@ -99,24 +101,24 @@ async fn a_frozen_relay_reads_nothing_and_loses_nothing() {
     });
     assert!(stuck.await.is_err(), "backpressure reaches the sender");
     relay.thaw();
-    let mut back = [0; 6];
-    socket.read_exact(&mut back).await.unwrap();
-    assert_eq!(&back, b"during");
+    let mut echoed = [0; 6];
+    socket.read_exact(&mut echoed).await.unwrap();
+    assert_eq!(&echoed, b"during");
 }
 
 #[tokio::test]
-async fn one_direction_freezes_alone() {
+async fn one_direction_can_be_frozen() {
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     relay.freeze_only(Direction::Down);
     socket.write_all(b"there").await.unwrap();
-    assert!(eventually(|| relay.forwarded(Direction::Up) == 5, SOON).await);
+    assert!(eventually(|| relay.forwarded(Direction::Up) == 5, TIMEOUT).await);
     assert!(stays_silent(&mut socket).await);
     assert_eq!(relay.forwarded(Direction::Down), 0);
 }
 
 #[tokio::test]
-async fn a_cut_resets_both_sides_and_new_connections_work() {
+async fn cut_resets_both_sides_and_allows_new_connections() {
     let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let relay = TcpRelay::start(server.local_addr().unwrap(), 1)
         .await
@@ -135,14 +137,14 @@ async fn a_cut_resets_both_sides_and_new_connections_work() {
         kind(accepted.read(&mut [0]).await),
         io::ErrorKind::ConnectionReset
     );
-    let mut again = TcpStream::connect(relay.addr()).await.unwrap();
+    let mut second = TcpStream::connect(relay.addr()).await.unwrap();
     let (mut accepted, _) = server.accept().await.unwrap();
-    again.write_all(b"y").await.unwrap();
+    second.write_all(b"y").await.unwrap();
     accepted.read_exact(&mut [0]).await.unwrap();
 }
 
 #[tokio::test]
-async fn half_open_resets_the_server_and_leaves_the_client_in_silence() {
+async fn half_open_resets_only_the_server() {
     let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let relay = TcpRelay::start(server.local_addr().unwrap(), 1)
         .await
@@ -166,11 +168,11 @@ async fn half_open_resets_the_server_and_leaves_the_client_in_silence() {
 }
 
 #[tokio::test]
-async fn swallowed_bytes_are_gone_without_a_word() {
+async fn blackhole_discards_data_silently() {
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, b"before").await.unwrap();
-    relay.swallow();
+    relay.blackhole();
     socket.write_all(b"lost").await.unwrap();
     assert!(stays_silent(&mut socket).await);
     relay.restore();
@@ -184,18 +186,18 @@ async fn refusing_and_redirecting_new_connections() {
     let mut refused = TcpStream::connect(relay.addr()).await.unwrap();
     assert!(refused.read(&mut [0]).await.is_err());
     relay.restore();
-    let (elsewhere, _other) = echo().await;
-    relay.redirect(elsewhere);
+    let (other_server, _other) = echo().await;
+    relay.redirect(other_server);
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, b"x").await.unwrap();
 }
 
 #[tokio::test]
-async fn a_dead_server_looks_dead_through_the_relay() {
-    // Bound and never listening: nobody else gets the port, not even the relay.
-    let gone = tokio::net::TcpSocket::new_v4().unwrap();
-    gone.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-    let relay = TcpRelay::start(gone.local_addr().unwrap(), 1)
+async fn unreachable_server_resets_the_client() {
+    // A bound socket that does not listen refuses connections and keeps the port reserved.
+    let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+    not_listening.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let relay = TcpRelay::start(not_listening.local_addr().unwrap(), 1)
         .await
         .unwrap();
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
@@ -209,7 +211,7 @@ async fn dropping_the_relay_resets_its_connections_and_frees_its_port() {
     round_trip(&mut socket, b"x").await.unwrap();
     let addr = relay.addr();
     drop(relay);
-    let ended = socket.read(&mut [0]).await;
-    assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    let result = socket.read(&mut [0]).await;
+    assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert!(TcpStream::connect(addr).await.is_err());
 }

@@ -1,7 +1,7 @@
 //! The configuration file that `quickstart` generates.
 //!
-//! The last line is a checksum of the rest. While it matches, the user has not edited the file and `quickstart` may
-//! replace it.
+//! The last line is a checksum of the rest. While it matches, the user has not edited the file and
+//! `quickstart` may replace it.
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;

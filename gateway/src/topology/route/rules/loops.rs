@@ -1,4 +1,4 @@
-//! Loop detection, as rule 8 of `docs/delivery.md` defines it.
+//! Loop detection, as `docs/delivery.md` defines it.
 //!
 //! Every route adds an 8-byte mark to a message:
 //!
@@ -10,11 +10,11 @@
 //! write each message back to its origin once, so a route also filters a message that its
 //! destination already has:
 //!
-//! - An *echo* would be written to where a route that it has passed reads it.
+//! - An *echo* would be written to a topic that an earlier route on its path reads.
 //! - In a *mesh* of bridges, a route from the message's origin delivers it to the same destination.
 //!
-//! The origin hash tells these from a new message that only copied another's headers. Where the
-//! configuration does not show that the destination has a message, the route delivers it.
+//! The origin hash distinguishes these from a new message that only copied another's headers. If
+//! the configuration does not prove that the destination has a message, the route delivers it.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use sha2::{Digest as _, Sha256};
 use weida_bridge::adapter::Subscriptions;
 use weida_bridge::{
     Captures, DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, ReservedNames, Route,
-    RouteId, Space, Topic, TopicMapping, Via,
+    RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
 
 use crate::config::RouteConfig;
@@ -80,8 +80,8 @@ pub(super) struct LoopGuard {
     exchange_header: Option<&'static str>,
     /// The exchange that this route publishes to; empty for other destinations.
     exchange: Box<str>,
-    /// The routes that may read what this one writes.
-    readers: Vec<Reader>,
+    /// The routes that may read this route's output.
+    readers: Vec<DownstreamRoute>,
     /// The routes that feed this one and have a sibling with this route's destination.
     mesh: Vec<MeshFeeder>,
     /// The route whose dead letters this one forwards.
@@ -93,7 +93,7 @@ impl LoopGuard {
     pub(super) fn new(
         config: &RouteConfig,
         all: &[RouteConfig],
-        own: GatewayId,
+        gateway_id: GatewayId,
         stats: Arc<RouteStats>,
     ) -> Self {
         let dead_letters_of = config.dead_letters_of.clone();
@@ -103,7 +103,7 @@ impl LoopGuard {
             None => other.route.id != config.route.id,
         });
         Self {
-            mark: RouteMark::new(own, &config.route.id),
+            mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.options.max_hops.get(),
             records_origin: all.iter().any(|other| {
                 other.sink.node.is(&config.source.node) || other.source.node.is(&config.sink.node)
@@ -111,10 +111,10 @@ impl LoopGuard {
             exchange_header: config.source.namespace_header,
             exchange: config.sink.namespace.clone().unwrap_or_default(),
             readers: readers
-                .filter_map(|reader| Reader::new(reader, config, &prefix, own))
+                .filter_map(|reader| DownstreamRoute::new(reader, config, &prefix, gateway_id))
                 .collect(),
-            mesh: mesh_feeders(config, all, own),
-            dead_letters_of: dead_letters_of.map(|route| RouteMark::new(own, &route)),
+            mesh: mesh_feeders(config, all, gateway_id),
+            dead_letters_of: dead_letters_of.map(|route| RouteMark::new(gateway_id, &route)),
             stats,
         }
     }
@@ -133,12 +133,12 @@ impl LoopGuard {
         if hops > 0
             && let Some(reason) = self.suppression(route, envelope)
         {
-            self.stats.loop_suppressed(LoopKind::Via);
+            self.stats.record_loop(LoopKind::Via);
             return Err((Outcome::Filtered, reason.into()));
         }
         let mark = self.mark.with_origin(self.origin(envelope));
         if hops > self.max_hops || envelope.via.push(mark).is_err() {
-            self.stats.loop_suppressed(LoopKind::Hops);
+            self.stats.record_loop(LoopKind::Hops);
             let limit = self.max_hops;
             let reason = format!("the message has passed {hops} routes; `max_hops` is {limit}");
             return Err((Outcome::Dropped(DropCause::Loop), reason.into()));
@@ -152,16 +152,16 @@ impl LoopGuard {
         }
         let exchange = self
             .exchange_header
-            .and_then(|name| envelope.meta.get(name));
+            .and_then(|name| envelope.headers.get(name));
         origin_hash(exchange.unwrap_or(""), envelope.topic.as_str())
     }
 
-    /// Returns why the message must not be delivered again.
+    /// Returns the reason to suppress the message, if it is a loop or a duplicate.
     fn suppression(&self, route: &Route, envelope: &Envelope) -> Option<&'static str> {
         if self.mark.origin(&envelope.via).is_some() {
             return Some("the message has already passed this route");
         }
-        if self.mesh.iter().any(|feeder| feeder.brought(envelope)) {
+        if self.mesh.iter().any(|feeder| feeder.delivered(envelope)) {
             return Some("another route delivers the message from its origin");
         }
         let is_echo = self.readers.iter().any(|reader| {
@@ -173,9 +173,9 @@ impl LoopGuard {
         is_echo.then_some("the message came from this destination")
     }
 
-    /// Removes the mark of the route that failed, so that a dead letter that is moved back is a
-    /// new attempt. If that route reads the dead-letter destination itself, the letter gets the
-    /// mark instead, or it would circle.
+    /// Removes the mark of the route that failed, so that a dead letter that is moved back counts
+    /// as a new attempt. If that route reads the dead-letter destination itself, the mark is added
+    /// instead, to prevent a loop.
     fn mark_dead_letter(&self, failed_route: RouteMark, route: &Route, envelope: &mut Envelope) {
         let origin = failed_route.origin(&envelope.via);
         failed_route.remove(&mut envelope.via);
@@ -186,7 +186,7 @@ impl LoopGuard {
         });
         let mark = failed_route.with_origin(origin.unwrap_or(0));
         if is_read_back && envelope.via.push(mark).is_err() {
-            envelope.via = Via::claimed([mark]);
+            envelope.via = Via::from_received([mark]);
         }
     }
 }
@@ -208,7 +208,7 @@ fn literal_prefix(route: &Route) -> String {
 
 /// A route whose source is at another route's destination.
 #[derive(Debug)]
-struct Reader {
+struct DownstreamRoute {
     mark: RouteMark,
     route: Route,
     /// The names that the reader is known to receive.
@@ -217,14 +217,14 @@ struct Reader {
     may_read_more: bool,
 }
 
-impl Reader {
-    /// Returns `None` if `reader` cannot receive what `writer` sends under names that start with
-    /// `prefix`.
+impl DownstreamRoute {
+    /// Returns `None` if `reader` cannot receive the messages that `writer` sends under names that
+    /// start with `prefix`.
     fn new(
         reader: &RouteConfig,
         writer: &RouteConfig,
         prefix: &str,
-        own: GatewayId,
+        gateway_id: GatewayId,
     ) -> Option<Self> {
         if !reader.source.node.is(&writer.sink.node) {
             return None;
@@ -240,7 +240,7 @@ impl Reader {
         let syntax = reader.route.source_syntax;
         let overlaps = |filter: &String| may_match_prefix(syntax, filter, prefix);
         (may_read_more || filters.iter().any(overlaps)).then(|| Self {
-            mark: RouteMark::new(own, &reader.route.id),
+            mark: RouteMark::new(gateway_id, &reader.route.id),
             route: reader.route.clone(),
             filters,
             may_read_more,
@@ -269,7 +269,7 @@ impl Reader {
     /// current topic.
     fn may_have_written(&self, envelope: &Envelope) -> bool {
         let (topic, last) = (&envelope.topic, envelope.via.as_slice().last());
-        let separator = self.route.topic.space().separator();
+        let separator = self.route.topic.syntax().separator();
         !last.is_some_and(|mark| self.mark.is_in(*mark))
             || topic.syntax().separator() != separator
             || format!("{}{separator}", topic.as_str()).starts_with(&literal_prefix(&self.route))
@@ -280,7 +280,7 @@ impl Reader {
         let mut returned = envelope.clone();
         returned.topic = Topic::new(self.route.source_syntax, name);
         destination_name(&self.route, &returned).is_some_and(|renamed| {
-            let (syntax, topic) = (self.route.topic.space().unbounded(), &envelope.topic);
+            let (syntax, topic) = (self.route.topic.syntax().unbounded(), &envelope.topic);
             renamed == topic.as_str()
                 || syntax.name_to(topic.syntax(), &renamed).as_deref() == Ok(topic.as_str())
         })
@@ -288,7 +288,7 @@ impl Reader {
 }
 
 /// Returns whether `filter` may match a name that starts with the whole segments of `prefix`.
-fn may_match_prefix(syntax: &Space, filter: &str, prefix: &str) -> bool {
+fn may_match_prefix(syntax: &TopicSyntax, filter: &str, prefix: &str) -> bool {
     let [one, rest] = syntax.wildcards();
     let segments = prefix.split_terminator(syntax.separator());
     filter.is_empty()
@@ -297,18 +297,18 @@ fn may_match_prefix(syntax: &Space, filter: &str, prefix: &str) -> bool {
             .all(|(pattern, segment)| Some(pattern) == one || pattern == segment)
 }
 
-/// A route that brings messages to a bridge's source, while its sibling takes the same messages
-/// directly to the bridge's destination.
+/// A route that delivers messages to a bridge's source, while a sibling route delivers the same
+/// messages directly to the bridge's destination.
 #[derive(Debug)]
 struct MeshFeeder {
     mark: RouteMark,
-    syntax: &'static Space,
+    syntax: &'static TopicSyntax,
     exchange: Box<str>,
 }
 
 impl MeshFeeder {
-    /// Returns whether this route brought the message, under the topic that it still has.
-    fn brought(&self, envelope: &Envelope) -> bool {
+    /// Returns whether this route delivered the message, under the topic that it still has.
+    fn delivered(&self, envelope: &Envelope) -> bool {
         self.mark.origin(&envelope.via).is_some_and(|origin| {
             let name = envelope.topic.to_syntax(self.syntax);
             name.is_ok_and(|name| origin_hash(&self.exchange, &name) == origin)
@@ -317,7 +317,11 @@ impl MeshFeeder {
 }
 
 /// Finds the feeders of `config`, if it is one direction of a two-way bridge that keeps topics.
-fn mesh_feeders(config: &RouteConfig, all: &[RouteConfig], own: GatewayId) -> Vec<MeshFeeder> {
+fn mesh_feeders(
+    config: &RouteConfig,
+    all: &[RouteConfig],
+    gateway_id: GatewayId,
+) -> Vec<MeshFeeder> {
     let keeps_topics =
         |route: &Route| route.topic.is_identity() && route.topic_mapping == TopicMapping::default();
     let is_reliable = |other: &RouteConfig| other.route.delivery == DeliveryClass::AtLeastOnce;
@@ -348,7 +352,7 @@ fn mesh_feeders(config: &RouteConfig, all: &[RouteConfig], own: GatewayId) -> Ve
             })
     };
     let feeder = |feeder: &RouteConfig| MeshFeeder {
-        mark: RouteMark::new(own, &feeder.route.id),
+        mark: RouteMark::new(gateway_id, &feeder.route.id),
         syntax: feeder.route.source_syntax,
         exchange: feeder.source.namespace.clone().unwrap_or_default(),
     };

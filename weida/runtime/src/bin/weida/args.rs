@@ -118,15 +118,15 @@ pub(crate) struct SendArgs {
     pub(crate) dial: DialArgs,
     /// Also wait for the receiving application, such as a gateway, to acknowledge at this level.
     #[arg(long, value_enum, value_name = "LEVEL")]
-    pub(crate) wait: Option<Level>,
+    pub(crate) wait: Option<AckLevel>,
     /// Timeout for `--wait` in seconds. Exits with 1; the message may still be delivered.
     #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) wait_timeout: u64,
     /// Topic of the message.
-    #[arg(long, value_parser = topic)]
+    #[arg(long, value_parser = parse_topic)]
     pub(crate) topic: Option<String>,
     /// Content type of the message.
-    #[arg(long, value_name = "TYPE", value_parser = content_type)]
+    #[arg(long, value_name = "TYPE", value_parser = parse_content_type)]
     pub(crate) content_type: Option<String>,
     /// Address of the puller.
     pub(crate) url: String,
@@ -139,10 +139,10 @@ pub(crate) struct RequestArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// Topic of the request.
-    #[arg(long, value_parser = topic)]
+    #[arg(long, value_parser = parse_topic)]
     pub(crate) topic: Option<String>,
     /// Content type of the request.
-    #[arg(long, value_name = "TYPE", value_parser = content_type)]
+    #[arg(long, value_name = "TYPE", value_parser = parse_content_type)]
     pub(crate) content_type: Option<String>,
     /// Address of the replier.
     pub(crate) url: String,
@@ -246,10 +246,10 @@ pub(crate) struct PingArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
     /// Seconds between the starts of two requests; 0 sends them back to back.
-    #[arg(long, value_name = "S", default_value_t = 1.0, value_parser = interval)]
+    #[arg(long, value_name = "S", default_value_t = 1.0, value_parser = parse_interval)]
     pub(crate) interval: f64,
     /// Request size in bytes.
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = size)]
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_size)]
     pub(crate) size: usize,
     /// Timeout per request in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -266,7 +266,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_enum, default_value_t = BenchPattern::Request)]
     pub(crate) pattern: BenchPattern,
     /// Size of each message or stream write in bytes (default: 64, or 262144 for streams).
-    #[arg(long, value_name = "N", value_parser = size)]
+    #[arg(long, value_name = "N", value_parser = parse_size)]
     pub(crate) size: Option<usize>,
     /// Number of concurrent requests, pushes or streams (default: 16, or 1 for streams).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
@@ -282,26 +282,26 @@ pub(crate) struct BenchArgs {
 }
 
 impl BenchArgs {
-    /// Bytes of a message or a write.
+    /// Returns the size of each message or stream write, in bytes.
     pub(crate) fn size(&self) -> usize {
-        let usual = match self.pattern {
+        let default = match self.pattern {
             BenchPattern::Request | BenchPattern::Push => 64,
             BenchPattern::Stream => 256 * 1024,
         };
-        self.size.unwrap_or(usual)
+        self.size.unwrap_or(default)
     }
 
-    /// Operations at once.
+    /// Returns the number of concurrent operations.
     pub(crate) fn in_flight(&self) -> u16 {
-        let usual = match self.pattern {
+        let default = match self.pattern {
             BenchPattern::Request | BenchPattern::Push => 16,
             BenchPattern::Stream => 1,
         };
-        self.in_flight.unwrap_or(usual)
+        self.in_flight.unwrap_or(default)
     }
 }
 
-/// What a benchmark measures.
+/// Messaging pattern of a benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BenchPattern {
     /// Requests and their replies.
@@ -321,8 +321,8 @@ impl BenchPattern {
         }
     }
 
-    /// What is counted.
-    pub(crate) fn noun(self) -> &'static str {
+    /// Returns the unit in which operations are counted.
+    pub(crate) fn unit(self) -> &'static str {
         match self {
             Self::Request => "round trips",
             Self::Push => "messages",
@@ -330,8 +330,8 @@ impl BenchPattern {
         }
     }
 
-    /// What the latencies are of.
-    pub(crate) fn latency_of(self) -> &'static str {
+    /// Describes the operation whose latency is measured.
+    pub(crate) fn latency_label(self) -> &'static str {
         match self {
             Self::Request => "round trip",
             Self::Push => "transport receipt, one in 64",
@@ -342,7 +342,7 @@ impl BenchPattern {
 
 /// Acknowledgement levels for `send --wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Level {
+pub(crate) enum AckLevel {
     /// The receiver has taken responsibility for the message.
     Accepted,
     /// The receiver has persisted the message.
@@ -351,8 +351,8 @@ pub(crate) enum Level {
     Processed,
 }
 
-impl Level {
-    /// As it is typed.
+impl AckLevel {
+    /// Returns the name used on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Accepted => "accepted",
@@ -362,12 +362,12 @@ impl Level {
     }
 }
 
-impl From<Level> for CursorLevel {
-    fn from(level: Level) -> Self {
+impl From<AckLevel> for CursorLevel {
+    fn from(level: AckLevel) -> Self {
         Self::Known(match level {
-            Level::Accepted => Acknowledgement::Accepted,
-            Level::Stored => Acknowledgement::Stored,
-            Level::Processed => Acknowledgement::Processed,
+            AckLevel::Accepted => Acknowledgement::Accepted,
+            AckLevel::Stored => Acknowledgement::Stored,
+            AckLevel::Processed => Acknowledgement::Processed,
         })
     }
 }
@@ -433,39 +433,39 @@ pub(crate) struct ServeArgs {
     pub(crate) url: String,
 }
 
-/// Largest body of a measurement.
-const MAX_MEASURED_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum payload size for `ping` and `bench`.
+const MAX_PAYLOAD_BYTES: usize = 64 * 1024 * 1024;
 
-/// Bytes of a body that is held in memory.
-fn size(text: &str) -> Result<usize, String> {
+/// Parses a payload size in bytes.
+fn parse_size(text: &str) -> Result<usize, String> {
     let bytes: usize = text
         .parse()
         .map_err(|_| "expected a number of bytes".to_owned())?;
-    if bytes > MAX_MEASURED_BYTES {
-        return Err(format!("the maximum is {MAX_MEASURED_BYTES} bytes"));
+    if bytes > MAX_PAYLOAD_BYTES {
+        return Err(format!("the maximum is {MAX_PAYLOAD_BYTES} bytes"));
     }
     Ok(bytes)
 }
 
-/// Seconds, with a fraction.
-fn interval(text: &str) -> Result<f64, String> {
+/// Parses a fractional number of seconds.
+fn parse_interval(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
         _ => Err("expected a number of seconds from 0 to 86400".to_owned()),
     }
 }
 
-/// A topic that fits the header.
-fn topic(text: &str) -> Result<String, String> {
-    within(text, MAX_TOPIC_BYTES)
+/// Validates the length of a topic.
+fn parse_topic(text: &str) -> Result<String, String> {
+    check_len(text, MAX_TOPIC_BYTES)
 }
 
-/// A content type that fits the header.
-fn content_type(text: &str) -> Result<String, String> {
-    within(text, MAX_CONTENT_TYPE_BYTES)
+/// Validates the length of a content type.
+fn parse_content_type(text: &str) -> Result<String, String> {
+    check_len(text, MAX_CONTENT_TYPE_BYTES)
 }
 
-fn within(text: &str, max: usize) -> Result<String, String> {
+fn check_len(text: &str, max: usize) -> Result<String, String> {
     if text.len() > max {
         return Err(format!("{} bytes; at most {max} are allowed", text.len()));
     }
@@ -477,13 +477,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_commands_of_the_book_are_understood() {
+    fn commands_in_the_documentation_parse() {
         let calls = weida_testkit::book::calls("weida").unwrap();
         assert!(!calls.is_empty());
-        for (place, words) in calls {
+        for (location, words) in calls {
             if let Err(error) = Args::try_parse_from(&words) {
-                // Help and version are errors that go to stdout.
-                assert!(!error.use_stderr(), "{place}: {words:?}: {error}");
+                // clap returns `--help` and `--version` as errors that are printed to stdout.
+                assert!(!error.use_stderr(), "{location}: {words:?}: {error}");
             }
         }
     }

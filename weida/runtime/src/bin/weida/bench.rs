@@ -1,7 +1,9 @@
-//! `weida bench`: how much one link carries and how long it takes, measured from the dialling end. The other end is
-//! `weida serve --echo` for requests and `weida serve --sink --discard` for pushes and streams.
+//! `weida bench`: measures the throughput and latency of one connection from the client side.
+//!
+//! The server is `weida serve --echo` for requests, or `weida serve --sink --discard` for pushes
+//! and streams.
 
-mod work;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,82 +14,82 @@ use tokio::time::{Instant, interval, timeout};
 
 use crate::args::{BenchArgs, BenchPattern};
 use crate::client;
-use crate::exit::Failure;
-use crate::measure::{ByteRate, Errors, Latencies};
-use crate::sub::stopped;
+use crate::exit::CliError;
+use crate::measure::{ByteRate, ErrorCounts, Latencies};
+use crate::sub::shutdown_signal;
 use crate::text::to_stdout;
-use work::{Board, Done, Job};
+use worker::{BenchProgress, WorkerStats, Workload};
 
-/// How often the live line changes.
-const LOOK: Duration = Duration::from_millis(250);
+/// Update interval of the progress line.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the command.
-pub(crate) async fn run(args: &BenchArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &BenchArgs) -> Result<(), CliError> {
     let runtime = client::runtime()?;
-    let terms = client::terms(&args.dial)?;
-    let job = match args.pattern {
+    let tls = client::tls_config(&args.dial)?;
+    let workload = match args.pattern {
         BenchPattern::Request => {
-            let requester = runtime.requester(terms);
+            let requester = runtime.requester(tls);
             client::dial(&args.dial, &args.url, requester.connect(&args.url)).await?;
-            Job::request(requester, args)
+            Workload::request(requester, args)
         }
         BenchPattern::Push | BenchPattern::Stream => {
-            let pusher = runtime.pusher(terms);
+            let pusher = runtime.pusher(tls);
             client::dial(&args.dial, &args.url, pusher.connect(&args.url)).await?;
             if args.pattern == BenchPattern::Push {
                 let probe = timeout(
                     Duration::from_secs(args.timeout),
-                    work::probe(&pusher, args),
+                    worker::probe(&pusher, args),
                 );
                 match probe.await {
-                    Ok(taken) => taken.map_err(|error| Failure::weida(&args.url, &error))?,
-                    Err(_) => return Err(Failure::silent(&args.url, args.timeout)),
+                    Ok(result) => result.map_err(|error| CliError::weida(&args.url, &error))?,
+                    Err(_) => return Err(CliError::timed_out(&args.url, args.timeout)),
                 }
             }
-            Job::push(pusher, args)
+            Workload::push(pusher, args)
         }
     };
 
     let mut workers = JoinSet::new();
-    let begun = Instant::now();
-    let board = Board::new(begun + Duration::from_secs(args.seconds));
+    let start = Instant::now();
+    let progress = BenchProgress::new(start + Duration::from_secs(args.seconds));
     for _ in 0..args.in_flight() {
-        workers.spawn(job.clone().work(Arc::clone(&board)));
+        workers.spawn(workload.clone().run(Arc::clone(&progress)));
     }
-    let mut total = Total::default();
-    let mut cut = false;
-    let stop = stopped();
+    let mut total = MergedStats::default();
+    let mut interrupted = false;
+    let stop = shutdown_signal();
     tokio::pin!(stop);
     {
-        // Gone before the result is printed, or the two would share a line.
-        let shown = live(args, &board, begun);
-        tokio::pin!(shown);
-        // Every operation of a worker is bounded, so this ends.
+        // Dropped before the result is printed, which clears the progress line.
+        let progress_line = show_progress(args, &progress, start);
+        tokio::pin!(progress_line);
+        // Every worker operation has a timeout, so this loop terminates.
         loop {
             tokio::select! {
                 biased;
-                () = &mut stop, if !cut => {
-                    board.stop();
-                    cut = true;
+                () = &mut stop, if !interrupted => {
+                    progress.stop();
+                    interrupted = true;
                 }
-                done = workers.join_next() => match done {
-                    Some(done) => total.add(done.unwrap_or_default()),
+                result = workers.join_next() => match result {
+                    Some(result) => total.add(result.unwrap_or_default()),
                     None => break,
                 },
-                () = &mut shown => {}
+                () = &mut progress_line => {}
             }
         }
     }
-    let elapsed = begun.elapsed();
-    drop(job);
+    let elapsed = start.elapsed();
+    drop(workload);
     let drained = client::drain(runtime).await;
 
-    let (messages, bytes) = board.get();
-    let result = Told {
+    let (messages, bytes) = progress.totals();
+    let result = BenchReport {
         messages,
         bytes,
         elapsed,
-        cut,
+        interrupted,
         unconfirmed: drained.outstanding,
         total,
     };
@@ -98,85 +100,85 @@ pub(crate) async fn run(args: &BenchArgs) -> Result<(), Failure> {
     }
 }
 
-/// Changes the line on a terminal until it is dropped.
-async fn live(args: &BenchArgs, board: &Board, begun: Instant) {
+/// Updates the progress line until the future is dropped.
+async fn show_progress(args: &BenchArgs, progress: &BenchProgress, start: Instant) {
     if args.dial.json {
         return std::future::pending().await;
     }
-    // Hidden where stderr is no terminal.
+    // Hidden if stderr is not a terminal.
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
     if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}") {
         bar.set_style(style);
     }
-    let _cleared = Cleared(&bar);
-    let mut ticks = interval(LOOK);
-    let (mut last, mut before) = ((0, 0), begun);
+    let _clear_on_drop = ClearOnDrop(&bar);
+    let mut ticks = interval(PROGRESS_INTERVAL);
+    let (mut last, mut last_tick) = ((0, 0), start);
     loop {
         ticks.tick().await;
         let now = Instant::now();
-        let seconds = (now - before).as_secs_f64().max(1e-3);
-        let (messages, bytes) = board.get();
+        let seconds = (now - last_tick).as_secs_f64().max(1e-3);
+        let (messages, bytes) = progress.totals();
         bar.set_message(format!(
             "{:.0} s  {:.0} {}/s  {}",
-            begun.elapsed().as_secs_f64(),
+            start.elapsed().as_secs_f64(),
             (messages - last.0) as f64 / seconds,
-            args.pattern.noun(),
+            args.pattern.unit(),
             ByteRate((bytes - last.1) as f64 / seconds),
         ));
         bar.tick();
-        (last, before) = ((messages, bytes), now);
+        (last, last_tick) = ((messages, bytes), now);
     }
 }
 
-struct Cleared<'a>(&'a ProgressBar);
+struct ClearOnDrop<'a>(&'a ProgressBar);
 
-impl Drop for Cleared<'_> {
+impl Drop for ClearOnDrop<'_> {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }
 }
 
-/// What all workers saw.
-struct Total {
-    times: Latencies,
-    errors: Errors,
+/// Results merged from all workers.
+struct MergedStats {
+    latencies: Latencies,
+    errors: ErrorCounts,
 }
 
-impl Default for Total {
+impl Default for MergedStats {
     fn default() -> Self {
         Self {
-            times: Latencies::new(),
-            errors: Errors::default(),
+            latencies: Latencies::new(),
+            errors: ErrorCounts::default(),
         }
     }
 }
 
-impl Total {
-    fn add(&mut self, done: Done) {
-        self.times.add(&done.times);
-        self.errors.add(done.errors);
+impl MergedStats {
+    fn add(&mut self, result: WorkerStats) {
+        self.latencies.add(&result.latencies);
+        self.errors.add(result.errors);
     }
 }
 
-/// What is told at the end.
-struct Told {
+/// The final result of a benchmark.
+struct BenchReport {
     messages: u64,
     bytes: u64,
     elapsed: Duration,
-    /// Stopped before its time.
-    cut: bool,
-    /// Transfers without a receipt when the process ended.
+    /// Whether the run was interrupted by a signal.
+    interrupted: bool,
+    /// Transfers that had no receipt at shutdown.
     unconfirmed: u64,
-    total: Total,
+    total: MergedStats,
 }
 
-impl Told {
+impl BenchReport {
     fn text(&self, args: &BenchArgs) -> String {
         let seconds = self.elapsed.as_secs_f64().max(1e-9);
         let rate = self.messages as f64 / seconds;
         let byte_rate = self.bytes as f64 / seconds;
-        let summary = self.total.times.summary();
-        let what = args.pattern.latency_of();
+        let summary = self.total.latencies.summary();
+        let latency_label = args.pattern.latency_label();
         if args.dial.json {
             let line = serde_json::json!({
                 "schema": 1,
@@ -184,14 +186,14 @@ impl Told {
                 "size": args.size(),
                 "in_flight": args.in_flight(),
                 "seconds": seconds,
-                "stopped_early": self.cut,
+                "stopped_early": self.interrupted,
                 "messages": self.messages,
                 "messages_per_second": rate,
                 "bytes": self.bytes,
                 "bytes_per_second": byte_rate,
                 "errors": self.total.errors.to_json(),
                 "unconfirmed": self.unconfirmed,
-                "latency_of": what,
+                "latency_of": latency_label,
                 "latency_us": summary.map(|summary| summary.to_json()),
             });
             return format!("{line}\n");
@@ -199,11 +201,11 @@ impl Told {
         let mut text = format!(
             "{} {} in {seconds:.2} s: {rate:.0}/s, {}\n",
             self.messages,
-            args.pattern.noun(),
+            args.pattern.unit(),
             ByteRate(byte_rate)
         );
         if let Some(summary) = summary {
-            text += &format!("{what}: {summary}\n");
+            text += &format!("{latency_label}: {summary}\n");
         }
         if self.total.errors.total() > 0 {
             text += &format!("errors: {}\n", self.total.errors);

@@ -1,4 +1,5 @@
-//! A payload on its way from a file or stdin into a transfer, in constant memory, with progress for a person who waits.
+//! Streams a payload from a file or stdin into a transfer, in constant memory and with a progress
+//! bar.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -8,23 +9,23 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use weida::OutgoingTransfer;
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
-/// Read size: large enough that a stream's writes are few, small enough to be nothing.
+/// Size of the copy buffer.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Bodies up to this size show no progress.
-const QUIET_BYTES: u64 = 1024 * 1024;
+/// Number of bytes after which the progress bar is shown.
+const PROGRESS_THRESHOLD_BYTES: u64 = 1024 * 1024;
 
-/// Where a payload comes from.
-pub(crate) struct Source {
+/// A payload read from a file or stdin.
+pub(crate) struct PayloadSource {
     reader: Box<dyn AsyncRead + Send + Unpin>,
     len: Option<u64>,
 }
 
-impl Source {
-    /// Opens `file`, or stdin without one and for `-`.
-    pub(crate) async fn open(file: Option<&Path>) -> Result<Self, Failure> {
+impl PayloadSource {
+    /// Opens `file`, or stdin if it is `None` or `-`.
+    pub(crate) async fn open(file: Option<&Path>) -> Result<Self, CliError> {
         let Some(path) = file.filter(|path| *path != Path::new("-")) else {
             return Ok(Self {
                 reader: Box::new(tokio::io::stdin()),
@@ -33,11 +34,11 @@ impl Source {
         };
         let file = tokio::fs::File::open(path)
             .await
-            .map_err(|error| Failure::file("open", path, error))?;
+            .map_err(|error| CliError::file("open", path, error))?;
         let metadata = file
             .metadata()
             .await
-            .map_err(|error| Failure::file("read", path, error))?;
+            .map_err(|error| CliError::file("read", path, error))?;
         let len = metadata.is_file().then_some(metadata.len());
         Ok(Self {
             reader: Box::new(file),
@@ -45,41 +46,41 @@ impl Source {
         })
     }
 
-    /// The length, where it is known before reading.
+    /// Returns the length, if the source is a regular file.
     pub(crate) fn len(&self) -> Option<u64> {
         self.len
     }
 
-    /// Everything, for what cannot be streamed.
+    /// Reads the whole payload into memory.
     ///
     /// # Errors
     ///
-    /// A local read failure, or more than `max_bytes`.
-    pub(crate) async fn hold(self, max_bytes: usize) -> Result<Vec<u8>, Failure> {
-        let mut held = Vec::new();
+    /// Fails on a read error or if the payload exceeds `max_bytes`.
+    pub(crate) async fn read_all(self, max_bytes: usize) -> Result<Vec<u8>, CliError> {
+        let mut payload = Vec::new();
         let mut limited = self.reader.take(max_bytes as u64 + 1);
         limited
-            .read_to_end(&mut held)
+            .read_to_end(&mut payload)
             .await
-            .map_err(|error| Failure::io("read the payload", error))?;
-        if held.len() > max_bytes {
-            return Err(Failure::usage(format!(
+            .map_err(|error| CliError::io("read the payload", error))?;
+        if payload.len() > max_bytes {
+            return Err(CliError::usage(format!(
                 "the payload is longer than {max_bytes} bytes"
             )));
         }
-        Ok(held)
+        Ok(payload)
     }
 
-    /// Writes everything into `transfer` and returns how many bytes that were. The transfer is not finished.
+    /// Copies the payload into `transfer`, without finishing it, and returns the number of bytes.
     ///
     /// # Errors
     ///
-    /// The outer error is a local read failure, the inner one what the transfer said.
+    /// The outer error is a local read error; the inner one is a transfer error.
     pub(crate) async fn copy_into(
         mut self,
         transfer: &mut OutgoingTransfer,
-    ) -> Result<Result<u64, weida::Error>, Failure> {
-        let progress = progress(self.len);
+    ) -> Result<Result<u64, weida::Error>, CliError> {
+        let progress = progress_bar(self.len);
         let mut buffer = vec![0; CHUNK_BYTES];
         let mut total = 0u64;
         loop {
@@ -87,7 +88,7 @@ impl Source {
                 .reader
                 .read(&mut buffer)
                 .await
-                .map_err(|error| Failure::io("read the payload", error))?;
+                .map_err(|error| CliError::io("read the payload", error))?;
             if read == 0 {
                 break;
             }
@@ -97,7 +98,10 @@ impl Source {
             }
             total += read as u64;
             progress.set_position(total);
-            if progress.is_hidden() && total > QUIET_BYTES && std::io::stderr().is_terminal() {
+            if progress.is_hidden()
+                && total > PROGRESS_THRESHOLD_BYTES
+                && std::io::stderr().is_terminal()
+            {
                 progress.set_draw_target(ProgressDrawTarget::stderr());
             }
         }
@@ -106,45 +110,45 @@ impl Source {
     }
 }
 
-/// Streams like [`stream`], and gives up when nothing comes for `reading`, or nothing is taken for `writing`: the error is then of
-/// kind `TimedOut`.
-pub(crate) async fn stream_or_stall(
+/// Like [`copy`], but fails with `TimedOut` if a read or write makes no progress within its
+/// timeout.
+pub(crate) async fn copy_with_timeouts(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     chunk_bytes: usize,
-    reading: Duration,
-    writing: Duration,
+    read_timeout: Duration,
+    write_timeout: Duration,
 ) -> std::io::Result<u64> {
     let mut buffer = vec![0; chunk_bytes];
     let mut total = 0u64;
     loop {
-        let read = moving(reading, from.read(&mut buffer)).await?;
+        let read = with_timeout(read_timeout, from.read(&mut buffer)).await?;
         if read == 0 {
             return Ok(total);
         }
-        moving(writing, to.write_all(&buffer[..read])).await?;
+        with_timeout(write_timeout, to.write_all(&buffer[..read])).await?;
         if read < buffer.len() {
-            moving(writing, to.flush()).await?;
+            with_timeout(write_timeout, to.flush()).await?;
         }
         total += read as u64;
     }
 }
 
-async fn moving<T>(
-    stall: Duration,
+async fn with_timeout<T>(
+    timeout: Duration,
     step: impl Future<Output = std::io::Result<T>>,
 ) -> std::io::Result<T> {
-    match tokio::time::timeout(stall, step).await {
+    match tokio::time::timeout(timeout, step).await {
         Ok(result) => result,
         Err(_) => Err(std::io::Error::new(
             std::io::ErrorKind::TimedOut,
-            format!("transfer stalled for {} s", stall.as_secs()),
+            format!("transfer stalled for {} s", timeout.as_secs()),
         )),
     }
 }
 
-/// Streams `from` into `to` in chunks of `chunk_bytes`; returns how many bytes passed.
-pub(crate) async fn stream(
+/// Copies `from` to `to` in chunks of `chunk_bytes` and returns the number of bytes.
+pub(crate) async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     chunk_bytes: usize,
@@ -158,15 +162,15 @@ pub(crate) async fn stream(
         }
         to.write_all(&buffer[..read]).await?;
         if read < buffer.len() {
-            // Nothing more is waiting: whoever reads the other end gets what there is.
+            // No more input is ready, so flush to keep the latency low.
             to.flush().await?;
         }
         total += read as u64;
     }
 }
 
-/// Hidden until the body turns out to be worth watching.
-fn progress(len: Option<u64>) -> ProgressBar {
+/// Creates a hidden progress bar.
+fn progress_bar(len: Option<u64>) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(len, ProgressDrawTarget::hidden());
     let template = if len.is_some() {
         "{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}"
@@ -183,13 +187,12 @@ fn progress(len: Option<u64>) -> ProgressBar {
 mod tests {
     use super::*;
 
-    /// A pipe whose reader pauses loses nothing; a sender that pauses is given up.
     #[tokio::test(start_paused = true)]
-    async fn only_who_is_timed_may_not_pause() {
+    async fn read_and_write_timeouts_are_independent() {
         let minute = Duration::from_secs(60);
         let (mut pipe, mut reader) = tokio::io::duplex(1);
         let (mut payload, mut read) = (&b"payload"[..], Vec::new());
-        let printing = stream_or_stall(&mut payload, &mut pipe, 64, minute, Duration::MAX);
+        let printing = copy_with_timeouts(&mut payload, &mut pipe, 64, minute, Duration::MAX);
         let reading = async {
             tokio::time::sleep(10 * minute).await;
             while read.len() < 7 {
@@ -198,8 +201,8 @@ mod tests {
         };
         let (printed, ()) = tokio::join!(printing, reading);
         assert_eq!((printed.unwrap(), &read[..]), (7, &b"payload"[..]));
-        let (_sender, mut silent) = tokio::io::duplex(1);
-        let given_up = stream_or_stall(&mut silent, &mut pipe, 64, minute, Duration::MAX).await;
-        assert_eq!(given_up.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
+        let (_sender, mut idle) = tokio::io::duplex(1);
+        let result = copy_with_timeouts(&mut idle, &mut pipe, 64, minute, Duration::MAX).await;
+        assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     }
 }

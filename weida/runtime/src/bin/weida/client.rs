@@ -1,4 +1,5 @@
-//! What the dialling commands share: terms, the client's own key, the end of the process.
+//! Helpers shared by the client commands: TLS configuration, identity files, connecting and
+//! shutdown.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -11,38 +12,38 @@ use rustls_pki_types::pem::PemObject;
 use weida::{ClientTls, Drained, Identity, Runtime, RuntimeConfig, Trust};
 
 use crate::args::DialArgs;
-use crate::exit::Failure;
-use crate::text::{Escaped, tell};
+use crate::exit::CliError;
+use crate::text::{Escaped, status};
 
 /// How long finished transfers may take to reach the peer's transport before the process exits.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A runtime on the ambient reactor.
-pub(crate) fn runtime() -> Result<Runtime, Failure> {
+/// Creates a weida runtime on the current tokio runtime.
+pub(crate) fn runtime() -> Result<Runtime, CliError> {
     Runtime::new(RuntimeConfig::default())
-        .map_err(|error| Failure::usage(format!("cannot start: {error}")))
+        .map_err(|error| CliError::usage(format!("cannot start: {error}")))
 }
 
-/// Dials, for at most as long as the options say.
+/// Awaits `connect`, subject to `--connect-timeout`.
 pub(crate) async fn dial(
     args: &DialArgs,
     url: &str,
     connect: impl Future<Output = Result<(), weida::Error>>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if args.ca.is_none() {
-        must_name_a_key(url)?;
+        require_fingerprint(url)?;
     }
     match tokio::time::timeout(Duration::from_secs(args.connect_timeout), connect).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(Failure::dial(url, &error)),
-        Err(_) => Err(Failure::silent(url, args.connect_timeout)),
+        Ok(Err(error)) => Err(CliError::dial(url, &error)),
+        Err(_) => Err(CliError::timed_out(url, args.connect_timeout)),
     }
 }
 
-/// Without an anchor only the address can say which key to trust.
-pub(crate) fn must_name_a_key(url: &str) -> Result<(), Failure> {
+/// Fails for a QUIC address without a fingerprint, which cannot be verified without a CA.
+pub(crate) fn require_fingerprint(url: &str) -> Result<(), CliError> {
     if !url.contains('@') && url.starts_with("weida://") {
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "{}: cannot verify the server: add its fingerprint to the address \
              (weida://sha256:HEX@HOST/path, as printed by the server) or pass a CA certificate \
              with --ca PEM",
@@ -52,12 +53,12 @@ pub(crate) fn must_name_a_key(url: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lets finished transfers arrive, then closes.
+/// Waits for finished transfers to be delivered, then shuts down.
 pub(crate) async fn drain(runtime: Runtime) -> Drained {
-    runtime.drain(DRAIN).await
+    runtime.drain(DRAIN_TIMEOUT).await
 }
 
-/// [`drain`], with a warning about what did not arrive.
+/// Like [`drain`], but logs a warning if transfers remain unconfirmed.
 pub(crate) async fn finish(runtime: Runtime) {
     let drained = drain(runtime).await;
     if drained.outstanding > 0 {
@@ -68,17 +69,17 @@ pub(crate) async fn finish(runtime: Runtime) {
     }
 }
 
-/// On whose terms a command dials.
-pub(crate) fn terms(dial: &DialArgs) -> Result<ClientTls, Failure> {
+/// Builds the TLS configuration from `--ca` and `--identity`.
+pub(crate) fn tls_config(dial: &DialArgs) -> Result<ClientTls, CliError> {
     let trust = match &dial.ca {
-        // Opened here: a missing file is a local mistake, not a failed connection.
+        // Read the file now, so that a missing file is not reported as a connection failure.
         Some(path) => {
-            let pem = std::fs::read(path).map_err(|error| Failure::file("read", path, error))?;
-            // Else a fingerprint in the address would hide that the file anchors nothing.
+            let pem = std::fs::read(path).map_err(|error| CliError::file("read", path, error))?;
+            // Check now, because a fingerprint in the address would otherwise mask an empty file.
             let mut anchors = CertificateDer::pem_slice_iter(&pem);
             if !matches!(anchors.next(), Some(Ok(_))) {
                 let path = path.display();
-                return Err(Failure::usage(format!("{path} contains no certificate")));
+                return Err(CliError::usage(format!("{path} contains no certificate")));
             }
             Trust::anchor(pem)
         }
@@ -92,19 +93,19 @@ pub(crate) fn terms(dial: &DialArgs) -> Result<ClientTls, Failure> {
 }
 
 /// Loads a key and its certificate, or creates them in a file that only the owner can read.
-pub(crate) fn load_or_create(path: &Path) -> Result<Identity, Failure> {
+pub(crate) fn load_or_create(path: &Path) -> Result<Identity, CliError> {
     match path.symlink_metadata() {
         Ok(_) => load(path),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => create(path),
-        Err(error) => Err(Failure::file("read", path, error)),
+        Err(error) => Err(CliError::file("read", path, error)),
     }
 }
 
-fn load(path: &Path) -> Result<Identity, Failure> {
-    only_ours(path)?;
+fn load(path: &Path) -> Result<Identity, CliError> {
+    check_permissions(path)?;
     let identity = Identity::from_pem_file(path);
     identity.fingerprint().map_err(|error| {
-        Failure::usage(format!(
+        CliError::usage(format!(
             "{} is not a valid identity file: {error}",
             path.display()
         ))
@@ -112,13 +113,13 @@ fn load(path: &Path) -> Result<Identity, Failure> {
     Ok(identity)
 }
 
-/// A private key that others can read proves nothing.
-fn only_ours(path: &Path) -> Result<(), Failure> {
-    let metadata = std::fs::metadata(path).map_err(|error| Failure::file("read", path, error))?;
+/// Fails if the key file is accessible to other users.
+fn check_permissions(path: &Path) -> Result<(), CliError> {
+    let metadata = std::fs::metadata(path).map_err(|error| CliError::file("read", path, error))?;
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let path = path.display();
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "private key {path} is accessible to other users (mode {mode:04o}); run chmod 600 \
              {path}"
         )));
@@ -126,27 +127,27 @@ fn only_ours(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes an identity. Its file is there whole or not at all, whenever this ends and whatever the disk holds, or half a key
-/// would be in the way of every later start.
-fn create(path: &Path) -> Result<Identity, Failure> {
-    let made = Identity::generate_for(["localhost", "127.0.0.1", "::1"])
+/// Generates an identity and writes it atomically, since a partial file would break every later
+/// start.
+fn create(path: &Path) -> Result<Identity, CliError> {
+    let generated = Identity::generate_for(["localhost", "127.0.0.1", "::1"])
         .and_then(|identity| identity.to_pem().map(|pem| (identity, pem)));
-    let (identity, pem) =
-        made.map_err(|error| Failure::usage(format!("cannot create an identity: {error}")))?;
-    let beside = path.with_added_extension(format!("{:016x}", rand::random::<u64>()));
-    // A link replaces nothing, as a rename would.
+    let (identity, pem) = generated
+        .map_err(|error| CliError::usage(format!("cannot create an identity: {error}")))?;
+    let temp_path = path.with_added_extension(format!("{:016x}", rand::random::<u64>()));
+    // Unlike a rename, a hard link never replaces an existing file.
     let linked =
-        write_new(&beside, pem.as_bytes()).and_then(|()| std::fs::hard_link(&beside, path));
-    // Not there when it could not be made.
-    let _: std::io::Result<()> = std::fs::remove_file(&beside);
+        write_new(&temp_path, pem.as_bytes()).and_then(|()| std::fs::hard_link(&temp_path, path));
+    // The file does not exist if creating it failed.
+    let _: std::io::Result<()> = std::fs::remove_file(&temp_path);
     match linked {
         Ok(()) => {}
-        // Another command was faster.
+        // Another process created the file first.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => return load(path),
-        Err(error) => return Err(Failure::file("create", path, error)),
+        Err(error) => return Err(CliError::file("create", path, error)),
     }
     if let Ok(fingerprint) = identity.fingerprint() {
-        tell!("created the identity {} ({fingerprint})", path.display());
+        status!("created the identity {} ({fingerprint})", path.display());
     }
     Ok(identity)
 }

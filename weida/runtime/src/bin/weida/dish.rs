@@ -1,4 +1,5 @@
-//! `weida dish`: prints the newest of each topic until the count is reached or the process is stopped.
+//! `weida dish`: prints the latest segments of each topic until `--count` is reached or a signal
+//! arrives.
 
 use std::time::Duration;
 
@@ -7,39 +8,39 @@ use weida::{DEFAULT_DATAGRAM_RECEIVE_BYTES, JoinTerms, Received, Runtime, Runtim
 
 use crate::args::DishArgs;
 use crate::client;
-use crate::exit::Failure;
-use crate::framing::{self, Printed};
-use crate::sub::{stopped, watch};
-use crate::text::{Escaped, hint, tell};
+use crate::exit::CliError;
+use crate::framing::{self, PrintOutcome};
+use crate::sub::{shutdown_signal, watch_connection};
+use crate::text::{Escaped, print_topic_hint, status};
 
 /// Runs the command.
-pub(crate) async fn run(args: &DishArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &DishArgs) -> Result<(), CliError> {
     let mut config = RuntimeConfig::default();
-    // A radio may send packets as well as streams.
+    // A radio may send datagrams as well as streams.
     config.limits.datagram_receive_bytes = DEFAULT_DATAGRAM_RECEIVE_BYTES;
     let runtime =
-        Runtime::new(config).map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
-    let dish = runtime.dish(client::terms(&args.dial)?);
-    let failed = |error| Failure::weida(&args.url, &error);
+        Runtime::new(config).map_err(|error| CliError::usage(format!("cannot start: {error}")))?;
+    let dish = runtime.dish(client::tls_config(&args.dial)?);
+    let failed = |error| CliError::weida(&args.url, &error);
     let mut events = dish.events();
-    let terms = JoinTerms {
+    let options = JoinTerms {
         max_age: args.max_age.map(Duration::from_millis),
         max_layer: args.max_layer,
     };
-    // Before the dial: the join then rides the first connection.
-    hint("--filter", &args.filter, &args.dial);
-    let joined = dish.join(&args.filter, terms).await;
-    joined.map_err(|error| Failure::usage(format!("--filter: {error}")))?;
+    // Join before connecting, so that the subscription is sent on the first connection.
+    print_topic_hint("--filter", &args.filter, &args.dial);
+    let joined = dish.join(&args.filter, options).await;
+    joined.map_err(|error| CliError::usage(format!("--filter: {error}")))?;
     client::dial(&args.dial, &args.url, dish.connect(&args.url)).await?;
     let mut out = tokio::io::stdout();
     let mut printed = 0u64;
-    let stop = stopped();
+    let stop = shutdown_signal();
     tokio::pin!(stop);
     while args.print.count.is_none_or(|count| printed < count) {
         let received = tokio::select! {
             biased;
             () = &mut stop => break,
-            ended = watch(&mut events, &args.url, "reconnecting; messages sent in the meantime will be missed") => return Err(ended),
+            failure = watch_connection(&mut events, &args.url, "reconnecting; messages sent in the meantime will be missed") => return Err(failure),
             received = dish.recv() => received.map_err(failed)?,
         };
         tokio::select! {
@@ -50,22 +51,24 @@ pub(crate) async fn run(args: &DishArgs) -> Result<(), Failure> {
     }
     let (stale, overflow) = (dish.stale(), dish.overflow());
     if stale + overflow > 0 {
-        tell!("missed: {stale} stale, {overflow} dropped on buffer overflow");
+        status!("missed: {stale} stale, {overflow} dropped on buffer overflow");
     }
     drop(dish);
     client::finish(runtime).await;
     Ok(())
 }
 
-/// Prints one segment; false when it was not whole, which is reported and not counted. It is held until it is: a part of what
-/// was superseded is of no use.
+/// Prints one segment. Returns `false`, after reporting it, if the segment is incomplete or too
+/// long.
+///
+/// The segment is buffered first, so that a superseded one is not printed in part.
 async fn print(
     args: &DishArgs,
     received: Received,
     out: &mut tokio::io::Stdout,
-) -> Result<bool, Failure> {
+) -> Result<bool, CliError> {
     let max_bytes = args.print.max_bytes;
-    let (name, held) = match received {
+    let (name, payload) = match received {
         Received::Datagram {
             topic,
             segment,
@@ -80,25 +83,25 @@ async fn print(
                 Some(layer) if layer > 0 => format!("{} {number}.{layer}", Escaped(topic)),
                 _ => format!("{} {number}", Escaped(topic)),
             };
-            match framing::hold(&mut transfer, max_bytes).await {
-                Ok(Some(held)) => (name, held),
+            match framing::read_bounded(&mut transfer, max_bytes).await {
+                Ok(Some(payload)) => (name, payload),
                 Ok(None) => {
-                    tell!("skipped: {name} is longer than {max_bytes} bytes (--max-bytes)");
+                    status!("skipped: {name} is longer than {max_bytes} bytes (--max-bytes)");
                     return Ok(false);
                 }
                 Err(error) => {
-                    tell!("lost: {name} is incomplete: {error}");
+                    status!("lost: {name} is incomplete: {error}");
                     return Ok(false);
                 }
             }
         }
         _ => return Ok(false),
     };
-    tell!("{name}");
-    let framed = framing::write(args.print.framing, &mut &held[..], out, max_bytes).await;
-    let framed = framed.map_err(|error| Failure::io("write to stdout", error))?;
+    status!("{name}");
+    let framed = framing::write(args.print.framing, &mut &payload[..], out, max_bytes).await;
+    let framed = framed.map_err(|error| CliError::io("write to stdout", error))?;
     out.flush()
         .await
-        .map_err(|error| Failure::io("write to stdout", error))?;
-    Ok(matches!(framed, Printed::Whole(_)))
+        .map_err(|error| CliError::io("write to stdout", error))?;
+    Ok(matches!(framed, PrintOutcome::Complete(_)))
 }

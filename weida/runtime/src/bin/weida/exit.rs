@@ -1,4 +1,4 @@
-//! What went wrong, as a person reads it and as a script does (exit codes).
+//! Error messages and exit codes.
 
 use std::fmt;
 use std::path::Path;
@@ -8,18 +8,18 @@ use weida_core::MAX_PATH_BYTES;
 
 use crate::text::Escaped;
 
-/// Usage error, also clap's code.
+/// Exit code for a usage error, the same as clap's.
 pub(crate) const USAGE: u8 = 2;
 
-/// Why the command stops, with its exit code.
+/// An error message with its exit code.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     code: u8,
     message: String,
 }
 
-impl Failure {
-    /// The command line makes no sense.
+impl CliError {
+    /// Creates a usage error.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self {
             code: USAGE,
@@ -27,7 +27,7 @@ impl Failure {
         }
     }
 
-    /// A local file, stdin or stdout failed.
+    /// Creates an error for failed local I/O.
     pub(crate) fn io(action: &str, error: std::io::Error) -> Self {
         Self {
             code: 1,
@@ -35,7 +35,7 @@ impl Failure {
         }
     }
 
-    /// A local file failed.
+    /// Creates an error for a failed operation on a local file.
     pub(crate) fn file(action: &str, path: &Path, error: std::io::Error) -> Self {
         Self {
             code: 1,
@@ -43,20 +43,20 @@ impl Failure {
         }
     }
 
-    /// The first dial failed: whatever the reason, no connection was established.
+    /// Creates an error for a failed initial connection attempt.
     pub(crate) fn dial(url: &str, error: &Error) -> Self {
-        let code = match code_of(error) {
+        let code = match exit_code(error) {
             1 => 7,
             code => code,
         };
         Self {
             code,
-            message: format!("{}: {}", Escaped(url), Told(error)),
+            message: format!("{}: {}", Escaped(url), WithHint(error)),
         }
     }
 
-    /// Nobody answered the dial.
-    pub(crate) fn silent(url: &str, seconds: u64) -> Self {
+    /// Creates an error for a timeout.
+    pub(crate) fn timed_out(url: &str, seconds: u64) -> Self {
         let hint = if url.starts_with("weida://") {
             "; check that the server is running and that no firewall blocks UDP"
         } else {
@@ -68,64 +68,64 @@ impl Failure {
         }
     }
 
-    /// Nobody said anything to a survey.
-    pub(crate) fn no_answer(deadline_ms: u64) -> Self {
+    /// Creates an error for a survey without replies.
+    pub(crate) fn no_replies(deadline_ms: u64) -> Self {
         Self {
             code: 5,
             message: format!("no answer within {deadline_ms} ms"),
         }
     }
 
-    /// It was sent, and nobody said what was waited for.
-    pub(crate) fn unreported(url: &str, level: &str, why: &str) -> Self {
+    /// Creates an error for a message that was sent but not acknowledged at `level`.
+    pub(crate) fn unconfirmed(url: &str, level: &str, reason: &str) -> Self {
         Self {
             code: 1,
             message: format!(
                 "{}: the peer's transport received the message, but it was not confirmed as \
-                 {level}: {why}",
+                 {level}: {reason}",
                 Escaped(url)
             ),
         }
     }
 
-    /// An operation on a connection failed.
+    /// Creates an error for a failed weida operation.
     pub(crate) fn weida(url: &str, error: &Error) -> Self {
         Self {
-            code: code_of(error),
-            message: format!("{}: {}", Escaped(url), Told(error)),
+            code: exit_code(error),
+            message: format!("{}: {}", Escaped(url), WithHint(error)),
         }
     }
 
-    /// The connection will not come back.
-    pub(crate) fn gave_up(url: &str, why: &GiveUp) -> Self {
-        let changed = matches!(why, GiveUp::PeerChanged { .. });
-        let why = why.to_string();
-        let remedy = if changed {
+    /// Creates an error for a connection that will not be re-established.
+    pub(crate) fn disconnected(url: &str, reason: &GiveUp) -> Self {
+        let changed = matches!(reason, GiveUp::PeerChanged { .. });
+        let reason = reason.to_string();
+        let hint = if changed {
             "\nthe server has a new key; if this is expected, update the fingerprint in the address"
         } else {
             ""
         };
         Self {
             code: if changed { 6 } else { 7 },
-            message: format!("{}: disconnected: {}{remedy}", Escaped(url), Escaped(&why)),
+            message: format!("{}: disconnected: {}{hint}", Escaped(url), Escaped(&reason)),
         }
     }
 
-    /// The exit code.
+    /// Returns the exit code.
     pub(crate) fn code(&self) -> u8 {
         self.code
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-/// Exit codes 3 to 7 name an outcome; 1 is everything else, `Indeterminate` on purpose among it: a script that cannot know
-/// must not be told that it can.
-fn code_of(error: &Error) -> u8 {
+/// Returns the exit code for `error`. Codes 3 to 7 are specific outcomes; all others map to 1,
+/// including `Indeterminate`, so that a script does not mistake it for a definite failure.
+fn exit_code(error: &Error) -> u8 {
     match error {
         Error::InvalidAddress(..) | Error::InvalidFingerprint(..) | Error::InvalidEndpointPath => {
             USAGE
@@ -139,10 +139,10 @@ fn code_of(error: &Error) -> u8 {
     }
 }
 
-/// An error and, where a person can do something about it, what.
-struct Told<'a>(&'a Error);
+/// Formats an error, followed by a hint if there is one.
+struct WithHint<'a>(&'a Error);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for WithHint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = self.0.to_string();
         write!(f, "{}", Escaped(&text))?;

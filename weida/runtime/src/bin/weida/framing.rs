@@ -1,78 +1,84 @@
-//! What separates payloads on stdout.
+//! Delimiting of payloads on stdout.
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::args::Framing;
-use crate::body::stream;
+use crate::body::copy;
 
-/// Copy size of a streamed payload.
+/// Size of the copy buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// What became of one payload.
+/// Result of printing one payload.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Printed {
-    /// Written whole; so many bytes.
-    Whole(u64),
-    /// Longer than the bound of a framing that must hold it; nothing was written.
+pub(crate) enum PrintOutcome {
+    /// The payload of this many bytes was written.
+    Complete(u64),
+    /// The payload exceeded the buffering limit, and nothing was written.
     TooLong,
 }
 
-/// Writes one payload in its frame. `Length` holds the payload, the others stream it.
+/// Writes one payload with its delimiter. `Length` buffers the payload; the other framings stream
+/// it.
 ///
 /// # Errors
 ///
-/// What reading or writing reports; with a streaming framing a part of the payload may be out by then.
+/// Returns read and write errors. With a streaming framing, part of the payload may already have
+/// been written.
 pub(crate) async fn write(
     framing: Framing,
     payload: &mut (impl AsyncRead + Unpin),
     out: &mut (impl AsyncWrite + Unpin),
     max_bytes: usize,
-) -> std::io::Result<Printed> {
+) -> std::io::Result<PrintOutcome> {
     let bytes = match framing {
-        Framing::Line => stream(payload, out, CHUNK_BYTES)
+        Framing::Line => copy(payload, out, CHUNK_BYTES)
             .await
             .map(|bytes| (bytes, &b"\n"[..])),
-        Framing::Raw => stream(payload, out, CHUNK_BYTES)
+        Framing::Raw => copy(payload, out, CHUNK_BYTES)
             .await
             .map(|bytes| (bytes, &b""[..])),
-        Framing::Nul => stream(payload, out, CHUNK_BYTES)
+        Framing::Nul => copy(payload, out, CHUNK_BYTES)
             .await
             .map(|bytes| (bytes, &b"\0"[..])),
         Framing::Length => {
-            let Some(held) = hold(payload, max_bytes).await? else {
-                return Ok(Printed::TooLong);
+            let Some(buffer) = read_bounded(payload, max_bytes).await? else {
+                return Ok(PrintOutcome::TooLong);
             };
             // Eight bytes, big-endian, as the published `weida` command writes it.
-            let len = held.len() as u64;
+            let len = buffer.len() as u64;
             out.write_all(&len.to_be_bytes()).await?;
-            out.write_all(&held).await?;
+            out.write_all(&buffer).await?;
             Ok((len, &b""[..]))
         }
     };
-    let (bytes, end) = bytes?;
-    out.write_all(end).await?;
+    let (bytes, delimiter) = bytes?;
+    out.write_all(delimiter).await?;
     out.flush().await?;
-    Ok(Printed::Whole(bytes))
+    Ok(PrintOutcome::Complete(bytes))
 }
 
-/// The whole payload, or nothing when it is longer than `max_bytes`; memory follows what arrives.
-pub(crate) async fn hold(
+/// Reads the whole payload. Returns `None` if it is longer than `max_bytes`.
+pub(crate) async fn read_bounded(
     payload: &mut (impl AsyncRead + Unpin),
     max_bytes: usize,
 ) -> std::io::Result<Option<Vec<u8>>> {
     let limit = u64::try_from(max_bytes)
         .unwrap_or(u64::MAX)
         .saturating_add(1);
-    let mut held = Vec::new();
-    payload.take(limit).read_to_end(&mut held).await?;
-    Ok((held.len() <= max_bytes).then_some(held))
+    let mut buffer = Vec::new();
+    payload.take(limit).read_to_end(&mut buffer).await?;
+    Ok((buffer.len() <= max_bytes).then_some(buffer))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn written(framing: Framing, payload: &[u8], max_bytes: usize) -> (Printed, Vec<u8>) {
+    async fn written(
+        framing: Framing,
+        payload: &[u8],
+        max_bytes: usize,
+    ) -> (PrintOutcome, Vec<u8>) {
         let mut out = Vec::new();
         let printed = write(framing, &mut &payload[..], &mut out, max_bytes)
             .await
@@ -81,38 +87,41 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_framing_separates_in_its_own_way() {
+    async fn each_framing_writes_its_delimiter() {
         assert_eq!(
             written(Framing::Line, b"21.5", 9).await,
-            (Printed::Whole(4), b"21.5\n".to_vec())
+            (PrintOutcome::Complete(4), b"21.5\n".to_vec())
         );
         assert_eq!(
             written(Framing::Raw, b"21.5", 9).await,
-            (Printed::Whole(4), b"21.5".to_vec())
+            (PrintOutcome::Complete(4), b"21.5".to_vec())
         );
         assert_eq!(
             written(Framing::Nul, b"21.5", 9).await,
-            (Printed::Whole(4), b"21.5\0".to_vec())
+            (PrintOutcome::Complete(4), b"21.5\0".to_vec())
         );
         assert_eq!(
             written(Framing::Length, b"21.5", 9).await,
-            (Printed::Whole(4), b"\0\0\0\0\0\0\0\x0421.5".to_vec())
+            (
+                PrintOutcome::Complete(4),
+                b"\0\0\0\0\0\0\0\x0421.5".to_vec()
+            )
         );
     }
 
     #[tokio::test]
-    async fn only_the_holding_framing_is_capped() {
+    async fn only_length_framing_limits_the_size() {
         assert_eq!(
             written(Framing::Length, b"12345", 5).await.0,
-            Printed::Whole(5)
+            PrintOutcome::Complete(5)
         );
         assert_eq!(
             written(Framing::Length, b"123456", 5).await,
-            (Printed::TooLong, Vec::new())
+            (PrintOutcome::TooLong, Vec::new())
         );
         assert_eq!(
             written(Framing::Line, b"123456", 5).await.0,
-            Printed::Whole(6)
+            PrintOutcome::Complete(6)
         );
     }
 }

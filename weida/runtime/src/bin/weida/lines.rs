@@ -1,49 +1,49 @@
-//! Messages on stdin, one a line; and what a conversation makes of them.
+//! Line-based input from stdin, and the send/receive loop of the pair and bus commands.
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 use weida::IncomingTransfer;
 
 use crate::args::PrintArgs;
-use crate::exit::Failure;
-use crate::framing::{self, Printed};
-use crate::text::{Escaped, tell};
+use crate::exit::CliError;
+use crate::framing::{self, PrintOutcome};
+use crate::text::{Escaped, status};
 
-/// Longest line that is one message.
+/// Maximum length of a line.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
 
-/// The lines of stdin, without their line feeds.
-pub(crate) struct Lines {
+/// Reads lines from stdin, without their line feeds.
+pub(crate) struct StdinLines {
     input: BufReader<Stdin>,
     line: Vec<u8>,
 }
 
-impl Lines {
-    pub(crate) fn of_stdin() -> Self {
+impl StdinLines {
+    pub(crate) fn new() -> Self {
         Self {
             input: BufReader::new(tokio::io::stdin()),
             line: Vec::new(),
         }
     }
 
-    /// The next line; `None` at the end.
+    /// Returns the next line, or `None` at the end of the input.
     ///
     /// # Errors
     ///
     /// Stdin cannot be read, or a line is longer than [`MAX_LINE_BYTES`].
-    pub(crate) async fn next(&mut self) -> Result<Option<&[u8]>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<&[u8]>, CliError> {
         self.line.clear();
         let mut limited = (&mut self.input).take(MAX_LINE_BYTES as u64 + 1);
         let read = limited
             .read_until(b'\n', &mut self.line)
             .await
-            .map_err(|error| Failure::io("read stdin", error))?;
+            .map_err(|error| CliError::io("read stdin", error))?;
         if read == 0 {
             return Ok(None);
         }
         if self.line.last() == Some(&b'\n') {
             self.line.pop();
         } else if self.line.len() > MAX_LINE_BYTES {
-            return Err(Failure::usage(format!(
+            return Err(CliError::usage(format!(
                 "a line is longer than {MAX_LINE_BYTES} bytes"
             )));
         }
@@ -51,16 +51,15 @@ impl Lines {
     }
 }
 
-/// Sends lines of stdin and prints what arrives, both at once, until as much was
-/// printed as was asked for. The end of stdin ends nothing: the other side may
-/// have more to say.
-pub(crate) async fn talk(
-    mut send: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
-    mut recv: impl AsyncFnMut() -> Result<IncomingTransfer, Failure>,
+/// Sends lines from stdin and concurrently prints received messages, until `--count` is reached.
+/// Receiving continues after stdin is closed.
+pub(crate) async fn send_and_print(
+    mut send: impl AsyncFnMut(&[u8]) -> Result<(), CliError>,
+    mut recv: impl AsyncFnMut() -> Result<IncomingTransfer, CliError>,
     args: &PrintArgs,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let sending = async {
-        let mut lines = Lines::of_stdin();
+        let mut lines = StdinLines::new();
         while let Some(line) = lines.next().await? {
             send(line).await?;
         }
@@ -76,22 +75,22 @@ pub(crate) async fn talk(
         Ok(())
     };
     tokio::select! {
-        done = sending => done,
-        done = receiving => done,
+        result = sending => result,
+        result = receiving => result,
     }
 }
 
-/// Prints one message; false when it was lost on the way or is too long
-/// (reported, not counted).
-async fn print(transfer: &mut IncomingTransfer, args: &PrintArgs) -> Result<bool, Failure> {
+/// Prints one message. Returns `false`, after reporting it, if the message is incomplete or too
+/// long.
+async fn print(transfer: &mut IncomingTransfer, args: &PrintArgs) -> Result<bool, CliError> {
     if let Some(topic) = &transfer.meta().topic {
-        tell!("{}", Escaped(topic));
+        status!("{}", Escaped(topic));
     }
     let mut out = tokio::io::stdout();
     match framing::write(args.framing, transfer, &mut out, args.max_bytes).await {
-        Ok(Printed::Whole(_)) => Ok(true),
-        Ok(Printed::TooLong) => {
-            tell!(
+        Ok(PrintOutcome::Complete(_)) => Ok(true),
+        Ok(PrintOutcome::TooLong) => {
+            status!(
                 "skipped: a message is longer than {} bytes (--max-bytes)",
                 args.max_bytes
             );
@@ -102,9 +101,9 @@ async fn print(transfer: &mut IncomingTransfer, args: &PrintArgs) -> Result<bool
                 .get_ref()
                 .is_some_and(|inner| inner.is::<weida::Error>()) =>
         {
-            tell!("lost: incomplete message: {error}");
+            status!("lost: incomplete message: {error}");
             Ok(false)
         }
-        Err(error) => Err(Failure::io("write to stdout", error)),
+        Err(error) => Err(CliError::io("write to stdout", error)),
     }
 }

@@ -1,4 +1,5 @@
-//! The `weida` command: send, request, subscribe, talk, ask around and serve from a shell. Payload goes to stdout, everything else to stderr.
+//! The `weida` command-line tool: sends, receives and benchmarks messages. Payloads go to stdout
+//! and everything else to stderr.
 
 mod args;
 mod bench;
@@ -8,10 +9,10 @@ mod dish;
 mod exit;
 mod framing;
 mod lines;
+mod listen_addr;
 mod measure;
 mod pair;
 mod ping;
-mod place;
 mod request;
 mod send;
 mod serve;
@@ -26,15 +27,15 @@ use clap::{CommandFactory, Parser};
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Args, Command};
-use crate::exit::Failure;
-use crate::text::tell;
+use crate::exit::CliError;
+use crate::text::status;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    logging(args.verbose);
+    init_logging(args.verbose);
     let result = match &args.command {
         Command::Completions { shell } => {
-            // Into memory first: the generator panics when its output is closed.
+            // Generate into a buffer, because the generator panics if its output is closed.
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Args::command(), "weida", &mut script);
             text::to_stdout(&script)
@@ -44,18 +45,18 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            tell!("weida: {failure}");
+            status!("weida: {failure}");
             ExitCode::from(failure.code())
         }
     }
 }
 
-fn run(command: &Command) -> Result<(), Failure> {
-    let reactor = tokio::runtime::Builder::new_multi_thread()
+fn run(command: &Command) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::io("start the Tokio runtime", error))?;
-    let result = reactor.block_on(async {
+        .map_err(|error| CliError::io("start the Tokio runtime", error))?;
+    let result = runtime.block_on(async {
         match command {
             Command::Send(args) => send::run(args).await,
             Command::Request(args) => request::run(args).await,
@@ -69,15 +70,16 @@ fn run(command: &Command) -> Result<(), Failure> {
             Command::Completions { .. } => Ok(()),
         }
     });
-    // A read of stdin that is still blocked must not keep the process.
-    reactor.shutdown_background();
+    // Do not wait for a blocked read of stdin.
+    runtime.shutdown_background();
     result
 }
 
-/// Diagnostics on stderr: what `-v` asks for, else what `RUST_LOG` does, else warnings.
-fn logging(verbose: u8) {
-    let (level, wrong) = match (verbose, std::env::var("RUST_LOG")) {
-        (0, Ok(asked)) if !asked.is_empty() => match EnvFilter::try_new(&asked) {
+/// Initializes logging to stderr. `-v` takes precedence over `RUST_LOG`; the default level is
+/// `warn`.
+fn init_logging(verbose: u8) {
+    let (level, parse_error) = match (verbose, std::env::var("RUST_LOG")) {
+        (0, Ok(directives)) if !directives.is_empty() => match EnvFilter::try_new(&directives) {
             Ok(filter) => (filter, None),
             Err(error) => (EnvFilter::new("warn"), Some(error)),
         },
@@ -88,12 +90,12 @@ fn logging(verbose: u8) {
     tracing_subscriber::fmt()
         .with_env_filter(level)
         .with_writer(std::io::stderr)
-        // Told on stderr as well, and a panic where that cannot be written.
+        // Internal errors are printed with `eprintln!`, which panics if stderr is closed.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
         .init();
-    if let Some(error) = wrong {
-        tell!("weida: RUST_LOG is ignored: {error}");
+    if let Some(error) = parse_error {
+        status!("weida: RUST_LOG is ignored: {error}");
     }
 }

@@ -1,4 +1,4 @@
-//! What `ping` and `bench` count, and how a person and a script read it.
+//! Latency and error statistics for `ping` and `bench`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,14 +8,14 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use weida::Error;
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
-/// Longest time told apart, in nanoseconds: an hour. More counts as that.
+/// Highest recordable latency: one hour, in nanoseconds. Larger values are clamped.
 const MAX_NANOS: u64 = 3_600_000_000_000;
-/// Digits of a recorded time that are exact.
+/// Significant digits of the histogram.
 const DIGITS: u8 = 3;
 
-/// Times of many operations, in bounded memory.
+/// A latency histogram of bounded size.
 #[derive(Debug)]
 pub(crate) struct Latencies {
     histogram: Histogram<u64>,
@@ -29,8 +29,8 @@ impl Latencies {
         }
     }
 
-    pub(crate) fn record(&mut self, took: Duration) {
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+    pub(crate) fn record(&mut self, latency: Duration) {
+        let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.histogram.saturating_record(nanos.clamp(1, MAX_NANOS));
     }
 
@@ -43,24 +43,24 @@ impl Latencies {
         self.histogram.len()
     }
 
-    /// Minimum, mean, three percentiles and maximum; `None` without a single time.
-    pub(crate) fn summary(&self) -> Option<Summary> {
+    /// Returns the summary statistics, or `None` if nothing was recorded.
+    pub(crate) fn summary(&self) -> Option<LatencySummary> {
         let recorded = &self.histogram;
-        let at = |quantile| Duration::from_nanos(recorded.value_at_quantile(quantile));
-        (!recorded.is_empty()).then(|| Summary {
+        let percentile = |quantile| Duration::from_nanos(recorded.value_at_quantile(quantile));
+        (!recorded.is_empty()).then(|| LatencySummary {
             min: Duration::from_nanos(recorded.min()),
             avg: Duration::from_secs_f64(recorded.mean() / 1e9),
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
+            p50: percentile(0.5),
+            p90: percentile(0.9),
+            p99: percentile(0.99),
             max: Duration::from_nanos(recorded.max()),
         })
     }
 }
 
-/// What is told of many times.
+/// Minimum, mean, percentiles and maximum of the recorded latencies.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Summary {
+pub(crate) struct LatencySummary {
     min: Duration,
     avg: Duration,
     p50: Duration,
@@ -69,8 +69,8 @@ pub(crate) struct Summary {
     max: Duration,
 }
 
-impl Summary {
-    /// In microseconds.
+impl LatencySummary {
+    /// Returns the values as JSON, in microseconds.
     pub(crate) fn to_json(self) -> Value {
         let us = |time: Duration| (time.as_secs_f64() * 1e7).round() / 10.0;
         json!({
@@ -80,25 +80,25 @@ impl Summary {
     }
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for LatencySummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "min {} avg {} p50 {} p90 {} p99 {} max {}",
-            Short(self.min),
-            Short(self.avg),
-            Short(self.p50),
-            Short(self.p90),
-            Short(self.p99),
-            Short(self.max)
+            ShortDuration(self.min),
+            ShortDuration(self.avg),
+            ShortDuration(self.p50),
+            ShortDuration(self.p90),
+            ShortDuration(self.p99),
+            ShortDuration(self.max)
         )
     }
 }
 
-/// A time with three digits or so, in the unit that suits it.
-pub(crate) struct Short(pub(crate) Duration);
+/// Formats a duration in µs, ms or s, depending on its size.
+pub(crate) struct ShortDuration(pub(crate) Duration);
 
-impl fmt::Display for Short {
+impl fmt::Display for ShortDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let us = self.0.as_secs_f64() * 1e6;
         match us {
@@ -109,7 +109,7 @@ impl fmt::Display for Short {
     }
 }
 
-/// Bytes per second in the unit that suits them, powers of ten.
+/// Formats bytes per second with a decimal prefix.
 pub(crate) struct ByteRate(pub(crate) f64);
 
 impl fmt::Display for ByteRate {
@@ -122,23 +122,23 @@ impl fmt::Display for ByteRate {
     }
 }
 
-/// Operations that failed, by what a script calls it.
+/// Counts of failed operations by error name.
 #[derive(Debug, Default)]
-pub(crate) struct Errors {
+pub(crate) struct ErrorCounts {
     counts: BTreeMap<&'static str, u64>,
-    /// What the command ends with if it has to name one.
-    last: Option<Failure>,
+    /// The most recent error, which determines the exit code.
+    last: Option<CliError>,
 }
 
-impl Errors {
+impl ErrorCounts {
     pub(crate) fn failed(&mut self, url: &str, error: &Error) {
-        *self.counts.entry(name(error)).or_default() += 1;
-        self.last = Some(Failure::weida(url, error));
+        *self.counts.entry(error_name(error)).or_default() += 1;
+        self.last = Some(CliError::weida(url, error));
     }
 
     pub(crate) fn timed_out(&mut self, url: &str, seconds: u64) {
         *self.counts.entry("timed_out").or_default() += 1;
-        self.last = Some(Failure::silent(url, seconds));
+        self.last = Some(CliError::timed_out(url, seconds));
     }
 
     pub(crate) fn add(&mut self, other: Self) {
@@ -156,25 +156,25 @@ impl Errors {
         json!(self.counts)
     }
 
-    /// The latest failure.
-    pub(crate) fn into_last(self) -> Option<Failure> {
+    /// Returns the most recent error.
+    pub(crate) fn into_last(self) -> Option<CliError> {
         self.last
     }
 }
 
-impl fmt::Display for Errors {
+impl fmt::Display for ErrorCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut between = "";
+        let mut separator = "";
         for (name, count) in &self.counts {
-            write!(f, "{between}{count} {name}")?;
-            between = ", ";
+            write!(f, "{separator}{count} {name}")?;
+            separator = ", ";
         }
         Ok(())
     }
 }
 
-/// The outcome in one word, from a closed set.
-fn name(error: &Error) -> &'static str {
+/// Returns the stable name of an error, as used in the output.
+fn error_name(error: &Error) -> &'static str {
     match error {
         Error::Rejected => "rejected",
         Error::UnknownEndpoint => "unknown_endpoint",
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_of_what_was_recorded() {
+    fn merged_histograms_yield_correct_percentiles() {
         let mut all = Latencies::new();
         assert!(all.summary().is_none());
         for ms in 1..=50 {
@@ -205,18 +205,18 @@ mod tests {
         }
         all.add(&more);
         assert_eq!(all.count(), 100);
-        let told = all.summary().unwrap().to_json();
+        let json = all.summary().unwrap().to_json();
         for (key, ms) in [("min", 1.0), ("p50", 50.0), ("p90", 90.0), ("p99", 99.0)] {
-            let us = told[key].as_f64().unwrap();
+            let us = json[key].as_f64().unwrap();
             assert!((us / 1e3 - ms).abs() <= ms / 500.0, "{key}: {us}");
         }
-        assert!(told["max"].as_f64().unwrap() >= 99_900.0);
-        assert!((told["avg"].as_f64().unwrap() - 50_500.0).abs() < 200.0);
+        assert!(json["max"].as_f64().unwrap() >= 99_900.0);
+        assert!((json["avg"].as_f64().unwrap() - 50_500.0).abs() < 200.0);
     }
 
     #[test]
-    fn units_suit_the_number() {
-        let short = |us| Short(Duration::from_micros(us)).to_string();
+    fn formatting_selects_a_suitable_unit() {
+        let short = |us| ShortDuration(Duration::from_micros(us)).to_string();
         assert_eq!(short(153), "153.0us");
         assert_eq!(short(1_530), "1.53ms");
         assert_eq!(short(2_500_000), "2.50s");
@@ -226,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_counted_by_name_and_the_last_one_is_kept() {
-        let mut errors = Errors::default();
+    fn errors_are_counted_by_name() {
+        let mut errors = ErrorCounts::default();
         errors.failed("u", &Error::Rejected);
-        let mut more = Errors::default();
+        let mut more = ErrorCounts::default();
         more.failed("u", &Error::Rejected);
         more.failed("u", &Error::UnknownEndpoint);
         errors.add(more);
-        errors.add(Errors::default());
+        errors.add(ErrorCounts::default());
         assert_eq!(errors.to_string(), "2 rejected, 1 unknown_endpoint");
         assert_eq!(errors.total(), 3);
         assert_eq!(errors.into_last().map(|last| last.code()), Some(4));

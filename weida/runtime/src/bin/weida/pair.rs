@@ -1,22 +1,22 @@
-//! `weida pair`: lines of stdin to the bound end of a pair, what it says to stdout.
+//! `weida pair`: sends lines from stdin to a PAIR peer and prints its messages.
 
 use crate::args::PairArgs;
 use crate::client;
-use crate::exit::Failure;
-use crate::lines::talk;
-use crate::sub::{stopped, watch};
+use crate::exit::CliError;
+use crate::lines::send_and_print;
+use crate::sub::{shutdown_signal, watch_connection};
 
 /// Runs the command.
-pub(crate) async fn run(args: &PairArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &PairArgs) -> Result<(), CliError> {
     let runtime = client::runtime()?;
-    let pair = runtime.pair(client::terms(&args.dial)?);
+    let pair = runtime.pair(client::tls_config(&args.dial)?);
     client::dial(&args.dial, &args.url, pair.connect(&args.url)).await?;
-    let failed = |error| Failure::weida(&args.url, &error);
+    let failed = |error| CliError::weida(&args.url, &error);
     let mut events = pair.events();
-    let given_up = async {
+    let disconnected = async {
         match &mut events {
             Some(events) => {
-                watch(
+                watch_connection(
                     events,
                     &args.url,
                     "reconnecting; outgoing messages are queued in the meantime",
@@ -26,16 +26,16 @@ pub(crate) async fn run(args: &PairArgs) -> Result<(), Failure> {
             None => std::future::pending().await,
         }
     };
-    let talking = talk(
+    let exchange = send_and_print(
         async |line| pair.send(line).await.map_err(failed),
         async || pair.recv().await.map_err(failed),
         &args.print,
     );
     tokio::select! {
         biased;
-        () = stopped() => {}
-        ended = given_up => return Err(ended),
-        done = talking => done?,
+        () = shutdown_signal() => {}
+        failure = disconnected => return Err(failure),
+        result = exchange => result?,
     }
     client::finish(runtime).await;
     Ok(())

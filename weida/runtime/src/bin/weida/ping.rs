@@ -1,4 +1,4 @@
-//! `weida ping`: one small request after the other, and how long each took.
+//! `weida ping`: sends requests one at a time and measures their round-trip time.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -8,75 +8,81 @@ use weida::Requester;
 
 use crate::args::PingArgs;
 use crate::client;
-use crate::exit::Failure;
-use crate::measure::{Errors, Latencies, Short};
-use crate::sub::stopped;
-use crate::text::{Escaped, tell, to_stdout};
+use crate::exit::CliError;
+use crate::measure::{ErrorCounts, Latencies, ShortDuration};
+use crate::sub::shutdown_signal;
+use crate::text::{Escaped, status, to_stdout};
 
-/// Largest reply that is read; a longer one is an error of the round trip.
+/// Maximum size of a reply. A longer reply counts as an error.
 const MAX_REPLY_BYTES: usize = 16 * 1024 * 1024;
-/// Faster than this, a line for each round trip is noise.
-const READABLE: Duration = Duration::from_millis(10);
+/// Minimum interval at which a line is printed for each round trip.
+const MIN_PRINT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs the command.
-pub(crate) async fn run(args: &PingArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &PingArgs) -> Result<(), CliError> {
     let runtime = client::runtime()?;
-    let requester = runtime.requester(client::terms(&args.dial)?);
+    let requester = runtime.requester(client::tls_config(&args.dial)?);
     client::dial(&args.dial, &args.url, requester.connect(&args.url)).await?;
 
-    let mut seen = Seen::default();
+    let mut stats = PingStats::default();
     tokio::select! {
         biased;
-        () = stopped() => {}
-        () = seen.all(args, &requester) => {}
+        () = shutdown_signal() => {}
+        () = stats.ping_repeatedly(args, &requester) => {}
     }
     drop(requester);
-    let printed = seen.print(args);
+    let printed = stats.print(args);
     client::finish(runtime).await;
     printed?;
-    match seen.errors.into_last() {
-        Some(failure) if seen.times.count() == 0 => Err(failure),
+    match stats.errors.into_last() {
+        Some(failure) if stats.latencies.count() == 0 => Err(failure),
         _ => Ok(()),
     }
 }
 
-/// What came of the round trips so far.
-struct Seen {
+/// Results of the requests sent so far.
+struct PingStats {
     sent: u64,
-    times: Latencies,
-    errors: Errors,
+    latencies: Latencies,
+    errors: ErrorCounts,
 }
 
-impl Default for Seen {
+impl Default for PingStats {
     fn default() -> Self {
         Self {
             sent: 0,
-            times: Latencies::new(),
-            errors: Errors::default(),
+            latencies: Latencies::new(),
+            errors: ErrorCounts::default(),
         }
     }
 }
 
-impl Seen {
-    async fn all(&mut self, args: &PingArgs, requester: &Requester) {
+impl PingStats {
+    async fn ping_repeatedly(&mut self, args: &PingArgs, requester: &Requester) {
         let body = vec![b'.'; args.size];
         let interval = Duration::from_secs_f64(args.interval);
-        let lines = std::io::stderr().is_terminal() && interval >= READABLE;
+        let print_each = std::io::stderr().is_terminal() && interval >= MIN_PRINT_INTERVAL;
         loop {
-            let begun = Instant::now();
+            let start = Instant::now();
             self.sent += 1;
-            self.one(args, requester, &body, lines).await;
+            self.ping_once(args, requester, &body, print_each).await;
             if args.count.is_some_and(|count| self.sent >= count) {
                 return;
             }
-            // From begin to begin; one that took longer is followed at once.
-            sleep_until(begun + interval).await;
+            // The interval runs from start to start, so a slow request is followed immediately.
+            sleep_until(start + interval).await;
         }
     }
 
-    async fn one(&mut self, args: &PingArgs, requester: &Requester, body: &[u8], lines: bool) {
+    async fn ping_once(
+        &mut self,
+        args: &PingArgs,
+        requester: &Requester,
+        body: &[u8],
+        print_each: bool,
+    ) {
         let number = self.sent;
-        let begun = Instant::now();
+        let start = Instant::now();
         let exchange = async {
             requester
                 .request(body)
@@ -86,37 +92,37 @@ impl Seen {
         };
         match timeout(Duration::from_secs(args.timeout), exchange).await {
             Ok(Ok(reply)) => {
-                let took = begun.elapsed();
-                self.times.record(took);
-                if lines {
-                    tell!("{number}: {} bytes in {}", reply.len(), Short(took));
+                let rtt = start.elapsed();
+                self.latencies.record(rtt);
+                if print_each {
+                    status!("{number}: {} bytes in {}", reply.len(), ShortDuration(rtt));
                 }
             }
             Ok(Err(error)) => {
                 self.errors.failed(&args.url, &error);
-                tell!("{number}: {}", Escaped(&error.to_string()));
+                status!("{number}: {}", Escaped(&error.to_string()));
             }
             Err(_) => {
                 self.errors.timed_out(&args.url, args.timeout);
-                tell!("{number}: no answer within {} s", args.timeout);
+                status!("{number}: no answer within {} s", args.timeout);
             }
         }
     }
 
-    fn print(&self, args: &PingArgs) -> Result<(), Failure> {
-        let answered = self.times.count();
-        let summary = self.times.summary();
+    fn print(&self, args: &PingArgs) -> Result<(), CliError> {
+        let replies = self.latencies.count();
+        let summary = self.latencies.summary();
         let text = if args.dial.json {
             let line = serde_json::json!({
                 "schema": 1,
                 "sent": self.sent,
-                "answered": answered,
+                "answered": replies,
                 "errors": self.errors.to_json(),
                 "round_trip_us": summary.map(|summary| summary.to_json()),
             });
             format!("{line}\n")
         } else {
-            let mut text = format!("{} sent, {answered} answered", self.sent);
+            let mut text = format!("{} sent, {replies} answered", self.sent);
             if self.errors.total() > 0 {
                 text += &format!("; {}", self.errors);
             }

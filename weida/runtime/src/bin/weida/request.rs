@@ -1,4 +1,5 @@
-//! `weida request`: both halves of an exchange at once, so that a large body and a large reply cannot wait for each other.
+//! `weida request`: sends a request and reads the reply concurrently, so that large payloads cannot
+//! deadlock on flow control.
 
 use std::time::Duration;
 
@@ -6,30 +7,30 @@ use tokio::io::AsyncWriteExt;
 use weida::Error;
 
 use crate::args::RequestArgs;
-use crate::body::{Source, stream};
+use crate::body::{PayloadSource, copy};
 use crate::client;
-use crate::exit::Failure;
-use crate::send::meta;
-use crate::text::{hint, tell};
+use crate::exit::CliError;
+use crate::send::transfer_meta;
+use crate::text::{print_topic_hint, status};
 
-/// Copy size of the reply.
+/// Size of the copy buffer for the reply.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// How long a refused request waits for the reply half, which names the refusal more precisely.
-const REFUSAL_WAIT: Duration = Duration::from_secs(2);
+/// How long to wait, after sending has failed, for a more specific error on the reply stream.
+const ERROR_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command.
-pub(crate) async fn run(args: &RequestArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &RequestArgs) -> Result<(), CliError> {
     if let Some(topic) = &args.topic {
-        hint("--topic", topic, &args.dial);
+        print_topic_hint("--topic", topic, &args.dial);
     }
-    let source = Source::open(args.file.as_deref()).await?;
+    let source = PayloadSource::open(args.file.as_deref()).await?;
     let runtime = client::runtime()?;
-    let requester = runtime.requester(client::terms(&args.dial)?);
+    let requester = runtime.requester(client::tls_config(&args.dial)?);
     client::dial(&args.dial, &args.url, requester.connect(&args.url)).await?;
 
-    let failed = |error: Error| Failure::weida(&args.url, &error);
-    let meta = meta(
+    let failed = |error: Error| CliError::weida(&args.url, &error);
+    let meta = transfer_meta(
         args.topic.as_deref(),
         args.content_type.as_deref(),
         source.len(),
@@ -45,30 +46,30 @@ pub(crate) async fn run(args: &RequestArgs) -> Result<(), Failure> {
     let receiving = async {
         let mut incoming = reply.recv().await.map_err(failed)?;
         let mut stdout = tokio::io::stdout();
-        let bytes = stream(&mut incoming, &mut stdout, CHUNK_BYTES)
+        let bytes = copy(&mut incoming, &mut stdout, CHUNK_BYTES)
             .await
-            .map_err(|error| told(&args.url, error))?;
+            .map_err(|error| copy_error(&args.url, error))?;
         stdout
             .flush()
             .await
-            .map_err(|error| Failure::io("write the reply", error))?;
-        Ok::<u64, Failure>(bytes)
+            .map_err(|error| CliError::io("write the reply", error))?;
+        Ok::<u64, CliError>(bytes)
     };
     tokio::pin!(sending, receiving);
 
     let bytes = tokio::select! {
-        // The reply's word is final, whether the rest of the body was wanted or not.
+        // The reply decides the result, even if the request was not sent completely.
         received = &mut receiving => received?,
         sent = &mut sending => match sent? {
             Ok(()) => receiving.await?,
-            Err(error) => match tokio::time::timeout(REFUSAL_WAIT, receiving).await {
+            Err(error) => match tokio::time::timeout(ERROR_REPLY_TIMEOUT, receiving).await {
                 Ok(received) => received?,
                 Err(_) => return Err(failed(error)),
             },
         },
     };
     if args.dial.json {
-        tell!(
+        status!(
             "{}",
             serde_json::json!({ "schema": 1, "reply": true, "bytes": bytes })
         );
@@ -78,13 +79,13 @@ pub(crate) async fn run(args: &RequestArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// An outcome that came through `AsyncRead`, or a plain local write error.
-fn told(url: &str, error: std::io::Error) -> Failure {
+/// Converts a copy error, unwrapping the weida error if there is one.
+fn copy_error(url: &str, error: std::io::Error) -> CliError {
     match error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<Error>())
     {
-        Some(outcome) => Failure::weida(url, outcome),
-        None => Failure::io("copy the reply", error),
+        Some(outcome) => CliError::weida(url, outcome),
+        None => CliError::io("copy the reply", error),
     }
 }

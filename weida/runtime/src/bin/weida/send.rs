@@ -1,26 +1,26 @@
-//! `weida send`: one payload, one way, and the transport's receipt.
+//! `weida send`: pushes one message and waits for its transport receipt.
 
 use std::time::Duration;
 
 use weida::{CursorLevel, Cursors, TransferMeta};
 
-use crate::args::{Level, SendArgs};
-use crate::body::Source;
+use crate::args::{AckLevel, SendArgs};
+use crate::body::PayloadSource;
 use crate::client;
-use crate::exit::Failure;
-use crate::text::{hint, tell};
+use crate::exit::CliError;
+use crate::text::{print_topic_hint, status};
 
 /// Runs the command.
-pub(crate) async fn run(args: &SendArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
     if let Some(topic) = &args.topic {
-        hint("--topic", topic, &args.dial);
+        print_topic_hint("--topic", topic, &args.dial);
     }
-    let source = Source::open(args.file.as_deref()).await?;
+    let source = PayloadSource::open(args.file.as_deref()).await?;
     let runtime = client::runtime()?;
-    let pusher = runtime.pusher(client::terms(&args.dial)?);
+    let pusher = runtime.pusher(client::tls_config(&args.dial)?);
     client::dial(&args.dial, &args.url, pusher.connect(&args.url)).await?;
 
-    let meta = meta(
+    let meta = transfer_meta(
         args.topic.as_deref(),
         args.content_type.as_deref(),
         source.len(),
@@ -29,65 +29,68 @@ pub(crate) async fn run(args: &SendArgs) -> Result<(), Failure> {
     let mut transfer = pusher
         .open(meta)
         .await
-        .map_err(|error| Failure::weida(&args.url, &error))?;
+        .map_err(|error| CliError::weida(&args.url, &error))?;
     let bytes = source
         .copy_into(&mut transfer)
         .await?
-        .map_err(|error| Failure::weida(&args.url, &error))?;
+        .map_err(|error| CliError::weida(&args.url, &error))?;
     let reports = transfer.cursors();
     let delivery = transfer
         .finish()
-        .map_err(|error| Failure::weida(&args.url, &error))?;
+        .map_err(|error| CliError::weida(&args.url, &error))?;
     delivery
         .delivered()
         .await
-        .map_err(|error| Failure::weida(&args.url, &error))?;
+        .map_err(|error| CliError::weida(&args.url, &error))?;
     if !args.dial.json {
-        tell!("receipt: the peer's transport holds {bytes} bytes");
+        status!("receipt: the peer's transport holds {bytes} bytes");
     }
     if let (Some(level), Some(reports)) = (args.wait, reports) {
-        reported(args, level, reports, bytes).await?;
+        wait_for_level(args, level, reports, bytes).await?;
     }
     if args.dial.json {
         let mut line = serde_json::json!({ "schema": 1, "receipt": true, "bytes": bytes });
         if let Some(level) = args.wait {
             line["reported"] = level.name().into();
         }
-        tell!("{line}");
+        status!("{line}");
     } else if let Some(level) = args.wait {
-        tell!("{}", level.name());
+        status!("{}", level.name());
     }
     drop(pusher);
     client::finish(runtime).await;
     Ok(())
 }
 
-/// Waits until `level` is reported of all `bytes`.
-async fn reported(
+/// Waits until the receiver reports `level` for all `bytes`.
+async fn wait_for_level(
     args: &SendArgs,
-    level: Level,
+    level: AckLevel,
     mut reports: Cursors,
     bytes: u64,
-) -> Result<(), Failure> {
-    let wanted = CursorLevel::from(level);
-    let coming = async {
-        while let Some(said) = reports.changed().await {
-            if said.offset(wanted).is_some_and(|offset| offset >= bytes) {
+) -> Result<(), CliError> {
+    let cursor_level = CursorLevel::from(level);
+    let reached = async {
+        while let Some(cursors) = reports.changed().await {
+            if cursors
+                .offset(cursor_level)
+                .is_some_and(|offset| offset >= bytes)
+            {
                 return true;
             }
         }
         false
     };
-    let unknown = |why: &str| Err(Failure::unreported(&args.url, level.name(), why));
-    match tokio::time::timeout(Duration::from_secs(args.wait_timeout), coming).await {
+    let unconfirmed = |reason: &str| Err(CliError::unconfirmed(&args.url, level.name(), reason));
+    match tokio::time::timeout(Duration::from_secs(args.wait_timeout), reached).await {
         Ok(true) => Ok(()),
-        Ok(false) => unknown("the receiver did not confirm it, or the connection was lost"),
-        Err(_) => unknown(&format!("no report within {} s", args.wait_timeout)),
+        Ok(false) => unconfirmed("the receiver did not confirm it, or the connection was lost"),
+        Err(_) => unconfirmed(&format!("no report within {} s", args.wait_timeout)),
     }
 }
 
-/// Metadata that the options name.
-pub(crate) fn meta(
+/// Builds the transfer metadata from the options.
+pub(crate) fn transfer_meta(
     topic: Option<&str>,
     content_type: Option<&str>,
     len: Option<u64>,

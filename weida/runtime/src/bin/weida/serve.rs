@@ -1,5 +1,5 @@
-//! `weida serve`: a replier that echoes, a puller that prints, a publisher or a radio of stdin lines, a respondent, an end of
-//! a pair or a member of a bus.
+//! `weida serve`: runs one endpoint, such as an echo replier, a printing puller or a publisher of
+//! stdin lines.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,67 +12,69 @@ use weida::{ClientTls, Identity, IncomingRequest, Listener, TransferMeta, Trust,
 use weida_core::topic::MAX_TOPIC_BYTES;
 
 use crate::args::{Framing, PrintArgs, ServeArgs};
-use crate::body::{Source, stream_or_stall};
+use crate::body::{PayloadSource, copy_with_timeouts};
 use crate::client;
-use crate::exit::Failure;
-use crate::lines::{Lines, talk};
-use crate::place::Place;
-use crate::sub::stopped;
-use crate::text::{Escaped, tell, to_stdout};
+use crate::exit::CliError;
+use crate::lines::{StdinLines, send_and_print};
+use crate::listen_addr::ListenAddr;
+use crate::sub::shutdown_signal;
+use crate::text::{Escaped, status, to_stdout};
 
-/// A body that has not moved for this long is abandoned. One that moves may be of any size and take as long as it needs.
-const STALL: Duration = Duration::from_secs(30);
-/// Requests echoed at once; the next one waits in the replier's queue.
-const MAX_ECHOES: usize = 64;
-/// Copy size of an echo.
+/// A transfer that makes no progress for this long is abandoned. Its size and total duration are
+/// not limited.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of transfers processed concurrently. Others wait in the endpoint's queue.
+const MAX_CONCURRENT_TRANSFERS: usize = 64;
+/// Size of the copy buffer for `--echo`.
 const ECHO_CHUNK_BYTES: usize = 8 * 1024;
-/// Copy size of a printed payload.
+/// Size of the copy buffer for printing.
 const SINK_CHUNK_BYTES: usize = 64 * 1024;
-/// Read size of a payload that is only counted.
+/// Read size for `--discard`.
 const DISCARD_CHUNK_BYTES: usize = 256 * 1024;
-/// How often `--wait-subscribers` counts.
-const LOOK: Duration = Duration::from_millis(20);
-/// Largest answer of `--survey`, which is held in memory.
-const MAX_ANSWER_BYTES: usize = 1024 * 1024;
-/// Between two attempts to join a member that is not there yet.
-const JOIN_AGAIN: Duration = Duration::from_millis(200);
+/// Polling interval of `--wait-subscribers`.
+const SUBSCRIBER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum size of the reply for `--survey`, which is buffered in memory.
+const MAX_REPLY_BYTES: usize = 1024 * 1024;
+/// Delay between attempts to connect to a bus member.
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the command.
-pub(crate) async fn run(args: &ServeArgs) -> Result<(), Failure> {
-    let place = Place::parse(&args.url)?;
-    // Not left to the parser: it asks for no option that excludes one given.
+pub(crate) async fn run(args: &ServeArgs) -> Result<(), CliError> {
+    let listen_addr = ListenAddr::parse(&args.url)?;
+    // Checked here because clap ignores `requires` when the required option conflicts with a given
+    // one.
     if !args.bus && !args.join.is_empty() {
-        return Err(Failure::usage("--join requires --bus"));
+        return Err(CliError::usage("--join requires --bus"));
     }
     if !args.publish && !args.radio && args.wait_subscribers > 0 {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "--wait-subscribers requires --pub or --radio",
         ));
     }
     if args.discard && !args.sink {
-        return Err(Failure::usage("--discard requires --sink"));
+        return Err(CliError::usage("--discard requires --sink"));
     }
     for url in &args.join {
-        client::must_name_a_key(url)?;
+        client::require_fingerprint(url)?;
     }
     let runtime = client::runtime()?;
     let listener = runtime.listener();
-    let failed = |error| Failure::weida(&args.url, &error);
-    let identity = match &place {
-        Place::Quic { .. } => Some(identity(args)?),
-        Place::Unix(_) => None,
+    let failed = |error| CliError::weida(&args.url, &error);
+    let identity = match &listen_addr {
+        ListenAddr::Quic { .. } => Some(identity(args)?),
+        ListenAddr::Unix(_) => None,
     };
-    let mut terms = ClientTls::new(Trust::by_address());
+    let mut tls = ClientTls::new(Trust::by_address());
     if let Some(identity) = &identity {
-        terms = terms.with_identity(identity.clone());
+        tls = tls.with_identity(identity.clone());
     }
-    let service = Service::register(args, &listener, place.path(), terms).map_err(failed)?;
-    let bound = match (&place, identity) {
-        (Place::Quic { bind, path }, Some(identity)) => {
-            on_quic(args, &listener, *bind, path, identity).await?
+    let service = Service::register(args, &listener, listen_addr.path(), tls).map_err(failed)?;
+    let bound = match (&listen_addr, identity) {
+        (ListenAddr::Quic { bind, path }, Some(identity)) => {
+            bind_quic(args, &listener, *bind, path, identity).await?
         }
-        (Place::Quic { .. }, None) => return Err(Failure::usage("an identity is missing")),
-        (Place::Unix(addr), _) => on_a_socket(args, &listener, addr)?,
+        (ListenAddr::Quic { .. }, None) => return Err(CliError::usage("an identity is missing")),
+        (ListenAddr::Unix(addr), _) => bind_unix(args, &listener, addr)?,
     };
     let line = if args.json {
         let mut line = serde_json::json!({ "schema": 1, "address": bound.address });
@@ -83,8 +85,8 @@ pub(crate) async fn run(args: &ServeArgs) -> Result<(), Failure> {
     } else {
         format!("{}\n", bound.address)
     };
-    // Whoever reads the line may stop this process at once.
-    let stop = stopped();
+    // Install the signal handlers first: the reader of the address may send a signal immediately.
+    let stop = shutdown_signal();
     to_stdout(line.as_bytes())?;
 
     tokio::select! {
@@ -97,10 +99,10 @@ pub(crate) async fn run(args: &ServeArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What was bound, held while it is served.
-struct Served {
+/// A bound socket and the address that clients connect to.
+struct BoundServer {
     address: String,
-    /// The key it proves; a socket proves none.
+    /// The server's fingerprint; `None` for a Unix socket.
     fingerprint: Option<weida::Fingerprint>,
     binding: Binding,
 }
@@ -111,69 +113,73 @@ enum Binding {
     Unix(weida::UnixBinding),
 }
 
-/// The key it proves.
-fn identity(args: &ServeArgs) -> Result<Identity, Failure> {
+/// Loads or generates the server's identity.
+fn identity(args: &ServeArgs) -> Result<Identity, CliError> {
     match &args.identity {
         Some(path) => client::load_or_create(path),
         None => Identity::generate_for(["localhost", "127.0.0.1", "::1"])
-            .map_err(|error| Failure::usage(format!("cannot create an identity: {error}"))),
+            .map_err(|error| CliError::usage(format!("cannot create an identity: {error}"))),
     }
 }
 
-async fn on_quic(
+async fn bind_quic(
     args: &ServeArgs,
     listener: &Listener,
     bind: SocketAddr,
     path: &str,
     identity: Identity,
-) -> Result<Served, Failure> {
+) -> Result<BoundServer, CliError> {
     if let Some(path) = &args.cert_out {
         let pem = identity
             .certificate_pem()
-            .map_err(|error| Failure::usage(error.to_string()))?;
-        std::fs::write(path, pem).map_err(|error| Failure::file("write", path, error))?;
+            .map_err(|error| CliError::usage(error.to_string()))?;
+        std::fs::write(path, pem).map_err(|error| CliError::file("write", path, error))?;
     }
     let fingerprint = identity
         .fingerprint()
-        .map_err(|error| Failure::usage(error.to_string()))?;
+        .map_err(|error| CliError::usage(error.to_string()))?;
     let binding = listener
         .bind_quic(bind, identity)
         .await
-        .map_err(|error| Failure::weida(&args.url, &error))?;
+        .map_err(|error| CliError::weida(&args.url, &error))?;
     if binding.local_addr().ip().is_unspecified() {
-        tell!(
+        status!(
             "listening on all interfaces; to connect, replace the IP in the address with this \
              machine's host name or IP"
         );
     }
-    Ok(Served {
+    Ok(BoundServer {
         address: format!("weida://{fingerprint}@{}{path}", binding.local_addr()),
         fingerprint: Some(fingerprint),
         binding: Binding::Quic(binding),
     })
 }
 
-fn on_a_socket(args: &ServeArgs, listener: &Listener, addr: &UnixAddr) -> Result<Served, Failure> {
+fn bind_unix(
+    args: &ServeArgs,
+    listener: &Listener,
+    addr: &UnixAddr,
+) -> Result<BoundServer, CliError> {
     if args.identity.is_some() || args.cert_out.is_some() {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "--identity and --cert-out cannot be used with a Unix socket, which does not use TLS",
         ));
     }
     let binding = listener
         .bind_unix(&addr.socket)
-        .map_err(|error| Failure::weida(&args.url, &error))?;
-    Ok(Served {
+        .map_err(|error| CliError::weida(&args.url, &error))?;
+    Ok(BoundServer {
         address: addr.to_string(),
         fingerprint: None,
         binding: Binding::Unix(binding),
     })
 }
 
-/// What the path does.
+/// The endpoint being served.
 enum Service {
     Echo(weida::Replier),
     Sink(weida::Puller),
-    /// With how many subscribers it begins.
+    /// The publisher and the number of subscribers to wait for.
     Publish(weida::Publisher, usize),
     Radio(weida::Radio, usize),
     Survey(weida::Respondent),
@@ -186,7 +192,7 @@ impl Service {
         args: &ServeArgs,
         listener: &Listener,
         path: &str,
-        terms: ClientTls,
+        tls: ClientTls,
     ) -> Result<Self, weida::Error> {
         Ok(if args.echo {
             Self::Echo(listener.replier(path)?)
@@ -199,77 +205,84 @@ impl Service {
         } else if args.pair {
             Self::Pair(listener.pair(path)?)
         } else if args.bus {
-            Self::Bus(listener.bus(path, terms)?)
+            Self::Bus(listener.bus(path, tls)?)
         } else {
             Self::Publish(listener.publisher(path)?, args.wait_subscribers)
         })
     }
 
-    async fn run(self, args: &ServeArgs) -> Result<(), Failure> {
+    async fn run(self, args: &ServeArgs) -> Result<(), CliError> {
         match self {
             Self::Echo(replier) => echo(replier).await,
             Self::Sink(puller) if args.discard => discard(puller).await,
             Self::Sink(puller) => sink(puller).await,
             Self::Publish(publisher, wait) => {
                 while publisher.subscriber_count() < wait {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(SUBSCRIBER_POLL_INTERVAL).await;
                 }
                 publish(publisher).await
             }
             Self::Radio(radio, wait) => {
                 while radio.dish_count() < wait {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(SUBSCRIBER_POLL_INTERVAL).await;
                 }
-                segments(radio).await
+                broadcast_segments(radio).await
             }
             Self::Survey(respondent) => survey(respondent).await,
             Self::Pair(pair) => {
-                let failed = |error| Failure::weida(pair.path(), &error);
+                let failed = |error| CliError::weida(pair.path(), &error);
                 let send = async |line: &[u8]| pair.send(line).await.map_err(failed);
                 let recv = async || pair.recv().await.map_err(failed);
-                talk(send, recv, &FOREVER).await
+                send_and_print(send, recv, &PRINT_ALL).await
             }
             Self::Bus(member) => bus(Arc::new(member), &args.join).await,
         }
     }
 }
 
-/// Prints like `--sink` does, until the process is stopped.
-const FOREVER: PrintArgs = PrintArgs {
+/// Print options for modes that run until the process is stopped.
+const PRINT_ALL: PrintArgs = PrintArgs {
     count: None,
     framing: Framing::Line,
     max_bytes: usize::MAX,
 };
 
-/// Answers with what stdin holds, the same each time.
-async fn survey(respondent: weida::Respondent) -> Result<(), Failure> {
-    let answer = Source::open(None).await?.hold(MAX_ANSWER_BYTES).await?;
+/// Prints each request and replies with the contents of stdin.
+async fn survey(respondent: weida::Respondent) -> Result<(), CliError> {
+    let payload = PayloadSource::open(None)
+        .await?
+        .read_all(MAX_REPLY_BYTES)
+        .await?;
     let mut out = tokio::io::stdout();
     loop {
         let mut request = respondent
             .accept()
             .await
-            .map_err(|error| Failure::weida(respondent.path(), &error))?;
+            .map_err(|error| CliError::weida(respondent.path(), &error))?;
         let copied = print(request.body(), &mut out).await;
-        abandoned(copied)?;
+        check_copy(copied)?;
         end_line(&mut out).await?;
-        let answered = async {
+        let sending = async {
             let mut reply = request.reply(TransferMeta::default()).await?;
-            reply.write_all(&answer).await?;
+            reply.write_all(&payload).await?;
             reply.finish().map(drop)
         };
-        match tokio::time::timeout(STALL, answered).await {
+        match tokio::time::timeout(STALL_TIMEOUT, sending).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tell!("abandoned: {error}"),
-            Err(_) => tell!("abandoned: transfer stalled for {} s", STALL.as_secs()),
+            Ok(Err(error)) => status!("abandoned: {error}"),
+            Err(_) => status!(
+                "abandoned: transfer stalled for {} s",
+                STALL_TIMEOUT.as_secs()
+            ),
         }
     }
 }
 
-/// Joins the others and talks to them, those that are there already at once.
-async fn bus(member: Arc<weida::BusMember>, others: &[String]) -> Result<(), Failure> {
+/// Connects to the other members in the background while exchanging messages with those already
+/// connected.
+async fn bus(member: Arc<weida::BusMember>, member_urls: &[String]) -> Result<(), CliError> {
     let mut joins = JoinSet::new();
-    for url in others {
+    for url in member_urls {
         joins.spawn(join(Arc::clone(&member), url.clone()));
     }
     let joining = async {
@@ -282,57 +295,57 @@ async fn bus(member: Arc<weida::BusMember>, others: &[String]) -> Result<(), Fai
     };
     let send = async |line: &[u8]| {
         let sent = member.send(line).await;
-        let reached = sent.map_err(|error| Failure::weida(member.path(), &error))?;
-        tell!("sent to {reached}");
+        let reached = sent.map_err(|error| CliError::weida(member.path(), &error))?;
+        status!("sent to {reached}");
         Ok(())
     };
     let recv = async || {
         let received = member.recv().await;
-        received.map_err(|error| Failure::weida(member.path(), &error))
+        received.map_err(|error| CliError::weida(member.path(), &error))
     };
     tokio::select! {
         failed = joining => failed,
-        done = talk(send, recv, &FOREVER) => done,
+        done = send_and_print(send, recv, &PRINT_ALL) => done,
     }
 }
 
-/// Dials until somebody answers; what no second attempt would change is an error.
-async fn join(member: Arc<weida::BusMember>, url: String) -> Result<(), Failure> {
+/// Connects to a member, retrying on connection and I/O errors.
+async fn join(member: Arc<weida::BusMember>, url: String) -> Result<(), CliError> {
     let url = &*url;
-    let mut said = false;
+    let mut reported = false;
     loop {
         match member.connect(url).await {
             Ok(()) => {
-                tell!("joined {}", Escaped(url));
+                status!("joined {}", Escaped(url));
                 return Ok(());
             }
             Err(error @ (weida::Error::ConnectionLost(_) | weida::Error::Io(_))) => {
-                if !std::mem::replace(&mut said, true) {
-                    tell!("cannot reach {} yet, retrying: {error}", Escaped(url));
+                if !std::mem::replace(&mut reported, true) {
+                    status!("cannot reach {} yet, retrying: {error}", Escaped(url));
                 }
-                tokio::time::sleep(JOIN_AGAIN).await;
+                tokio::time::sleep(JOIN_RETRY_DELAY).await;
             }
-            Err(error) => return Err(Failure::dial(url, &error)),
+            Err(error) => return Err(CliError::dial(url, &error)),
         }
     }
 }
 
-async fn echo(replier: weida::Replier) -> Result<(), Failure> {
+async fn echo(replier: weida::Replier) -> Result<(), CliError> {
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
             biased;
             Some(_) = running.join_next() => {}
-            request = replier.accept(), if running.len() < MAX_ECHOES => {
-                let request = request.map_err(|error| Failure::weida(replier.path(), &error))?;
-                running.spawn(answer(request));
+            request = replier.accept(), if running.len() < MAX_CONCURRENT_TRANSFERS => {
+                let request = request.map_err(|error| CliError::weida(replier.path(), &error))?;
+                running.spawn(echo_request(request));
             }
         }
     }
 }
 
-/// Sends the body back while it arrives.
-async fn answer(mut request: IncomingRequest) {
+/// Streams the request body back as the reply.
+async fn echo_request(mut request: IncomingRequest) {
     let mut body = request.take_body();
     let mut meta = TransferMeta::default();
     if let Some(content_type) = &body.meta().content_type {
@@ -343,41 +356,48 @@ async fn answer(mut request: IncomingRequest) {
     }
     let result = async {
         let mut reply = request.reply(meta).await.map_err(std::io::Error::from)?;
-        stream_or_stall(&mut body, &mut reply, ECHO_CHUNK_BYTES, STALL, STALL).await?;
+        copy_with_timeouts(
+            &mut body,
+            &mut reply,
+            ECHO_CHUNK_BYTES,
+            STALL_TIMEOUT,
+            STALL_TIMEOUT,
+        )
+        .await?;
         reply.finish().map(drop).map_err(std::io::Error::from)
     };
     if let Err(error) = result.await {
-        tell!("abandoned: {error}");
+        status!("abandoned: {error}");
     }
 }
 
-/// Prints a payload. Whoever reads the output may pause as long as it likes: the senders wait with it.
+/// Prints a payload. Writing has no timeout, so a slow reader of stdout applies backpressure.
 async fn print(
     payload: &mut weida::IncomingTransfer,
     out: &mut tokio::io::Stdout,
 ) -> std::io::Result<u64> {
-    stream_or_stall(payload, out, SINK_CHUNK_BYTES, STALL, Duration::MAX).await
+    copy_with_timeouts(payload, out, SINK_CHUNK_BYTES, STALL_TIMEOUT, Duration::MAX).await
 }
 
-async fn sink(puller: weida::Puller) -> Result<(), Failure> {
+async fn sink(puller: weida::Puller) -> Result<(), CliError> {
     let mut out = tokio::io::stdout();
     loop {
         let mut transfer = puller
             .recv()
             .await
-            .map_err(|error| Failure::weida(puller.path(), &error))?;
+            .map_err(|error| CliError::weida(puller.path(), &error))?;
         if let Some(topic) = &transfer.meta().topic {
-            tell!("{}", Escaped(topic));
+            status!("{}", Escaped(topic));
         }
         let copied = print(&mut transfer, &mut out).await;
         let printed = copied.as_ref().ok().copied();
-        abandoned(copied)?;
+        check_copy(copied)?;
         end_line(&mut out).await?;
         report(&transfer, printed).await;
     }
 }
 
-/// Sends the report that the sender ordered, if any: `Accepted` for a complete payload of
+/// Sends the report that the sender requested, if any: `Accepted` for a complete payload of
 /// `bytes`, and a cancellation for an incomplete one.
 async fn report(transfer: &weida::IncomingTransfer, bytes: Option<u64>) {
     let Some(mut reporter) = transfer.reporter() else {
@@ -392,47 +412,48 @@ async fn report(transfer: &weida::IncomingTransfer, bytes: Option<u64>) {
         reporter.finish().await
     };
     if let Err(error) = sent.await {
-        tell!("failed to send a report: {error}");
+        status!("failed to send a report: {error}");
     }
 }
 
-/// Reads payloads to their end and counts them, several at once.
-async fn discard(puller: weida::Puller) -> Result<(), Failure> {
+/// Reads and counts payloads concurrently.
+async fn discard(puller: weida::Puller) -> Result<(), CliError> {
     let puller = Arc::new(puller);
-    let seen = Arc::new(Seen::default());
-    let _told = Told(&seen);
+    let stats = Arc::new(DiscardStats::default());
+    let _print_on_drop = PrintOnDrop(&stats);
     let mut readers = JoinSet::new();
-    for _ in 0..MAX_ECHOES {
-        let (puller, seen) = (Arc::clone(&puller), Arc::clone(&seen));
+    for _ in 0..MAX_CONCURRENT_TRANSFERS {
+        let (puller, stats) = (Arc::clone(&puller), Arc::clone(&stats));
         readers.spawn(async move {
             loop {
                 let transfer = match puller.recv().await {
                     Ok(transfer) => transfer,
                     Err(error) => return error,
                 };
-                seen.read(transfer).await;
+                stats.read(transfer).await;
             }
         });
     }
     match readers.join_next().await {
-        Some(Ok(error)) => Err(Failure::weida(puller.path(), &error)),
+        Some(Ok(error)) => Err(CliError::weida(puller.path(), &error)),
         Some(Err(_)) | None => Ok(()),
     }
 }
 
-/// What a sink counted.
+/// Counters of `--discard`.
 #[derive(Default)]
-struct Seen {
+struct DiscardStats {
     payloads: AtomicU64,
     bytes: AtomicU64,
     abandoned: AtomicU64,
 }
 
-impl Seen {
+impl DiscardStats {
     async fn read(&self, mut transfer: weida::IncomingTransfer) {
         let mut bytes = 0;
         loop {
-            let next = tokio::time::timeout(STALL, transfer.read_chunk(DISCARD_CHUNK_BYTES));
+            let next =
+                tokio::time::timeout(STALL_TIMEOUT, transfer.read_chunk(DISCARD_CHUNK_BYTES));
             let (counter, complete) = match next.await {
                 Ok(Ok(Some(chunk))) => {
                     let read = chunk.len() as u64;
@@ -449,13 +470,13 @@ impl Seen {
     }
 }
 
-/// Tells what was counted once the sink ends, however it does.
-struct Told<'a>(&'a Seen);
+/// Prints the counters when dropped, so that they also appear after a signal.
+struct PrintOnDrop<'a>(&'a DiscardStats);
 
-impl Drop for Told<'_> {
+impl Drop for PrintOnDrop<'_> {
     fn drop(&mut self) {
         let counted = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        tell!(
+        status!(
             "{} payloads, {} bytes, {} abandoned",
             counted(&self.0.payloads),
             counted(&self.0.bytes),
@@ -464,8 +485,8 @@ impl Drop for Told<'_> {
     }
 }
 
-/// Survives and reports a payload that ended early, which is its sender's doing.
-fn abandoned(copied: std::io::Result<u64>) -> Result<(), Failure> {
+/// Reports an incomplete or stalled payload and continues. Fails only on stdout errors.
+fn check_copy(copied: std::io::Result<u64>) -> Result<(), CliError> {
     match copied {
         Ok(_) => Ok(()),
         Err(error)
@@ -474,40 +495,40 @@ fn abandoned(copied: std::io::Result<u64>) -> Result<(), Failure> {
                 .is_some_and(|inner| inner.is::<weida::Error>())
                 || error.kind() == std::io::ErrorKind::TimedOut =>
         {
-            tell!("abandoned: {error}");
+            status!("abandoned: {error}");
             Ok(())
         }
-        Err(error) => Err(Failure::io("write to stdout", error)),
+        Err(error) => Err(CliError::io("write to stdout", error)),
     }
 }
 
-async fn end_line(out: &mut tokio::io::Stdout) -> Result<(), Failure> {
-    let failed = |error| Failure::io("write to stdout", error);
+async fn end_line(out: &mut tokio::io::Stdout) -> Result<(), CliError> {
+    let failed = |error| CliError::io("write to stdout", error);
     out.write_all(b"\n").await.map_err(failed)?;
     out.flush().await.map_err(failed)
 }
 
-/// Publishes until stdin ends; the drain at the end of the process lets the last copies arrive.
-async fn publish(publisher: weida::Publisher) -> Result<(), Failure> {
-    let mut lines = Lines::of_stdin();
+/// Publishes lines until stdin ends. The drain at exit delivers the remaining messages.
+async fn publish(publisher: weida::Publisher) -> Result<(), CliError> {
+    let mut lines = StdinLines::new();
     while let Some(line) = lines.next().await? {
         let (topic, body) = split_line(line);
         match publisher.publish(topic, body.to_vec()) {
-            Ok(copies) => tell!("published to {copies}"),
+            Ok(copies) => status!("published to {copies}"),
             Err(error) if topic.len() > MAX_TOPIC_BYTES => {
-                tell!(
+                status!(
                     "refused: a topic of {} bytes; at most {MAX_TOPIC_BYTES} are allowed: {error}",
                     topic.len()
                 );
             }
-            Err(error) => tell!("refused: {error}"),
+            Err(error) => status!("refused: {error}"),
         }
     }
     Ok(())
 }
 
-async fn segments(radio: weida::Radio) -> Result<(), Failure> {
-    let mut lines = Lines::of_stdin();
+async fn broadcast_segments(radio: weida::Radio) -> Result<(), CliError> {
+    let mut lines = StdinLines::new();
     while let Some(line) = lines.next().await? {
         let (topic, body) = split_line(line);
         let sent = radio.segment(topic, weida::SegmentTerms::default());
@@ -516,14 +537,15 @@ async fn segments(radio: weida::Radio) -> Result<(), Failure> {
             Ok((segment.number(), segment.finish()))
         });
         match sent {
-            Ok((number, copies)) => tell!("segment {number} to {copies}"),
-            Err(error) => tell!("refused: {error}"),
+            Ok((number, copies)) => status!("segment {number} to {copies}"),
+            Err(error) => status!("refused: {error}"),
         }
     }
     Ok(())
 }
 
-/// `topic body`, or a body alone on the empty topic. A topic that is not UTF-8 makes the whole line a body.
+/// Splits a line at the first space into topic and payload. Without a space, or if the topic is not
+/// UTF-8, the whole line is the payload and the topic is empty.
 fn split_line(line: &[u8]) -> (&str, &[u8]) {
     let Some(space) = line.iter().position(|byte| *byte == b' ') else {
         return ("", line);
@@ -540,7 +562,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_a_topic_and_a_body() {
+    fn line_splits_into_topic_and_payload() {
         assert_eq!(split_line(b"a.b hello world"), ("a.b", &b"hello world"[..]));
         assert_eq!(split_line(b"hello"), ("", &b"hello"[..]));
         assert_eq!(split_line(b" hello"), ("", &b"hello"[..]));

@@ -1,4 +1,4 @@
-//! `weida sub`: prints what arrives until the count is reached or the process is stopped.
+//! `weida sub`: prints messages until `--count` is reached or a signal arrives.
 
 use std::time::Duration;
 
@@ -9,56 +9,57 @@ use weida::{IncomingTransfer, PeerEvent, PeerEvents, PeerIdentity, Subscriber};
 
 use crate::args::SubArgs;
 use crate::client;
-use crate::exit::Failure;
-use crate::framing::{self, Printed};
-use crate::text::{Escaped, hint, tell};
+use crate::exit::CliError;
+use crate::framing::{self, PrintOutcome};
+use crate::text::{Escaped, print_topic_hint, status};
 
-/// How long nothing may come before a person is told what that can mean.
-const SILENCE: Duration = Duration::from_secs(3);
+/// Time without a first message after which a hint is printed.
+const HINT_DELAY: Duration = Duration::from_secs(3);
 
 /// Runs the command.
-pub(crate) async fn run(args: &SubArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
     let runtime = client::runtime()?;
-    let subscriber = runtime.subscriber(client::terms(&args.dial)?);
-    let failed = |error| Failure::weida(&args.url, &error);
+    let subscriber = runtime.subscriber(client::tls_config(&args.dial)?);
+    let failed = |error| CliError::weida(&args.url, &error);
     let mut events = subscriber.events();
-    hint("--filter", &args.filter, &args.dial);
-    // Before the dial: the filter then rides the first connection, and nothing published after it is missed.
+    print_topic_hint("--filter", &args.filter, &args.dial);
+    // Subscribe before connecting, so that the filter is sent as soon as the connection is
+    // established.
     let subscribed = subscriber.subscribe(&args.filter).await;
-    // Nothing is dialled and nothing else is subscribed: it can only be the filter.
+    // With no connection and no other subscription, only an invalid filter can fail.
     subscribed.map_err(|error| {
-        let why = match &error {
+        let reason = match &error {
             weida::Error::Protocol(why) => why.clone(),
             other => other.to_string(),
         };
-        Failure::usage(format!("--filter: {why}"))
+        CliError::usage(format!("--filter: {reason}"))
     })?;
     client::dial(&args.dial, &args.url, subscriber.connect(&args.url)).await?;
-    let mut silent_until = None;
+    let mut hint_at = None;
     if !args.dial.json {
-        // Whoever publishes next can wait for this line.
-        tell!("subscribed");
-        silent_until = Some(Instant::now() + SILENCE);
+        // Scripts can wait for this line before they publish.
+        status!("subscribed");
+        hint_at = Some(Instant::now() + HINT_DELAY);
     }
 
     let mut out = tokio::io::stdout();
     let mut printed = 0u64;
-    let stop = stopped();
+    let stop = shutdown_signal();
     tokio::pin!(stop);
-    let mut ended = None;
+    let mut failure = None;
     while args.count.is_none_or(|count| printed < count) {
-        let next = if ended.is_none() {
+        let next = if failure.is_none() {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                why = watch(&mut events, &args.url, "reconnecting; messages published in the meantime will be missed") => {
-                    ended = Some(why);
+                error = watch_connection(&mut events, &args.url, "reconnecting; messages published in the meantime will be missed") => {
+                    failure = Some(error);
                     continue;
                 }
-                transfer = next(&subscriber, &mut silent_until) => Some(transfer.map_err(failed)?),
+                transfer = next_message(&subscriber, &mut hint_at) => Some(transfer.map_err(failed)?),
             }
         } else {
-            // What came before the end is printed all the same.
+            // Print the messages that arrived before the disconnect.
             subscriber.recv().now_or_never().and_then(Result::ok)
         };
         let Some(transfer) = next else {
@@ -71,25 +72,26 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), Failure> {
         }
     }
     let is_done = args.count.is_some_and(|count| printed >= count);
-    if let Some(why) = ended.filter(|_| !is_done) {
-        return Err(why);
+    if let Some(error) = failure.filter(|_| !is_done) {
+        return Err(error);
     }
     drop(subscriber);
     client::finish(runtime).await;
     Ok(())
 }
 
-/// Waits for a message. When the first is long in coming, says once what that can mean: a subscription is never answered.
-async fn next(
+/// Waits for a message. Prints a hint once if the first one is slow to arrive, because a publisher
+/// does not report a rejected subscription.
+async fn next_message(
     subscriber: &Subscriber,
-    silent_until: &mut Option<Instant>,
+    hint_at: &mut Option<Instant>,
 ) -> weida::Result<IncomingTransfer> {
-    if let Some(until) = *silent_until {
+    if let Some(until) = *hint_at {
         let first = timeout_at(until, subscriber.recv()).await;
-        *silent_until = None;
+        *hint_at = None;
         match first {
-            Ok(arrived) => return arrived,
-            Err(_) => tell!(
+            Ok(result) => return result,
+            Err(_) => status!(
                 "no messages yet; publishers do not acknowledge subscriptions, so if you \
                  expected messages, check the path, the filter and the publisher's log"
             ),
@@ -98,12 +100,13 @@ async fn next(
     subscriber.recv().await
 }
 
-/// Prints one message; false when it was lost on the way (reported, not counted).
+/// Prints one message. Returns `false`, after reporting it, if the message is incomplete or too
+/// long.
 async fn print(
     args: &SubArgs,
     mut transfer: IncomingTransfer,
     out: &mut tokio::io::Stdout,
-) -> Result<bool, Failure> {
+) -> Result<bool, CliError> {
     let topic = transfer
         .meta()
         .topic
@@ -115,15 +118,15 @@ async fn print(
             .get_ref()
             .is_some_and(|inner| inner.is::<weida::Error>())
         {
-            tell!("lost: incomplete message on '{}': {error}", Escaped(&topic));
+            status!("lost: incomplete message on '{}': {error}", Escaped(&topic));
             Ok(false)
         } else {
-            Err(Failure::io("write to stdout", error))
+            Err(CliError::io("write to stdout", error))
         }
     };
     if args.dial.json {
         let meta = transfer.meta().clone();
-        let payload = match framing::hold(&mut transfer, args.max_bytes).await {
+        let payload = match framing::read_bounded(&mut transfer, args.max_bytes).await {
             Ok(Some(payload)) => payload,
             Ok(None) => return Ok(too_long(&topic, args.max_bytes)),
             Err(error) => return lost(error),
@@ -142,47 +145,52 @@ async fn print(
         let line = format!("{line}\n");
         out.write_all(line.as_bytes())
             .await
-            .map_err(|error| Failure::io("write to stdout", error))?;
+            .map_err(|error| CliError::io("write to stdout", error))?;
         out.flush()
             .await
-            .map_err(|error| Failure::io("write to stdout", error))?;
+            .map_err(|error| CliError::io("write to stdout", error))?;
         return Ok(true);
     }
-    tell!("{}", Escaped(&topic));
+    status!("{}", Escaped(&topic));
     match framing::write(args.framing, &mut transfer, out, args.max_bytes).await {
-        Ok(Printed::Whole(_)) => Ok(true),
-        Ok(Printed::TooLong) => Ok(too_long(&topic, args.max_bytes)),
+        Ok(PrintOutcome::Complete(_)) => Ok(true),
+        Ok(PrintOutcome::TooLong) => Ok(too_long(&topic, args.max_bytes)),
         Err(error) => lost(error),
     }
 }
 
 fn too_long(topic: &str, max_bytes: usize) -> bool {
-    tell!(
+    status!(
         "skipped: a message on '{}' is longer than {max_bytes} bytes (--max-bytes)",
         Escaped(topic)
     );
     false
 }
 
-/// Reports what happens to the connection, and what a loss means; resolves when it will not come back.
-pub(crate) async fn watch(events: &mut PeerEvents, url: &str, meaning: &str) -> Failure {
+/// Prints connection events, appending `meaning` to a connection loss. Returns when the endpoint
+/// stops reconnecting.
+pub(crate) async fn watch_connection(
+    events: &mut PeerEvents,
+    url: &str,
+    consequence: &str,
+) -> CliError {
     let mut lost = false;
     loop {
         match events.recv().await {
             Some(PeerEvent::Lost { cause, .. }) => {
                 lost = true;
-                tell!("lost: {cause}; {meaning}");
+                status!("lost: {cause}; {consequence}");
             }
             Some(PeerEvent::Connected { .. }) if lost => {
                 lost = false;
-                tell!("reconnected");
+                status!("reconnected");
             }
             Some(PeerEvent::Connected { .. }) => tracing::debug!("connected"),
             Some(PeerEvent::Retrying { attempt, delay, .. }) => {
                 tracing::debug!(attempt, ?delay, "reconnecting");
             }
             Some(PeerEvent::GaveUp { why, .. }) => {
-                return Failure::gave_up(url, &why);
+                return CliError::disconnected(url, &why);
             }
             Some(_) => {}
             None => std::future::pending().await,
@@ -207,13 +215,14 @@ fn hex(bytes: &[u8]) -> String {
         })
 }
 
-/// Resolves on the first SIGINT or SIGTERM from now on, not from the first poll.
-pub(crate) fn stopped() -> impl Future<Output = ()> {
+/// Returns a future that completes on SIGINT or SIGTERM. The handlers are installed immediately,
+/// not on the first poll.
+pub(crate) fn shutdown_signal() -> impl Future<Output = ()> {
     use tokio::signal::unix::{Signal, SignalKind, signal};
-    async fn told(signal: std::io::Result<Signal>) {
+    async fn received(signal: std::io::Result<Signal>) {
         match signal {
             Ok(mut signal) => drop(signal.recv().await),
-            // It ends the process as if nobody asked for it.
+            // Without a handler, the signal's default action terminates the process.
             Err(_) => std::future::pending().await,
         }
     }
@@ -221,8 +230,8 @@ pub(crate) fn stopped() -> impl Future<Output = ()> {
     let terminated = signal(SignalKind::terminate());
     async {
         tokio::select! {
-            () = told(interrupted) => {}
-            () = told(terminated) => {}
+            () = received(interrupted) => {}
+            () = received(terminated) => {}
         }
     }
 }

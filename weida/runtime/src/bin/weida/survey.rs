@@ -1,74 +1,74 @@
-//! `weida survey`: one question to several respondents, their answers to stdout.
+//! `weida survey`: sends one request to several respondents and prints their replies.
 
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 
 use crate::args::SurveyArgs;
-use crate::body::Source;
+use crate::body::PayloadSource;
 use crate::client;
-use crate::exit::Failure;
+use crate::exit::CliError;
 use crate::framing;
-use crate::sub::stopped;
-use crate::text::{Escaped, tell};
+use crate::sub::shutdown_signal;
+use crate::text::{Escaped, status};
 
-/// Largest question: it is held in memory, because it goes to everybody.
-const MAX_QUESTION_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size of the request, which is buffered because it is sent to every respondent.
+const MAX_REQUEST_BYTES: usize = 64 * 1024 * 1024;
 
 /// Runs the command.
-pub(crate) async fn run(args: &SurveyArgs) -> Result<(), Failure> {
-    let question = Source::open(args.file.as_deref())
+pub(crate) async fn run(args: &SurveyArgs) -> Result<(), CliError> {
+    let request = PayloadSource::open(args.file.as_deref())
         .await?
-        .hold(MAX_QUESTION_BYTES)
+        .read_all(MAX_REQUEST_BYTES)
         .await?;
     let runtime = client::runtime()?;
-    let surveyor = runtime.surveyor(client::terms(&args.dial)?);
+    let surveyor = runtime.surveyor(client::tls_config(&args.dial)?);
     for url in &args.urls {
         client::dial(&args.dial, url, surveyor.connect(url)).await?;
     }
 
     let deadline = Duration::from_millis(args.deadline);
-    let failed = |error| Failure::weida("survey", &error);
-    let mut run = surveyor.survey(&question, deadline).await.map_err(failed)?;
+    let failed = |error| CliError::weida("survey", &error);
+    let mut run = surveyor.survey(&request, deadline).await.map_err(failed)?;
     let mut out = tokio::io::stdout();
-    let (mut answers, mut refusals) = (0, 0);
+    let (mut replies, mut errors) = (0, 0);
     let collecting = async {
-        while let Some(answer) = run.next(args.max_bytes).await {
-            match answer {
-                Ok(answer) => {
-                    answers += 1;
-                    framing::write(args.framing, &mut &answer[..], &mut out, args.max_bytes)
+        while let Some(reply) = run.next(args.max_bytes).await {
+            match reply {
+                Ok(reply) => {
+                    replies += 1;
+                    framing::write(args.framing, &mut &reply[..], &mut out, args.max_bytes)
                         .await
-                        .map_err(|error| Failure::io("write to stdout", error))?;
+                        .map_err(|error| CliError::io("write to stdout", error))?;
                 }
                 Err(error) => {
-                    refusals += 1;
-                    tell!("no answer: {}", Escaped(&error.to_string()));
+                    errors += 1;
+                    status!("no answer: {}", Escaped(&error.to_string()));
                 }
             }
         }
         out.flush()
             .await
-            .map_err(|error| Failure::io("write to stdout", error))
+            .map_err(|error| CliError::io("write to stdout", error))
     };
     tokio::select! {
         biased;
-        () = stopped() => {}
+        () = shutdown_signal() => {}
         done = collecting => done?,
     }
-    let asked = run.respondents();
+    let respondents = run.respondents();
     if args.dial.json {
         let line = serde_json::json!({
-            "schema": 1, "asked": asked, "answers": answers, "errors": refusals,
+            "schema": 1, "asked": respondents, "answers": replies, "errors": errors,
         });
-        tell!("{line}");
+        status!("{line}");
     } else {
-        tell!("{answers} of {asked} answered");
+        status!("{replies} of {respondents} answered");
     }
     drop((run, surveyor));
     client::finish(runtime).await;
-    if answers == 0 {
-        return Err(Failure::no_answer(args.deadline));
+    if replies == 0 {
+        return Err(CliError::no_replies(args.deadline));
     }
     Ok(())
 }

@@ -1,36 +1,36 @@
-//! Text that somebody else chose, made safe for a terminal.
+//! Terminal output: non-panicking writes and escaping of untrusted text.
 
 use std::fmt;
 use std::io::Write;
 
 use crate::args::DialArgs;
-use crate::exit::Failure;
+use crate::exit::CliError;
 
-/// Writes to stdout now; a closed or full one is an error, not a panic.
-pub(crate) fn to_stdout(bytes: &[u8]) -> Result<(), Failure> {
+/// Writes to stdout and flushes. Returns an error instead of panicking if stdout is closed or full.
+pub(crate) fn to_stdout(bytes: &[u8]) -> Result<(), CliError> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes)
         .and_then(|()| out.flush())
-        .map_err(|error| Failure::io("write to stdout", error))
+        .map_err(|error| CliError::io("write to stdout", error))
 }
 
-/// Says a line on stderr, like `eprintln!`, which panics where nobody reads: what a command does does not end because what it
-/// says about it is not heard.
-macro_rules! tell {
+/// Prints a line to stderr. Unlike `eprintln!`, it does not panic if stderr is closed.
+macro_rules! status {
     ($($text:tt)*) => {
         $crate::text::to_stderr(format_args!($($text)*))
     };
 }
-pub(crate) use tell;
+pub(crate) use status;
 
-/// Writes a line to stderr in one piece; one that cannot be written is lost.
+/// Writes a line to stderr with a single write, ignoring errors.
 pub(crate) fn to_stderr(line: fmt::Arguments<'_>) {
     let _: std::io::Result<()> = std::io::stderr()
         .lock()
         .write_all(format!("{line}\n").as_bytes());
 }
 
-/// Prints with control characters escaped, so that a topic cannot move the cursor or retitle the window.
+/// Formats text with control characters escaped, so that it cannot inject terminal escape
+/// sequences.
 pub(crate) struct Escaped<'a>(pub(crate) &'a str);
 
 impl fmt::Display for Escaped<'_> {
@@ -48,13 +48,15 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// What somebody probably means who separates segments as MQTT does. Here a `/` is a character like others, and a topic may
-/// well hold one: one that has a `.` too is left alone.
-pub(crate) fn meant(text: &str) -> Option<String> {
+/// Suggests the weida spelling of a topic that uses MQTT's `/` separator. A `/` is valid in a weida
+/// topic, so text that also contains a `.` gets no suggestion.
+pub(crate) fn suggest_topic(text: &str) -> Option<String> {
     if !text.contains('/') || text.contains('.') {
         return None;
     }
-    let segments = text.split('/').map(|it| if it == "+" { "*" } else { it });
+    let segments = text
+        .split('/')
+        .map(|segment| if segment == "+" { "*" } else { segment });
     let dotted = segments.collect::<Vec<_>>().join(".");
     let dotted = Escaped(&dotted);
     Some(format!(
@@ -62,27 +64,33 @@ pub(crate) fn meant(text: &str) -> Option<String> {
     ))
 }
 
-/// Says [`meant`] to a person.
-pub(crate) fn hint(option: &str, text: &str, dial: &DialArgs) {
-    if let Some(meant) = meant(text).filter(|_| !dial.json) {
-        tell!("{option} '{}': {meant}", Escaped(text));
+/// Prints the suggestion from [`suggest_topic`], if any, unless the output is JSON.
+pub(crate) fn print_topic_hint(option: &str, text: &str, dial: &DialArgs) {
+    if let Some(suggestion) = suggest_topic(text).filter(|_| !dial.json) {
+        status!("{option} '{}': {suggestion}", Escaped(text));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Escaped, meant};
+    use super::{Escaped, suggest_topic};
 
     #[test]
-    fn segments_in_the_spelling_of_mqtt_are_recognised() {
-        let dotted = |text| meant(text).and_then(|it| Some(it.rsplit_once(" mean ")?.1.to_owned()));
+    fn suggests_dots_for_mqtt_style_topics() {
+        let dotted = |text| {
+            suggest_topic(text)
+                .and_then(|suggestion| Some(suggestion.rsplit_once(" mean ")?.1.to_owned()))
+        };
         assert_eq!(dotted("cmd/7/open").as_deref(), Some("'cmd.7.open'?"));
         assert_eq!(dotted("plant/+/#").as_deref(), Some("'plant.*.#'?"));
-        assert_eq!((meant("plant.7"), meant("files.a/b")), (None, None));
+        assert_eq!(
+            (suggest_topic("plant.7"), suggest_topic("files.a/b")),
+            (None, None)
+        );
     }
 
     #[test]
-    fn cli_3_escape_sequences_are_printed_escaped() {
+    fn control_characters_are_escaped() {
         assert_eq!(Escaped("plant.7.ä").to_string(), "plant.7.ä");
         assert_eq!(
             Escaped("a\u{1b}]0;owned\u{7}").to_string(),

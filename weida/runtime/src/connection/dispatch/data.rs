@@ -1,34 +1,34 @@
-//! DATA: a transfer or an exchange for one path.
+//! Dispatches DATA frames: one-way transfers and exchanges.
 
 use bytes::Bytes;
 use weida_core::{ErrorCode, codes};
 use weida_protocol::{DataHeader, DecodeError};
 
-use super::super::arrival::Arrival;
-use super::super::delivery::{Delivered, Offer as _};
+use super::super::delivery::{Offer as _, PendingDelivery};
+use super::super::inbound_stream::InboundStream;
 use super::super::{Connection, SendHalf};
-use crate::listener::table::Served;
-use crate::sequence::{Sequence, SequenceScope};
+use crate::listener::table::EndpointHandler;
+use crate::sequence::{SequenceScope, Sequencer};
 use crate::stream::Incoming;
 use crate::transfer::{IncomingMeta, IncomingRequest, IncomingTransfer};
 
-/// Takes DATA in; gives back a delivery whose queue is full.
-pub(super) fn arrived(
+/// Handles a DATA frame. Returns the delivery if the endpoint's queue is full.
+pub(super) fn handle_data(
     connection: &Connection,
-    arrival: Arrival,
+    stream: InboundStream,
     header: &DataHeader<'_>,
     rest: Bytes,
-) -> Result<Option<Delivered>, DecodeError> {
+) -> Result<Option<PendingDelivery>, DecodeError> {
     let path = header.initiating_endpoint()?;
-    let served = connection.table().served(path);
-    let (on_a_socket, place) = (arrival.on_a_socket, arrival.place);
-    let reply = shape(arrival.reply, on_a_socket, served.as_ref());
-    let meta = IncomingMeta::of(header, connection);
-    let transfer = IncomingTransfer::new(connection.clone(), arrival.recv, rest, meta);
+    let handler = connection.table().get(path);
+    let (is_unix, position) = (stream.is_unix, stream.position);
+    let reply = reply_half(stream.reply, is_unix, handler.as_ref());
+    let meta = IncomingMeta::from_header(header, connection);
+    let transfer = IncomingTransfer::new(connection.clone(), stream.recv, rest, meta);
     let numbered = connection
         .sequence()
         .zip(header.sequence)
-        .map(|(sequence, number)| Number {
+        .map(|(sequence, number)| SequenceNumber {
             sequence,
             scope: SequenceScope {
                 producer: header.producer.as_ref(),
@@ -36,11 +36,11 @@ pub(super) fn arrived(
                 topic: header.topic,
             },
             number,
-            place,
+            position,
         });
-    if (reply.is_none() || on_a_socket) && is_stale(connection, header, path, served.as_ref()) {
+    if (reply.is_none() || is_unix) && is_stale(connection, header, path, handler.as_ref()) {
         if let Some(numbered) = numbered {
-            numbered.refused(connection);
+            numbered.skip(connection);
         }
         if let Some(mut reply) = reply {
             reply.reset(codes::CANCELED);
@@ -49,153 +49,176 @@ pub(super) fn arrived(
         return Ok(None);
     }
     Ok(match reply {
-        None => hand_over(connection, numbered, served, transfer),
+        None => deliver_sequenced(connection, numbered, handler, transfer),
         Some(reply) => {
-            if on_a_socket
+            if is_unix
                 && let Some(numbered) = numbered
-                && !matches!(served, Some(Served::Raw(_) | Served::Replier(_)))
+                && !matches!(
+                    handler,
+                    Some(EndpointHandler::Raw(_) | EndpointHandler::Replier(_))
+                )
             {
-                numbered.refused(connection);
+                numbered.skip(connection);
             }
-            exchange(served, transfer, reply)
+            deliver_exchange(handler, transfer, reply)
         }
     })
 }
 
-/// The number an arrival came under, and whose it is.
-struct Number<'a> {
-    sequence: &'a Sequence,
+/// The sequence number of an inbound transfer, with its scope.
+struct SequenceNumber<'a> {
+    sequence: &'a Sequencer,
     scope: SequenceScope<'a>,
     number: u64,
-    /// Its stream's, among those whose head is missing.
-    place: u64,
+    /// The stream's position among those with an incomplete head.
+    position: u64,
 }
 
-impl Number<'_> {
-    /// The number is used up, and nothing is delivered under it.
-    fn refused(self, connection: &Connection) {
-        self.sequence.refused(connection, self.scope, self.number);
+impl SequenceNumber<'_> {
+    /// Marks the number as received without delivering a message.
+    fn skip(self, connection: &Connection) {
+        self.sequence.skip(connection, self.scope, self.number);
     }
 }
 
-/// The reply half of an exchange, which on a local socket the path alone makes
-/// one: there is always a way back.
-fn shape(reply: Option<SendHalf>, on_a_socket: bool, served: Option<&Served>) -> Option<SendHalf> {
-    match (served, reply) {
-        // Taken one way whatever was meant: the answer is RESET, which a pusher
-        // ignores and a requester takes for a refusal. [wire 20.4]
-        (Some(Served::Puller(_) | Served::Pair(_) | Served::Dish(_)), Some(mut answer))
-            if on_a_socket =>
-        {
-            answer.reset(codes::CANCELED);
+/// Returns the reply half if the stream is an exchange. Unix sockets are always bidirectional, so
+/// there the endpoint type decides.
+fn reply_half(
+    reply: Option<SendHalf>,
+    is_unix: bool,
+    handler: Option<&EndpointHandler>,
+) -> Option<SendHalf> {
+    match (handler, reply) {
+        // Treat the stream as one-way and reset the reply half. A pusher ignores the reset, and a
+        // requester treats it as a rejection.
+        (
+            Some(EndpointHandler::Puller(_) | EndpointHandler::Pair(_) | EndpointHandler::Dish(_)),
+            Some(mut reply),
+        ) if is_unix => {
+            reply.reset(codes::CANCELED);
             None
         }
         (_, reply) => reply,
     }
 }
 
-/// Whether this is a segment older than one that came before on its topic. Late
-/// is lost, whatever serves the path. `[wire 15.4]`
+/// Returns whether this is a segment older than one already received on its topic. Such segments
+/// are dropped regardless of the endpoint type.
 fn is_stale(
     connection: &Connection,
     header: &DataHeader<'_>,
     path: &str,
-    served: Option<&Served>,
+    handler: Option<&EndpointHandler>,
 ) -> bool {
     let Some(segment) = header.segment else {
         return false;
     };
-    let newest = || connection.newest();
-    if !takes_segments(served) || newest().take(path, header.topic, segment, header.layer) {
+    let latest = || connection.latest_segments();
+    if !accepts_segments(handler) || latest().accept(path, header.topic, segment, header.layer) {
         return false;
     }
-    if let Some(Served::Dish(tuned)) = served {
-        tuned.count_stale();
+    if let Some(EndpointHandler::Dish(inbox)) = handler {
+        inbox.count_stale();
     }
     true
 }
 
-/// Whether `served` is handed one-way transfers, and so segments among them.
-fn takes_segments(served: Option<&Served>) -> bool {
-    match served {
-        Some(Served::Puller(_) | Served::Raw(_) | Served::Pair(_) | Served::Dish(_)) => true,
-        Some(Served::Replier(_) | Served::Publisher) | None => false,
+/// Returns whether the endpoint receives one-way transfers, which include segments.
+fn accepts_segments(handler: Option<&EndpointHandler>) -> bool {
+    match handler {
+        Some(
+            EndpointHandler::Puller(_)
+            | EndpointHandler::Raw(_)
+            | EndpointHandler::Pair(_)
+            | EndpointHandler::Dish(_),
+        ) => true,
+        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) | None => false,
     }
 }
 
-/// Gives a one-way transfer to what serves its path, in its turn where arrivals
-/// are numbered.
-fn hand_over(
+/// Delivers a one-way transfer to its endpoint, through the sequencer if it is numbered.
+fn deliver_sequenced(
     connection: &Connection,
-    numbered: Option<Number<'_>>,
-    served: Option<Served>,
+    numbered: Option<SequenceNumber<'_>>,
+    handler: Option<EndpointHandler>,
     transfer: IncomingTransfer,
-) -> Option<Delivered> {
+) -> Option<PendingDelivery> {
     let Some(numbered) = numbered else {
-        return one_way(served, transfer);
+        return deliver_one_way(handler, transfer);
     };
-    let taken = match &served {
-        Some(Served::Puller(_) | Served::Raw(_) | Served::Dish(_)) => true,
-        Some(Served::Pair(seat)) => seat.take(connection),
-        Some(Served::Replier(_) | Served::Publisher) | None => false,
+    let accepted = match &handler {
+        Some(EndpointHandler::Puller(_) | EndpointHandler::Raw(_) | EndpointHandler::Dish(_)) => {
+            true
+        }
+        Some(EndpointHandler::Pair(slot)) => slot.try_claim(connection),
+        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) | None => false,
     };
-    let Number {
+    let SequenceNumber {
         sequence,
         scope,
         number,
-        place,
+        position,
     } = numbered;
-    sequence.arrive(connection, scope, number, transfer, taken, place);
+    sequence.receive(connection, scope, number, transfer, accepted, position);
     None
 }
 
-/// Gives a one-way transfer to whatever serves its path now.
-pub(crate) fn place(connection: &Connection, transfer: IncomingTransfer) -> Option<Delivered> {
+/// Delivers a one-way transfer to the endpoint that is currently registered at its path.
+pub(crate) fn deliver_by_path(
+    connection: &Connection,
+    transfer: IncomingTransfer,
+) -> Option<PendingDelivery> {
     let path = transfer.meta().endpoint.as_deref();
-    let served = path.and_then(|path| connection.table().served(path));
-    one_way(served, transfer)
+    let handler = path.and_then(|path| connection.table().get(path));
+    deliver_one_way(handler, transfer)
 }
 
-/// The column of the table for one-way transfers.
-fn one_way(served: Option<Served>, transfer: IncomingTransfer) -> Option<Delivered> {
-    let refusal = match served {
-        Some(Served::Puller(queue)) => return queue.offer(transfer),
-        Some(Served::Raw(queue)) => return queue.offer(Incoming::Stream(transfer)),
-        Some(Served::Pair(seat)) if seat.take(transfer.link()) => {
-            return seat.queue.offer(transfer);
+/// Delivers or rejects a one-way transfer, depending on the endpoint type.
+fn deliver_one_way(
+    handler: Option<EndpointHandler>,
+    transfer: IncomingTransfer,
+) -> Option<PendingDelivery> {
+    let code = match handler {
+        Some(EndpointHandler::Puller(queue)) => return queue.offer(transfer),
+        Some(EndpointHandler::Raw(queue)) => return queue.offer(Incoming::Stream(transfer)),
+        Some(EndpointHandler::Pair(slot)) if slot.try_claim(transfer.connection_handle()) => {
+            return slot.queue.offer(transfer);
         }
-        Some(Served::Dish(tuned)) => {
-            tuned.take_segment(transfer);
+        Some(EndpointHandler::Dish(inbox)) => {
+            inbox.push_segment(transfer);
             return None;
         }
-        Some(Served::Pair(_)) => codes::LIMIT_EXCEEDED,
-        Some(Served::Replier(_) | Served::Publisher) => codes::UNSUPPORTED,
+        Some(EndpointHandler::Pair(_)) => codes::LIMIT_EXCEEDED,
+        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) => codes::UNSUPPORTED,
         None => codes::UNKNOWN_ENDPOINT,
     };
-    transfer.refuse(refusal);
+    transfer.refuse(code);
     None
 }
 
-/// The column of the table for exchanges.
-fn exchange(
-    served: Option<Served>,
+/// Delivers or rejects an exchange, depending on the endpoint type.
+fn deliver_exchange(
+    handler: Option<EndpointHandler>,
     transfer: IncomingTransfer,
     reply: SendHalf,
-) -> Option<Delivered> {
-    let (stop, code) = match served {
-        Some(Served::Replier(queue)) => {
+) -> Option<PendingDelivery> {
+    let (stop, code) = match handler {
+        Some(EndpointHandler::Replier(queue)) => {
             return queue.offer(IncomingRequest::new(transfer, reply));
         }
-        Some(Served::Raw(queue)) => {
+        Some(EndpointHandler::Raw(queue)) => {
             return queue.offer(Incoming::Exchange(IncomingRequest::new(transfer, reply)));
         }
-        Some(Served::Puller(_) | Served::Pair(_) | Served::Dish(_) | Served::Publisher) => {
-            (codes::UNSUPPORTED, ErrorCode::Unsupported)
-        }
+        Some(
+            EndpointHandler::Puller(_)
+            | EndpointHandler::Pair(_)
+            | EndpointHandler::Dish(_)
+            | EndpointHandler::Publisher,
+        ) => (codes::UNSUPPORTED, ErrorCode::Unsupported),
         None => (codes::UNKNOWN_ENDPOINT, ErrorCode::UnknownEndpoint),
     };
-    // ERROR and FIN on the reply half, then a stop on the request half: a
-    // requester who sees both hears the typed one.
+    // Sends ERROR and FIN on the reply half before stopping the request half, so that a requester
+    // that sees both reports the typed error.
     IncomingRequest::new(transfer, reply).refuse_now(stop, code);
     None
 }

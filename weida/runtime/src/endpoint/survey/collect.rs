@@ -1,4 +1,4 @@
-//! What the respondents of one survey said, on its way to whoever asked.
+//! Sends a survey's requests and buffers the replies for its `SurveyRun`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use weida_core::{Result, codes};
 
 use crate::connection::Connection;
-use crate::sequence::Unstarted;
+use crate::sequence::StartError;
 use crate::stream;
 use crate::transfer::IncomingTransfer;
 
-/// The answers of one survey: at most one for each respondent.
-pub(super) struct Answers {
+/// The replies to one survey; at most one per respondent.
+pub(super) struct SurveyReplies {
     state: Mutex<State>,
     deadline: Option<Instant>,
     late: AtomicU64,
@@ -23,14 +23,14 @@ pub(super) struct Answers {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// Not handed out yet; of a reply only the head is read.
+    /// Replies not yet taken by the run. Only their heads have been read.
     pub(super) ready: VecDeque<Result<IncomingTransfer>>,
-    /// Respondents that may still answer.
+    /// Number of respondents that may still reply.
     pub(super) waiting: usize,
     pub(super) waker: Option<Waker>,
 }
 
-impl Answers {
+impl SurveyReplies {
     pub(super) fn new(respondents: usize, deadline: Option<Instant>) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State {
@@ -50,30 +50,30 @@ impl Answers {
         self.late.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_past(&self, now: Instant) -> bool {
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
-    /// Gives up an answer that came too late, or was not whole in time.
-    pub(super) fn too_late(&self, answer: IncomingTransfer) {
-        answer.refuse(codes::CANCELED);
+    /// Cancels and counts a reply that missed the deadline.
+    pub(super) fn discard_late(&self, reply: IncomingTransfer) {
+        reply.refuse(codes::CANCELED);
         self.late.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// One respondent is done: with an answer, or with nothing to say of it.
-    fn done(&self, now: Instant, answer: Option<Result<IncomingTransfer>>) {
+    /// Records the outcome for one respondent. `None` means that the request was not sent in time.
+    fn complete(&self, now: Instant, outcome: Option<Result<IncomingTransfer>>) {
         let mut late = None;
         let mut state = self.lock();
         state.waiting -= 1;
-        match answer {
-            Some(Ok(reply)) if self.is_past(now) => late = Some(reply),
+        match outcome {
+            Some(Ok(reply)) if self.is_expired(now) => late = Some(reply),
             Some(answer) => state.ready.push_back(answer),
             None => {}
         }
         let waker = state.waker.take();
         drop(state);
         if let Some(reply) = late {
-            self.too_late(reply);
+            self.discard_late(reply);
         }
         if let Some(waker) = waker {
             waker.wake();
@@ -81,32 +81,32 @@ impl Answers {
     }
 }
 
-/// Asks one respondent and waits for its answer, also past the deadline: then it
-/// only counts. Whom no question reached in time is not asked any more.
-pub(super) async fn ask(
+/// Sends the request to one respondent and waits for its reply. Sending stops at the deadline, but
+/// waiting does not, so that late replies are counted.
+pub(super) async fn survey_one(
     connection: Connection,
-    question: Result<[Bytes; 2]>,
-    answers: Arc<Answers>,
+    request: Result<[Bytes; 2]>,
+    replies: Arc<SurveyReplies>,
 ) {
     let exec = connection.shared().exec.clone();
-    let asking = async {
-        let asked = stream::ask(&connection, question?).await;
-        asked.map_err(|unstarted| match unstarted {
-            Unstarted::Lost => connection.loss_error(),
-            Unstarted::Error(error) => error,
+    let send = async {
+        let sent = stream::send_request(&connection, request?).await;
+        sent.map_err(|error| match error {
+            StartError::ConnectionLost => connection.loss_error(),
+            StartError::Failed(error) => error,
         })
     };
-    let asked = match answers.deadline {
-        None => Some(asking.await),
+    let sent = match replies.deadline {
+        None => Some(send.await),
         Some(deadline) => {
-            let left = deadline.saturating_duration_since(exec.now());
-            exec.timeout(left, asking).await
+            let remaining = deadline.saturating_duration_since(exec.now());
+            exec.timeout(remaining, send).await
         }
     };
-    let answer = match asked {
+    let outcome = match sent {
         None => None,
         Some(Err(error)) => Some(Err(error)),
-        Some(Ok(asked)) => Some(asked.reply().await),
+        Some(Ok(sent)) => Some(sent.reply().await),
     };
-    answers.done(exec.now(), answer);
+    replies.complete(exec.now(), outcome);
 }

@@ -1,4 +1,4 @@
-//! One survey in progress.
+//! A survey in progress.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -11,103 +11,104 @@ use bytes::Bytes;
 use tokio::time::Sleep;
 use weida_core::{Result, codes};
 
-use super::collect::{Answers, ask};
+use super::collect::{SurveyReplies, survey_one};
 use crate::connection::{Connection, shared_transfer};
-use crate::cursor::Ordered;
-use crate::exec::{Exec, Scope};
+use crate::cursor::RequestedReport;
+use crate::exec::{Exec, TaskScope};
 use crate::transfer::{IncomingTransfer, TransferMeta};
 
-/// One survey: the answers as they come, and what the deadline cost.
+/// A survey in progress, which yields replies as they arrive.
 ///
-/// Dropping it ends every exchange of it that is still open, with a stop that
-/// says CANCELED. Until then one that a respondent never answers stays open,
-/// also past the deadline, so that what comes late is counted.
+/// Dropping it stops all open exchanges with CANCELED. Until then, unanswered exchanges stay open
+/// even after the deadline, so that late replies are counted.
 pub struct SurveyRun {
     exec: Exec,
-    answers: Arc<Answers>,
-    /// Replies whose body is being read, each as far as it came.
+    replies: Arc<SurveyReplies>,
+    /// Replies whose body is being read, with the bytes read so far.
     reading: Vec<(IncomingTransfer, Vec<u8>)>,
-    /// `None` for a deadline beyond what the clock can tell.
+    /// `None` if the deadline is too far away to represent.
     timer: Option<Pin<Box<Sleep>>>,
-    over: bool,
+    expired: bool,
     respondents: usize,
-    _collectors: Scope,
+    _collectors: TaskScope,
 }
 
 impl SurveyRun {
-    /// Asks each of `asked`, and starts the clock.
+    /// Sends the request to each of `peers` and starts the deadline timer.
     pub(super) fn start(
         exec: &Exec,
-        asked: &[(Connection, Arc<str>)],
+        peers: &[(Connection, Arc<str>)],
         meta: &TransferMeta,
         body: &Bytes,
         deadline: Duration,
     ) -> Self {
         let deadline = exec.now().checked_add(deadline);
-        let answers = Answers::new(asked.len(), deadline);
+        let replies = SurveyReplies::new(peers.len(), deadline);
         let mut collectors = exec.scope();
-        for (connection, path) in asked {
-            let question = question(connection, path, meta, body);
-            collectors.spawn(ask(connection.clone(), question, Arc::clone(&answers)));
+        for (connection, path) in peers {
+            let request = encode_request(connection, path, meta, body);
+            collectors.spawn(survey_one(
+                connection.clone(),
+                request,
+                Arc::clone(&replies),
+            ));
         }
         Self {
-            answers,
+            replies,
             reading: Vec::new(),
             timer: deadline.map(|deadline| Box::pin(exec.sleep_until(deadline))),
-            over: false,
-            respondents: asked.len(),
+            expired: false,
+            respondents: peers.len(),
             _collectors: collectors,
             exec: exec.clone(),
         }
     }
 
-    /// The next answer, whichever is whole first; `None` once the deadline has
-    /// passed or everybody answered.
+    /// Returns the next complete reply, or `None` once the deadline has passed or all respondents
+    /// have replied.
     ///
-    /// A respondent that refused, or was lost, is one `Err` among the answers
-    /// and ends nothing. No body is read before this is called; each takes at
-    /// most `max_bytes`, and one that is longer is an
-    /// [`Error::LimitExceeded`](crate::Error::LimitExceeded). What was not handed
-    /// out by the deadline is late, however much of it had arrived.
+    /// A respondent that rejects the request or disconnects yields one `Err`, and the survey
+    /// continues. Reply bodies are read only during this call. A body longer than `max_bytes`
+    /// yields [`Error::LimitExceeded`](crate::Error::LimitExceeded). Replies that were not returned
+    /// by the deadline count as late, even if they had arrived.
     ///
     /// # Cancel safety
     ///
-    /// Safe: what was read stays here for the next call.
+    /// This method is cancel safe. Partially read replies are kept for the next call.
     pub async fn next(&mut self, max_bytes: usize) -> Option<Result<Vec<u8>>> {
         poll_fn(|cx| self.poll_next(cx, max_bytes)).await
     }
 
-    /// Replies that came after the deadline, or were not handed out by then:
-    /// thrown away, and counted.
+    /// Returns the number of replies discarded because they were not returned by the deadline.
     pub fn late(&self) -> u64 {
-        let counted = self.answers.late();
-        if !self.answers.is_past(self.exec.now()) {
+        let counted = self.replies.late();
+        if !self.replies.is_expired(self.exec.now()) {
             return counted;
         }
-        let ready = self.answers.lock().ready.iter().flatten().count();
+        let ready = self.replies.lock().ready.iter().flatten().count();
         counted + (ready + self.reading.len()) as u64
     }
 
-    /// How many respondents were asked.
+    /// Returns the number of respondents that were surveyed.
     pub fn respondents(&self) -> usize {
         self.respondents
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Option<Result<Vec<u8>>>> {
-        if self.over {
+        if self.expired {
             return Poll::Ready(None);
         }
         if let Some(timer) = &mut self.timer
             && timer.as_mut().poll(cx).is_ready()
         {
-            self.over = true;
-            self.sweep();
+            self.expired = true;
+            self.discard_buffered();
             return Poll::Ready(None);
         }
-        let nobody_left = {
-            let mut state = self.answers.lock();
-            while let Some(answer) = state.ready.pop_front() {
-                match answer {
+        let all_replied = {
+            let mut state = self.replies.lock();
+            while let Some(outcome) = state.ready.pop_front() {
+                match outcome {
                     Ok(reply) => self.reading.push((reply, Vec::new())),
                     Err(error) => return Poll::Ready(Some(Err(error))),
                 }
@@ -115,46 +116,45 @@ impl SurveyRun {
             state.waker = Some(cx.waker().clone());
             state.waiting == 0
         };
-        for at in 0..self.reading.len() {
-            let (reply, body) = &mut self.reading[at];
+        for index in 0..self.reading.len() {
+            let (reply, body) = &mut self.reading[index];
             if let Poll::Ready(read) = reply.poll_capped(cx, body, max) {
-                let (_, body) = self.reading.swap_remove(at);
+                let (_, body) = self.reading.swap_remove(index);
                 return Poll::Ready(Some(read.map(|()| body)));
             }
         }
-        if nobody_left && self.reading.is_empty() {
+        if all_replied && self.reading.is_empty() {
             return Poll::Ready(None);
         }
         Poll::Pending
     }
 
-    /// The deadline passed: what is here is late.
-    fn sweep(&mut self) {
-        let ready = std::mem::take(&mut self.answers.lock().ready);
+    /// Discards all buffered replies as late.
+    fn discard_buffered(&mut self) {
+        let ready = std::mem::take(&mut self.replies.lock().ready);
         let reading = self.reading.drain(..).map(|(reply, _)| reply);
         for reply in ready.into_iter().flatten().chain(reading) {
-            self.answers.too_late(reply);
+            self.replies.discard_late(reply);
         }
     }
 }
 
-/// The frame of the question to one respondent.
-fn question(
+/// Encodes the request for one respondent.
+fn encode_request(
     connection: &Connection,
     path: &str,
     meta: &TransferMeta,
     body: &Bytes,
 ) -> Result<[Bytes; 2]> {
-    let head = meta.frame(path, &Ordered::unread(connection, meta))?;
+    let head = meta.frame(path, &RequestedReport::untracked(connection, meta))?;
     connection.check_header(head.header_bytes())?;
     Ok(shared_transfer(head, body))
 }
 
 impl Drop for SurveyRun {
     fn drop(&mut self) {
-        // The collectors' streams go with their tasks; these are no longer
-        // theirs.
-        let ready = std::mem::take(&mut self.answers.lock().ready);
+        // Streams owned by the collector tasks are stopped when the scope is dropped.
+        let ready = std::mem::take(&mut self.replies.lock().ready);
         let reading = self.reading.drain(..).map(|(reply, _)| reply);
         for reply in ready.into_iter().flatten().chain(reading) {
             reply.refuse(codes::CANCELED);

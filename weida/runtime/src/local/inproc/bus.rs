@@ -1,4 +1,4 @@
-//! The bus names of this process. `[wire 20.6]`
+//! The process-wide registry of bus names.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -7,46 +7,45 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use weida_core::{Error, Result};
 
-use super::{Allowance, End};
+use super::{InprocLink, LinkLimits};
 
-/// What answers on a bus name.
-pub(crate) trait Bus: Send + Sync + 'static {
-    /// Takes in the far end of a dial, or says why not.
+/// A listener bound to a bus name.
+pub(crate) trait BusListener: Send + Sync + 'static {
+    /// Accepts the server end of a new link.
     ///
     /// # Errors
     ///
-    /// The dial's failure.
-    fn admit(&self, end: End) -> Result<()>;
-    /// What whoever answers allows its end of a link.
-    fn allowance(&self) -> Allowance;
+    /// Returns the error with which the dial fails.
+    fn admit(&self, end: InprocLink) -> Result<()>;
+    /// Returns the limits for the server end of a link.
+    fn link_limits(&self) -> LinkLimits;
 }
 
-/// The one table of a process: a bus name must mean the same to every runtime
-/// in it. Bounded by what the application binds.
-struct Names {
-    bound: Mutex<HashMap<Arc<str>, Arc<dyn Bus>>>,
+/// The bound names. The registry is global so that all runtimes in a process share it.
+struct BusRegistry {
+    bound: Mutex<HashMap<Arc<str>, Arc<dyn BusListener>>>,
     changed: Notify,
 }
 
-static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
+static REGISTRY: LazyLock<BusRegistry> = LazyLock::new(|| BusRegistry {
     bound: Mutex::default(),
     changed: Notify::new(),
 });
 
-impl Names {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<dyn Bus>>> {
+impl BusRegistry {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<dyn BusListener>>> {
         self.bound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A bound name; dropping it frees the name.
+/// Guard for a bound name. Dropping it releases the name.
 #[derive(Debug)]
-pub(crate) struct Registered(Arc<str>);
+pub(crate) struct BusRegistration(Arc<str>);
 
-impl Drop for Registered {
+impl Drop for BusRegistration {
     fn drop(&mut self) {
-        let gone = NAMES.lock().remove(&self.0);
-        drop(gone); // outside the lock
+        let removed = REGISTRY.lock().remove(&self.0);
+        drop(removed); // outside the lock
     }
 }
 
@@ -54,33 +53,33 @@ impl Drop for Registered {
 ///
 /// # Errors
 ///
-/// [`Error::AlreadyRegistered`] when something in this process answers on it.
-pub(crate) fn register(name: &str, bus: Arc<dyn Bus>) -> Result<Registered> {
+/// Returns [`Error::AlreadyRegistered`] if the name is already bound.
+pub(crate) fn register(name: &str, bus: Arc<dyn BusListener>) -> Result<BusRegistration> {
     let name: Arc<str> = name.into();
-    let mut bound = NAMES.lock();
+    let mut bound = REGISTRY.lock();
     if bound.contains_key(&name) {
         return Err(Error::AlreadyRegistered);
     }
     bound.insert(Arc::clone(&name), bus);
     drop(bound);
-    NAMES.changed.notify_waiters();
-    Ok(Registered(name))
+    REGISTRY.changed.notify_waiters();
+    Ok(BusRegistration(name))
 }
 
-/// What answers on `name` now.
-pub(crate) fn find(name: &str) -> Option<Arc<dyn Bus>> {
-    NAMES.lock().get(name).cloned()
+/// Returns the listener bound to `name`.
+pub(crate) fn find(name: &str) -> Option<Arc<dyn BusListener>> {
+    REGISTRY.lock().get(name).cloned()
 }
 
-/// Resolves once something answers on `name`. `[weida RD-6]`
+/// Waits until `name` is bound.
 ///
 /// # Cancel safety
 ///
-/// Safe.
-pub(crate) async fn bound(name: &str) {
+/// This function is cancel safe.
+pub(crate) async fn wait_until_bound(name: &str) {
     loop {
-        let mut changed = pin!(NAMES.changed.notified());
-        // Registered before looking, or a bind in between is missed.
+        let mut changed = pin!(REGISTRY.changed.notified());
+        // Register before checking, to avoid a lost wakeup.
         changed.as_mut().enable();
         if find(name).is_some() {
             return;

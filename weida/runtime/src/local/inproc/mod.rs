@@ -1,12 +1,11 @@
-//! Messaging inside one process: named buses, streams of shared buffers.
+//! The in-process transport: named buses and streams of shared buffers.
 //!
-//! A bus name is the whole address. It proves nobody: a peer in the same
-//! process is `None`. `[weida S8-3, TR-7]`
+//! The bus name is the complete address. Peers are anonymous.
 
 mod bus;
-mod end;
+mod link;
 mod pipe;
 
-pub(crate) use bus::{Bus, Registered, bound, find, register};
-pub(crate) use end::{Allowance, End};
+pub(crate) use bus::{BusListener, BusRegistration, find, register, wait_until_bound};
+pub(crate) use link::{InprocLink, LinkLimits};
 pub(crate) use pipe::{PipeReader, PipeWriter};

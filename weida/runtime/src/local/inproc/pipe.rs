@@ -1,8 +1,7 @@
-//! One direction of an in-process stream: shared buffers, bounded by a window.
+//! One direction of an in-process stream.
 //!
-//! A chunk goes from writer to reader without a copy. Unread bytes are bounded
-//! by the reader's stream window and unread chunks by a count, so that tiny
-//! writes cannot add up to more than their bytes say. `[weida INV-2, INV-14]`
+//! Chunks pass from writer to reader without copying. The reader's stream window bounds the unread
+//! bytes. The number of unread chunks is bounded too, which limits the overhead of tiny writes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,17 +13,17 @@ use bytes::Bytes;
 use tokio::io::ReadBuf;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::end::{Closed, Side};
-use crate::connection::{RecvFail, SendFail};
+use super::link::{LinkClose, Side};
+use crate::connection::{RecvError, SendError};
 
-/// Unread chunks one stream holds; a writer of tiny ones waits.
+/// Maximum number of unread chunks per stream.
 const MAX_CHUNKS: usize = 1024;
 
-/// The state both ends of one direction share.
+/// State shared by a writer and its reader.
 pub(super) struct Pipe {
     state: Mutex<State>,
     window: usize,
-    /// Which end of the link writes.
+    /// The side of the link that writes.
     writer: Side,
 }
 
@@ -32,22 +31,22 @@ pub(super) struct Pipe {
 struct State {
     chunks: VecDeque<Bytes>,
     bytes: usize,
-    end: End,
-    /// The reader wants no more, with this code.
+    end: WriteState,
+    /// The code with which the reader stopped the stream.
     stopped: Option<u64>,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// Whoever follows the writer's side without owning it.
-    followers: Vec<Waker>,
+    /// Tasks waiting for the receipt.
+    receipt_wakers: Vec<Waker>,
 }
 
 #[derive(Clone, Debug, Default)]
-enum End {
+enum WriteState {
     #[default]
     Open,
     Fin,
     Reset(u64),
-    Lost(Closed),
+    Lost(LinkClose),
 }
 
 impl Pipe {
@@ -55,19 +54,17 @@ impl Pipe {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The link is gone. What was written is still read; a FIN that was
-    /// written holds. `[weida TX-10]`
-    pub(super) fn lose(&self, closed: &Closed) {
+    /// Marks the link as closed. Buffered data and an earlier FIN remain readable.
+    pub(super) fn on_link_closed(&self, closed: &LinkClose) {
         let mut state = self.lock();
-        if matches!(state.end, End::Open) {
-            state.end = End::Lost(closed.clone());
+        if matches!(state.end, WriteState::Open) {
+            state.end = WriteState::Lost(closed.clone());
         }
         wake_all(state);
     }
 }
 
-/// A pipe of at most `window` unread bytes, written by `writer`. Both ends hold a share of `permit`
-/// until they are done.
+/// Creates a pipe that buffers at most `window` bytes. Both ends hold `permit` until they are done.
 pub(super) fn pipe(
     writer: Side,
     window: usize,
@@ -89,45 +86,47 @@ pub(super) fn pipe(
     (writer, reader, pipe)
 }
 
-// === impl PipeWriter ===
-
 /// The writing end.
 pub(crate) struct PipeWriter {
     pipe: Arc<Pipe>,
-    /// Given back with the FIN or the reset: a receipt that is kept occupies
-    /// nothing.
+    /// Released at the FIN or reset, so that a retained receipt does not count against the stream
+    /// limit.
     permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl PipeWriter {
-    pub(crate) fn poll_write(&self, cx: &Context<'_>, buf: &[u8]) -> Poll<Result<usize, SendFail>> {
+    pub(crate) fn poll_write(
+        &self,
+        cx: &Context<'_>,
+        buf: &[u8],
+    ) -> Poll<Result<usize, SendError>> {
         let mut state = self.pipe.lock();
-        match self.room(&mut state, cx) {
+        match self.poll_capacity(&mut state, cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Err(fail)) => Poll::Ready(Err(fail)),
-            Poll::Ready(Ok(room)) => {
-                let taken = room.min(buf.len());
-                state.push(Bytes::copy_from_slice(&buf[..taken]));
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            Poll::Ready(Ok(capacity)) => {
+                let len = capacity.min(buf.len());
+                state.push(Bytes::copy_from_slice(&buf[..len]));
                 wake_reader(state);
-                Poll::Ready(Ok(taken))
+                Poll::Ready(Ok(len))
             }
         }
     }
 
-    /// Hands `chunks` over without copying them; what is left stays in them.
-    pub(crate) async fn write_chunks(&self, chunks: &mut [Bytes]) -> Result<(), SendFail> {
+    /// Writes `chunks` without copying. Unwritten data remains in `chunks`.
+    pub(crate) async fn write_chunks(&self, chunks: &mut [Bytes]) -> Result<(), SendError> {
         poll_fn(|cx| {
             let mut state = self.pipe.lock();
             for chunk in chunks.iter_mut() {
                 while !chunk.is_empty() {
-                    match self.room(&mut state, cx) {
+                    match self.poll_capacity(&mut state, cx) {
                         Poll::Pending => {
                             wake_reader(state);
                             return Poll::Pending;
                         }
-                        Poll::Ready(Err(fail)) => return Poll::Ready(Err(fail)),
-                        Poll::Ready(Ok(room)) => {
-                            let part = chunk.split_to(room.min(chunk.len()));
+                        Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
+                        Poll::Ready(Ok(capacity)) => {
+                            let part = chunk.split_to(capacity.min(chunk.len()));
                             state.push(part);
                         }
                     }
@@ -140,61 +139,67 @@ impl PipeWriter {
         .await
     }
 
-    fn room(&self, state: &mut State, cx: &Context<'_>) -> Poll<Result<usize, SendFail>> {
-        if let Err(fail) = state.check(self.pipe.writer) {
-            return Poll::Ready(Err(fail));
+    fn poll_capacity(&self, state: &mut State, cx: &Context<'_>) -> Poll<Result<usize, SendError>> {
+        if let Err(error) = state.check(self.pipe.writer) {
+            return Poll::Ready(Err(error));
         }
-        let room = self.pipe.window.saturating_sub(state.bytes);
-        if room == 0 || state.chunks.len() >= MAX_CHUNKS {
+        let capacity = self.pipe.window.saturating_sub(state.bytes);
+        if capacity == 0 || state.chunks.len() >= MAX_CHUNKS {
             state.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        Poll::Ready(Ok(room))
+        Poll::Ready(Ok(capacity))
     }
 
-    pub(crate) fn finish(&mut self) -> Result<(), SendFail> {
+    pub(crate) fn finish(&mut self) -> Result<(), SendError> {
         self.permit = None;
         let mut state = self.pipe.lock();
         match state.end {
-            // A stop is seen by whoever asks for the receipt.
-            End::Open => state.end = End::Fin,
-            End::Fin | End::Reset(_) => return Err(SendFail::Closed),
-            End::Lost(_) => {}
+            // If the reader stopped the stream, the receipt reports it.
+            WriteState::Open => state.end = WriteState::Fin,
+            WriteState::Fin | WriteState::Reset(_) => return Err(SendError::Closed),
+            WriteState::Lost(_) => {}
         }
         wake_all(state);
         Ok(())
     }
 
-    /// Abandons the payload; after the FIN there is nothing left to abandon.
+    /// Resets the stream. Has no effect after the FIN.
     pub(crate) fn reset(&mut self, code: u64) {
         self.permit = None;
         let mut state = self.pipe.lock();
-        if matches!(state.end, End::Open) {
-            state.end = End::Reset(code);
+        if matches!(state.end, WriteState::Open) {
+            state.end = WriteState::Reset(code);
             state.chunks.clear();
             state.bytes = 0;
         }
         wake_all(state);
     }
 
-    /// Resolves with the FIN, which is the receipt here: the other end holds
-    /// what was written. Holds nothing but the state.
-    pub(crate) fn settled(&self) -> impl Future<Output = Result<(), SendFail>> + Send + use<> {
+    /// Returns a future for the receipt. In process, the FIN is the receipt, because the reader
+    /// already has the data. The future does not hold the stream permit.
+    pub(crate) fn acknowledged(
+        &self,
+    ) -> impl Future<Output = Result<(), SendError>> + Send + use<> {
         let pipe = Arc::clone(&self.pipe);
         poll_fn(move |cx| {
             let mut state = pipe.lock();
             match (&state.end, state.stopped) {
-                (End::Open, None) => {
-                    if !state.followers.iter().any(|it| it.will_wake(cx.waker())) {
-                        state.followers.push(cx.waker().clone());
+                (WriteState::Open, None) => {
+                    if !state
+                        .receipt_wakers
+                        .iter()
+                        .any(|waker| waker.will_wake(cx.waker()))
+                    {
+                        state.receipt_wakers.push(cx.waker().clone());
                     }
                     Poll::Pending
                 }
-                (_, Some(code)) => Poll::Ready(Err(SendFail::Stopped(code))),
-                (End::Fin, None) => Poll::Ready(Ok(())),
-                (End::Reset(_), None) => Poll::Ready(Err(SendFail::Closed)),
-                (End::Lost(closed), None) => {
-                    Poll::Ready(Err(SendFail::Lost(closed.seen_by(pipe.writer))))
+                (_, Some(code)) => Poll::Ready(Err(SendError::Stopped(code))),
+                (WriteState::Fin, None) => Poll::Ready(Ok(())),
+                (WriteState::Reset(_), None) => Poll::Ready(Err(SendError::Closed)),
+                (WriteState::Lost(closed), None) => {
+                    Poll::Ready(Err(SendError::Lost(closed.seen_by(pipe.writer))))
                 }
             }
         })
@@ -207,8 +212,6 @@ impl fmt::Debug for PipeWriter {
     }
 }
 
-// === impl PipeReader ===
-
 /// The reading end.
 pub(crate) struct PipeReader {
     pipe: Arc<Pipe>,
@@ -220,7 +223,7 @@ impl PipeReader {
         &self,
         cx: &Context<'_>,
         max: usize,
-    ) -> Poll<Result<Option<Bytes>, RecvFail>> {
+    ) -> Poll<Result<Option<Bytes>, RecvError>> {
         let mut state = self.pipe.lock();
         if let Some(chunk) = state.pop(max) {
             wake_writer(state);
@@ -239,7 +242,7 @@ impl PipeReader {
         &self,
         cx: &Context<'_>,
         buf: &mut ReadBuf<'_>,
-    ) -> Poll<Result<(), RecvFail>> {
+    ) -> Poll<Result<(), RecvError>> {
         let mut state = self.pipe.lock();
         let before = buf.filled().len();
         while buf.remaining() > 0
@@ -260,12 +263,12 @@ impl PipeReader {
         }
     }
 
-    /// Wants no more. A payload that is whole already keeps its receipt.
+    /// Stops the stream. A stream that is already finished keeps its successful receipt.
     pub(crate) fn stop(&self, code: u64) {
         let mut state = self.pipe.lock();
         state.chunks.clear();
         state.bytes = 0;
-        if matches!(state.end, End::Open) && state.stopped.is_none() {
+        if matches!(state.end, WriteState::Open) && state.stopped.is_none() {
             state.stopped = Some(code);
         }
         wake_all(state);
@@ -280,12 +283,10 @@ impl fmt::Debug for PipeReader {
 
 impl Drop for PipeReader {
     fn drop(&mut self) {
-        // Nobody will read this: the writer must not wait for room for ever.
+        // Otherwise the writer would wait for capacity forever.
         self.stop(weida_core::codes::CANCELED);
     }
 }
-
-// === impl State ===
 
 impl State {
     fn push(&mut self, chunk: Bytes) {
@@ -306,24 +307,24 @@ impl State {
         Some(chunk)
     }
 
-    /// Whether the writer may go on.
-    fn check(&self, writer: Side) -> Result<(), SendFail> {
+    /// Returns an error if the stream is no longer writable.
+    fn check(&self, writer: Side) -> Result<(), SendError> {
         match (&self.end, self.stopped) {
-            (End::Open, None) => Ok(()),
-            (End::Open | End::Fin, Some(code)) => Err(SendFail::Stopped(code)),
-            (End::Lost(closed), _) => Err(SendFail::Lost(closed.seen_by(writer))),
-            (End::Fin, None) | (End::Reset(_), _) => Err(SendFail::Closed),
+            (WriteState::Open, None) => Ok(()),
+            (WriteState::Open | WriteState::Fin, Some(code)) => Err(SendError::Stopped(code)),
+            (WriteState::Lost(closed), _) => Err(SendError::Lost(closed.seen_by(writer))),
+            (WriteState::Fin, None) | (WriteState::Reset(_), _) => Err(SendError::Closed),
         }
     }
 
-    /// How reading ends once no chunk is left; `None` while it goes on.
-    fn ended(&self, reader: Side) -> Option<Result<(), RecvFail>> {
+    /// Returns the result of reading past the last chunk, or `None` if the stream is still open.
+    fn ended(&self, reader: Side) -> Option<Result<(), RecvError>> {
         match &self.end {
-            End::Open if self.stopped.is_some() => Some(Err(RecvFail::Closed)),
-            End::Open => None,
-            End::Fin => Some(Ok(())),
-            End::Reset(code) => Some(Err(RecvFail::Reset(*code))),
-            End::Lost(closed) => Some(Err(RecvFail::Lost(closed.seen_by(reader)))),
+            WriteState::Open if self.stopped.is_some() => Some(Err(RecvError::Closed)),
+            WriteState::Open => None,
+            WriteState::Fin => Some(Ok(())),
+            WriteState::Reset(code) => Some(Err(RecvError::Reset(*code))),
+            WriteState::Lost(closed) => Some(Err(RecvError::Lost(closed.seen_by(reader)))),
         }
     }
 }
@@ -346,11 +347,11 @@ fn wake_writer(mut state: MutexGuard<'_, State>) {
 
 fn wake_all(mut state: MutexGuard<'_, State>) {
     let wakers = [state.reader.take(), state.writer.take()];
-    let followers = std::mem::take(&mut state.followers);
+    let receipt_wakers = std::mem::take(&mut state.receipt_wakers);
     drop(state);
     wakers
         .into_iter()
         .flatten()
-        .chain(followers)
+        .chain(receipt_wakers)
         .for_each(Waker::wake);
 }

@@ -1,4 +1,4 @@
-//! A listening socket that hands out sockets the reactor does not know.
+//! A listening socket whose accepted sockets are not registered with Tokio.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -8,20 +8,20 @@ use rustix::net::SocketFlags;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-use super::socket::Socket;
+use super::socket::LazyUnixSocket;
 use crate::exec::Exec;
 
-/// Accepts connections of one socket file.
+/// Accepts connections on a socket file.
 #[derive(Debug)]
-pub(crate) struct Acceptor {
-    /// The listening socket. Tokio's listener would register all it accepts; of
-    /// a stream nothing is used but that it tells when a call is due.
+pub(crate) struct UnixAcceptor {
+    /// The listening socket, wrapped as a stream only for readiness events. Tokio's listener would
+    /// register every accepted socket.
     listener: UnixStream,
     exec: Exec,
 }
 
-impl Acceptor {
-    /// Takes in a listening socket that does not block.
+impl UnixAcceptor {
+    /// Wraps a non-blocking listening socket.
     pub(crate) fn new(exec: &Exec, listener: UnixListener) -> io::Result<Self> {
         let _context = exec.handle().enter();
         Ok(Self {
@@ -30,20 +30,20 @@ impl Acceptor {
         })
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     ///
     /// # Cancel safety
     ///
-    /// Safe: none is taken.
-    pub(crate) async fn accept(&self) -> io::Result<Socket> {
+    /// This method is cancel safe.
+    pub(crate) async fn accept(&self) -> io::Result<LazyUnixSocket> {
         let next = || self.try_accept();
         self.listener.async_io(Interest::READABLE, next).await
     }
 
-    /// The next connection, if it is there.
-    pub(crate) fn try_accept(&self) -> io::Result<Socket> {
+    /// Accepts the next connection without waiting.
+    pub(crate) fn try_accept(&self) -> io::Result<LazyUnixSocket> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let accepted = rustix::net::accept_with(&self.listener, flags)?;
-        Ok(Socket::new(&self.exec, accepted))
+        Ok(LazyUnixSocket::new(&self.exec, accepted))
     }
 }

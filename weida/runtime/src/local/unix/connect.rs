@@ -1,4 +1,4 @@
-//! Dialling a socket, and the control connection it begins with.
+//! Connects to a Unix socket and opens the control socket of a group.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,27 +11,27 @@ use bytes::Bytes;
 use socket2::SockAddr;
 use tokio::sync::OnceCell;
 use weida_core::{Result, UnixAddr};
-use weida_protocol::local::{Opening, TOKEN_LEN, Token};
+use weida_protocol::local::{ConnectionPreface, GroupToken, TOKEN_LEN};
 
-use super::group::{Group, Role};
-use super::socket::Socket;
+use super::group::{GroupRole, SocketGroup};
+use super::socket::LazyUnixSocket;
 use crate::exec::Exec;
-use crate::shared::Shared;
+use crate::shared::RuntimeShared;
 
-/// A control connection before HELLO, and the bytes that came early.
+/// A control socket before HELLO, with the bytes already read from it.
 #[derive(Debug)]
-pub(crate) struct Control {
-    pub(crate) socket: Socket,
+pub(crate) struct ControlSocket {
+    pub(crate) socket: LazyUnixSocket,
     pub(crate) early: Bytes,
 }
 
-/// Connects the control connection and takes the group's token.
+/// Connects the control socket and reads the group token.
 ///
 /// # Errors
 ///
-/// The system's, when nobody listens or may not be reached, or this process is
-/// out of descriptors; of kind `TimedOut` when no token comes in time.
-pub(crate) async fn dial(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Group> {
+/// Returns the I/O error from connecting, or one of kind `TimedOut` if the token does not arrive in
+/// time.
+pub(crate) async fn dial(shared: &Arc<RuntimeShared>, addr: &UnixAddr) -> Result<SocketGroup> {
     let path = Path::new(&addr.socket);
     let limit = shared.config.limits.hello_timeout();
     let socket = match shared
@@ -40,13 +40,13 @@ pub(crate) async fn dial(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Group>
         .await
     {
         Some(connected) => connected?,
-        // Once more, for what the system says of it.
-        None => Socket::connect(&shared.exec, &SockAddr::unix(path)?)?,
+        // Try once more to obtain the underlying error.
+        None => LazyUnixSocket::connect(&shared.exec, &SockAddr::unix(path)?)?,
     };
-    let entered = async {
+    let handshake = async {
         let peer = socket.principal()?;
         let mut opening = Vec::new();
-        Opening::Control.encode(&mut opening);
+        ConnectionPreface::Control.encode(&mut opening);
         write_all(&socket, &opening).await?;
         let mut early = Vec::with_capacity(128);
         while early.len() < TOKEN_LEN {
@@ -63,10 +63,10 @@ pub(crate) async fn dial(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Group>
         let token = early.split_to(TOKEN_LEN);
         Ok((socket, peer, token, early))
     };
-    let entered = shared.exec.timeout(limit, entered).await;
-    let (socket, peer, token, early) = match entered {
-        Some(entered) => entered?,
-        // A server without a place or a descriptor for one more, perhaps: not for ever.
+    let handshake = shared.exec.timeout(limit, handshake).await;
+    let (socket, peer, token, early) = match handshake {
+        Some(handshake) => handshake?,
+        // The server may be temporarily out of permits or descriptors, so this error is retryable.
         None => {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -76,45 +76,45 @@ pub(crate) async fn dial(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Group>
         }
     };
     let token: [u8; TOKEN_LEN] = token[..].try_into().expect("the token has TOKEN_LEN bytes");
-    let role = Role::Dialler {
+    let role = GroupRole::Client {
         path: path.into(),
-        held: Mutex::new(VecDeque::new()),
+        unconfirmed: Mutex::new(VecDeque::new()),
         reaping: AtomicBool::new(false),
         parking: OnceCell::new(),
     };
-    let control = Control { socket, early };
-    Ok(Group::new(
+    let control = ControlSocket { socket, early };
+    Ok(SocketGroup::new(
         shared,
         role,
-        Token::from_bytes(token),
+        GroupToken::from_bytes(token),
         peer,
         control,
     ))
 }
 
-/// Connects to the socket at `path`; waits while the kernel's queue is full or
-/// this process is out of descriptors.
+/// Connects to the socket at `path`, retrying while its backlog is full or this process is out of
+/// descriptors.
 ///
 /// # Cancel safety
 ///
-/// Safe.
-pub(super) async fn connect(exec: &Exec, path: &Path) -> io::Result<Socket> {
+/// This function is cancel safe.
+pub(super) async fn connect(exec: &Exec, path: &Path) -> io::Result<LazyUnixSocket> {
     let addr = SockAddr::unix(path)?;
-    let mut wait = FIRST_WAIT;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        match Socket::connect(exec, &addr) {
+        match LazyUnixSocket::connect(exec, &addr) {
             Ok(socket) => return Ok(socket),
-            Err(error) if is_shortage(&error) => {
-                exec.sleep(wait).await;
-                wait = (wait * 2).min(LAST_WAIT);
+            Err(error) if is_resource_exhaustion(&error) => {
+                exec.sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Whether time may help: a full kernel queue, or no descriptor or buffer left.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
+/// Returns whether `error` is a temporary lack of backlog space, descriptors or memory.
+pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
     const ENOMEM: i32 = 12;
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
@@ -126,11 +126,11 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
         )
 }
 
-const FIRST_WAIT: Duration = Duration::from_millis(1);
-const LAST_WAIT: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Writes all of `bytes`.
-pub(crate) async fn write_all(socket: &Socket, mut bytes: &[u8]) -> io::Result<()> {
+pub(crate) async fn write_all(socket: &LazyUnixSocket, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match socket.try_write(bytes) {
             Ok(written) => bytes = &bytes[written..],

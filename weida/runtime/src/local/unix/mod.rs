@@ -1,30 +1,31 @@
-//! Messaging over `AF_UNIX` sockets: the kernel proves the peer. `[wire 20]`
+//! The Unix socket transport. The kernel authenticates the peer.
 //!
 //! ```text
-//!            control ── HELLO both ways, then open for life ──┐
-//! dialler ── transfer ── one stream and its answer ───────────┼── group ── server
-//!            reverse ── parked, one stream back ──────────────┘
+//!           control ── HELLO both ways, then stays open ──┐
+//! client ── transfer ── one stream and its reply ─────────┼── group ── server
+//!           reverse ── parked, for one stream back ───────┘
 //! ```
 //!
-//! One OS connection carries one stream. What ties them to a peer is a token of
-//! the server's *and* what the kernel says of whoever connected; the token
-//! alone opens nothing. `[weida TR-4]`
+//! Each socket carries one stream, and the sockets of one client form a *group*, which acts as a
+//! connection. A socket joins a group by presenting the token that the server issued. Its kernel
+//! credentials must match too, so the token alone grants nothing. See
+//! `docs/wire-protocol.md#local-transports`.
 
 mod acceptor;
 mod connect;
 mod group;
-mod node;
 mod opening;
 mod recv;
 mod send;
 mod socket;
-mod wire;
+mod socket_file;
+mod stream_socket;
 
-pub(crate) use acceptor::Acceptor;
-pub(crate) use connect::{Control, dial, write_all};
-pub(crate) use group::{Group, Groups, Inbound, Knock, Role};
-pub(crate) use node::{BACKLOG, Node};
+pub(crate) use acceptor::UnixAcceptor;
+pub(crate) use connect::{ControlSocket, dial, write_all};
+pub(crate) use group::{FlushRequest, GroupEvent, GroupRole, GroupTable, SocketGroup};
 pub(crate) use opening::{FIRST_READ_BYTES, read_opening, wait_for_opening};
 pub(crate) use recv::UnixRecv;
 pub(crate) use send::UnixSend;
-pub(crate) use socket::{Socket, left};
+pub(crate) use socket::{LazyUnixSocket, wait_for_hangup};
+pub(crate) use socket_file::{BACKLOG, SocketFile};

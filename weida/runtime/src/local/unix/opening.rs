@@ -1,32 +1,30 @@
-//! What a dialler writes first on every socket. `[wire 20.2]`
+//! Reads the opening: the first bytes that a client writes on each socket, which state its purpose.
 
 use std::io;
 
 use bytes::Bytes;
 use weida_protocol::Decoded;
-use weida_protocol::local::Opening;
+use weida_protocol::local::ConnectionPreface;
 
-use super::socket::Socket;
+use super::socket::LazyUnixSocket;
 
-/// What the first read of a socket takes: an opening and, nearly always, a
-/// whole small message behind it.
+/// Size of the first read, enough for the opening and a typical small message.
 pub(crate) const FIRST_READ_BYTES: usize = 4 << 10;
 
-/// Reads what is there onto `early`; the opening if it is whole, with what
-/// followed it, and an error if there will be none: such a socket is closed
-/// without a word.
+/// Appends available bytes to `early`. Returns the opening and the bytes after it once it is
+/// complete. Fails if it is invalid or the socket closed.
 pub(crate) fn read_opening(
-    socket: &Socket,
+    socket: &LazyUnixSocket,
     early: &mut Vec<u8>,
-) -> Result<Option<(Opening, Bytes)>, ()> {
+) -> Result<Option<(ConnectionPreface, Bytes)>, ()> {
     match socket.try_read(early) {
         Ok(0) => return Err(()),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
         Err(_) => return Err(()),
     }
-    match Opening::decode(early) {
-        // Copied, so that a queued message holds no more than it has.
+    match ConnectionPreface::decode(early) {
+        // Copy, so that a queued message does not keep the whole read buffer alive.
         Ok(Decoded::Value { value, consumed }) => {
             Ok(Some((value, Bytes::copy_from_slice(&early[consumed..]))))
         }
@@ -35,11 +33,11 @@ pub(crate) fn read_opening(
     }
 }
 
-/// Reads on until the opening is whole, or there will be none.
+/// Reads until the opening is complete. Returns `None` if it is invalid or the socket closed.
 pub(crate) async fn wait_for_opening(
-    socket: &Socket,
+    socket: &LazyUnixSocket,
     mut early: Vec<u8>,
-) -> Option<(Opening, Bytes)> {
+) -> Option<(ConnectionPreface, Bytes)> {
     early.reserve(FIRST_READ_BYTES);
     loop {
         socket.readable().await.ok()?;

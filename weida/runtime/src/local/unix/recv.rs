@@ -1,4 +1,4 @@
-//! The receiving half of a stream on a socket: chunks into bytes. `[wire 20.3]`
+//! The receive half of a Unix socket stream, which decodes the chunk framing.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -10,54 +10,53 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::ReadBuf;
 use weida_core::codes;
-use weida_protocol::local::{ChunkDecoder, Piece};
+use weida_protocol::local::{ChunkDecoder, ChunkEvent};
 
-use super::wire::Wire;
-use crate::connection::RecvFail;
+use super::stream_socket::StreamSocket;
+use crate::connection::RecvError;
 
-/// Reads one stream.
+/// The receive half of a stream on a Unix socket.
 pub(crate) struct UnixRecv {
-    /// `None` once the stream ended and the socket is no longer needed.
-    wire: Option<Arc<Wire>>,
+    /// `None` once the socket is no longer needed.
+    stream: Option<Arc<StreamSocket>>,
     decoder: ChunkDecoder,
-    /// Bytes read and not decoded.
+    /// Bytes read but not yet decoded.
     input: Bytes,
-    /// Payload decoded and not handed out.
+    /// Payload decoded but not yet returned.
     ready: Bytes,
-    end: Option<Result<(), RecvFail>>,
-    /// How much to read next; it follows what reads bring.
-    step: usize,
-    /// The reply half of an exchange: nobody waits for it to be read out.
+    end: Option<Result<(), RecvError>>,
+    /// Size of the next read. Grows while reads fill the buffer.
+    read_size: usize,
+    /// Whether this is the reply half of an exchange, which need not be drained when stopped.
     is_reply: bool,
 }
 
-/// Least and most one read takes. What a stream buffers is one read.
+/// Minimum and maximum read size. A stream buffers at most one read.
 const MIN_READ_BYTES: usize = 4 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
 
-/// How long a refused payload may pause before its socket is closed.
-/// `[wire 20.3]`
+/// Idle timeout while draining a rejected payload.
 const DRAIN_IDLE: Duration = Duration::from_secs(30);
 
 impl UnixRecv {
-    /// A stream the peer opened, with the bytes that came with its opening.
-    pub(super) fn arrived(wire: Arc<Wire>, early: Bytes) -> Self {
+    /// Wraps a stream that the peer opened, with the bytes that followed its opening.
+    pub(super) fn accepted(stream: Arc<StreamSocket>, early: Bytes) -> Self {
         Self {
-            wire: Some(wire),
+            stream: Some(stream),
             decoder: ChunkDecoder::new(),
             input: early,
             ready: Bytes::new(),
             end: None,
-            step: MIN_READ_BYTES,
+            read_size: MIN_READ_BYTES,
             is_reply: false,
         }
     }
 
-    /// The reply half of an exchange this side opened.
-    pub(super) fn reply(wire: Arc<Wire>) -> Self {
+    /// Wraps the reply half of an exchange that this side opened.
+    pub(super) fn reply(stream: Arc<StreamSocket>) -> Self {
         Self {
             is_reply: true,
-            ..Self::arrived(wire, Bytes::new())
+            ..Self::accepted(stream, Bytes::new())
         }
     }
 
@@ -65,14 +64,14 @@ impl UnixRecv {
         &mut self,
         cx: &mut Context<'_>,
         max: usize,
-    ) -> Poll<Result<Option<Bytes>, RecvFail>> {
+    ) -> Poll<Result<Option<Bytes>, RecvError>> {
         match ready!(self.poll_ready(cx)) {
             Ok(true) => {
-                let taken = self.ready.len().min(max);
-                Poll::Ready(Ok(Some(self.ready.split_to(taken))))
+                let len = self.ready.len().min(max);
+                Poll::Ready(Ok(Some(self.ready.split_to(len))))
             }
             Ok(false) => Poll::Ready(Ok(None)),
-            Err(fail) => Poll::Ready(Err(fail)),
+            Err(error) => Poll::Ready(Err(error)),
         }
     }
 
@@ -80,16 +79,16 @@ impl UnixRecv {
         &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
-    ) -> Poll<Result<(), RecvFail>> {
+    ) -> Poll<Result<(), RecvError>> {
         if ready!(self.poll_ready(cx))? {
-            let taken = self.ready.len().min(buf.remaining());
-            buf.put_slice(&self.ready.split_to(taken));
+            let len = self.ready.len().min(buf.remaining());
+            buf.put_slice(&self.ready.split_to(len));
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Makes `ready` hold payload; `false` is the FIN.
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, RecvFail>> {
+    /// Polls until `ready` contains payload. Returns `false` at the FIN.
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, RecvError>> {
         loop {
             if !self.ready.is_empty() {
                 return Poll::Ready(Ok(true));
@@ -98,86 +97,87 @@ impl UnixRecv {
                 return Poll::Ready(end.clone().map(|()| false));
             }
             match self.decoder.next(&mut self.input) {
-                Ok(Some(Piece::Payload(bytes))) => self.ready = bytes,
-                Ok(Some(Piece::Fin)) => self.ended(Ok(())),
-                Ok(Some(Piece::Reset(code))) => self.ended(Err(RecvFail::Reset(code))),
+                Ok(Some(ChunkEvent::Payload(bytes))) => self.ready = bytes,
+                Ok(Some(ChunkEvent::Fin)) => self.set_end(Ok(())),
+                Ok(Some(ChunkEvent::Reset(code))) => self.set_end(Err(RecvError::Reset(code))),
                 Ok(None) => ready!(self.poll_read(cx)),
-                // Not a payload that ended: a stream that failed.
-                Err(_) => self.torn(),
+                // Invalid framing is a failure, not the end of the payload.
+                Err(_) => self.fail_truncated(),
             }
         }
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(wire) = self.wire.clone() else {
-            self.ended(Err(RecvFail::Closed));
+        let Some(stream) = self.stream.clone() else {
+            self.set_end(Err(RecvError::Closed));
             return Poll::Ready(());
         };
-        let mut buf = Vec::with_capacity(self.step);
+        let mut buf = Vec::with_capacity(self.read_size);
         loop {
-            match wire.socket.try_read(&mut buf) {
-                Ok(0) => self.torn(),
+            match stream.socket.try_read(&mut buf) {
+                Ok(0) => self.fail_truncated(),
                 Ok(read) => {
-                    if read == self.step {
-                        self.step = (self.step * 4).min(MAX_READ_BYTES);
+                    if read == self.read_size {
+                        self.read_size = (self.read_size * 4).min(MAX_READ_BYTES);
                     }
                     self.input = buf.into();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if ready!(wire.socket.poll_read_ready(cx)).is_ok() {
+                    if ready!(stream.socket.poll_read_ready(cx)).is_ok() {
                         continue;
                     }
-                    self.torn();
+                    self.fail_truncated();
                 }
-                Err(_) => self.torn(),
+                Err(_) => self.fail_truncated(),
             }
             return Poll::Ready(());
         }
     }
 
-    fn torn(&mut self) {
-        let gone = self.wire.as_ref().map(|wire| wire.torn());
-        self.ended(Err(gone.map_or(RecvFail::Closed, RecvFail::Lost)));
+    fn fail_truncated(&mut self) {
+        let cause = self.stream.as_ref().map(|stream| stream.read_close_cause());
+        self.set_end(Err(cause.map_or(RecvError::Closed, RecvError::Lost)));
     }
 
-    /// The stream is over; the place of it lasts as long as this half, because
-    /// what was read of it may still be in here.
-    fn ended(&mut self, end: Result<(), RecvFail>) {
+    /// Records the end of the stream. The permit is kept until this half is dropped, because it may
+    /// still buffer data.
+    fn set_end(&mut self, end: Result<(), RecvError>) {
         self.input = Bytes::new();
         self.end = Some(end);
     }
 
-    /// Wants no more. Nothing on a socket says so: who gives a stream up closes
-    /// it, who refuses it reads the rest out. `[wire 20.3]`
+    /// Stops the stream. Sockets have no STOP_SENDING, so a cancelled stream is closed and a
+    /// rejected one is drained.
     pub(crate) fn stop(&mut self, code: u64) {
         self.ready = Bytes::new();
         if self.end.is_some() || self.is_reply || code == codes::CANCELED {
-            self.ended(Err(RecvFail::Closed));
-            self.wire = None;
+            self.set_end(Err(RecvError::Closed));
+            self.stream = None;
             return;
         }
         let mut cx = Context::from_waker(Waker::noop());
         if self.discard(&mut cx).is_ready() {
-            self.wire = None;
+            self.stream = None;
             return;
         }
-        let Some(wire) = self.wire.take() else { return };
+        let Some(stream) = self.stream.take() else {
+            return;
+        };
         let mut rest = Self {
             decoder: std::mem::take(&mut self.decoder),
-            step: MAX_READ_BYTES,
-            // What was read and not decoded goes first, or the task would begin inside a chunk.
-            ..Self::arrived(Arc::clone(&wire), std::mem::take(&mut self.input))
+            read_size: MAX_READ_BYTES,
+            // Continue with the undecoded bytes, or the task would start in the middle of a chunk.
+            ..Self::accepted(Arc::clone(&stream), std::mem::take(&mut self.input))
         };
-        self.ended(Err(RecvFail::Closed));
-        let group = wire.group().clone();
+        self.set_end(Err(RecvError::Closed));
+        let group = stream.group().clone();
         let shared = Arc::clone(group.shared());
         shared.tasks.spawn(async move {
             let exec = &group.shared().exec;
-            // Each turn takes what is there; one without anything for too long
-            // is the last.
+            // Discard data until the stream ends or stays idle for too long.
             loop {
-                let some = poll_fn(|cx| rest.poll_ready(cx));
-                match exec.timeout(DRAIN_IDLE, some).await {
+                let ready = poll_fn(|cx| rest.poll_ready(cx));
+                match exec.timeout(DRAIN_IDLE, ready).await {
                     Some(Ok(true)) => rest.ready = Bytes::new(),
                     Some(Ok(false) | Err(_)) | None => return,
                 }
@@ -185,9 +185,9 @@ impl UnixRecv {
         });
     }
 
-    /// Throws away what is there; ready at the end of the stream.
+    /// Discards available data. Returns `Ready` at the end of the stream.
     fn discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        for _ in 0..DISCARDS_AT_ONCE {
+        for _ in 0..INLINE_DISCARDS {
             match ready!(self.poll_ready(cx)) {
                 Ok(true) => self.ready = Bytes::new(),
                 Ok(false) | Err(_) => return Poll::Ready(()),
@@ -197,8 +197,8 @@ impl UnixRecv {
     }
 }
 
-/// Reads of a refused payload before a task goes on with it.
-const DISCARDS_AT_ONCE: usize = 4;
+/// Number of reads discarded inline before a task takes over.
+const INLINE_DISCARDS: usize = 4;
 
 impl fmt::Debug for UnixRecv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

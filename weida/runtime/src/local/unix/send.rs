@@ -1,4 +1,4 @@
-//! The sending half of a stream on a socket: bytes into chunks. `[wire 20.3]`
+//! The send half of a Unix socket stream, which adds the chunk framing.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -7,181 +7,189 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use weida_protocol::local::{CHUNK_HEAD_LEN, FIN, Opening, chunk_head, reset};
+use weida_protocol::local::{CHUNK_HEAD_LEN, ConnectionPreface, FIN, chunk_head, reset};
 
-use super::wire::Wire;
-use crate::connection::SendFail;
+use super::stream_socket::StreamSocket;
+use crate::connection::SendError;
 
-/// Writes one stream. Whatever ends it, the socket is let go of at once, so
-/// that a kept receipt occupies nothing.
+/// The send half of a stream on a Unix socket. It releases the socket as soon as the stream ends,
+/// so a retained receipt holds no resources.
 pub(crate) struct UnixSend {
-    wire: Option<Arc<Wire>>,
-    /// Bytes accepted and not written: an opening, a chunk head, the rest of a
-    /// chunk the socket had no room for. At most one chunk of
-    /// [`COPY_BYTES`].
+    stream: Option<Arc<StreamSocket>>,
+    /// Bytes accepted but not yet written: an opening, a chunk head, or the rest of a chunk. At
+    /// most [`COPY_BYTES`].
     pending: Vec<u8>,
-    /// Payload the current chunk still owes.
-    owed: usize,
-    /// A one-way stream of the dialler, whose socket stays open until the
-    /// server is done with it.
-    is_held: bool,
-    outcome: Option<Result<(), SendFail>>,
-    /// The socket of a stream whose last bytes a task writes.
-    later: Option<Arc<Wire>>,
-    /// The socket of a finished one-way stream while it is held.
-    held: Weak<Wire>,
+    /// Payload bytes that the current chunk head announced and that are not written yet.
+    chunk_remaining: usize,
+    /// Whether this is a client's one-way stream, whose socket stays open until the server closes
+    /// it.
+    awaits_server_close: bool,
+    outcome: Option<Result<(), SendError>>,
+    /// The socket, while a background task writes the last bytes.
+    flushing: Option<Arc<StreamSocket>>,
+    /// The socket of a finished one-way stream, until the server closes it.
+    unconfirmed: Weak<StreamSocket>,
 }
 
-/// Most bytes one copied write hands to the socket. The kernel takes as many
-/// whole or not at all (`unix_stream_sendmsg` fills one buffer of 36 KiB at a
-/// time), so that hardly ever a rest is kept that nobody waits for.
+/// Maximum size of a copying write. Linux accepts up to about 36 KiB atomically
+/// (`unix_stream_sendmsg`), so a partial write rarely leaves bytes in `pending`.
 const COPY_BYTES: usize = 32 << 10;
-/// Most payload bytes one chunk announces.
+/// Maximum payload size of one chunk.
 const CHUNK_BYTES: usize = 1 << 30;
-/// Payload buffers handed to one write.
+/// Maximum number of payload buffers per vectored write.
 const SLICES: usize = 4;
 
 impl UnixSend {
-    /// A stream this side opens; its opening goes out with the first bytes.
-    pub(super) fn opening(wire: Arc<Wire>, opening: &Opening, is_held: bool) -> Self {
+    /// Creates a stream that this side opens. The opening is sent with the first write.
+    pub(super) fn opening(
+        stream: Arc<StreamSocket>,
+        opening: &ConnectionPreface,
+        awaits_server_close: bool,
+    ) -> Self {
         let mut pending = Vec::with_capacity(32);
         opening.encode(&mut pending);
         Self {
             pending,
-            is_held,
-            ..Self::answering(wire)
+            awaits_server_close,
+            ..Self::accepted(stream)
         }
     }
 
-    /// A stream on a socket the other side opened.
-    pub(super) fn answering(wire: Arc<Wire>) -> Self {
+    /// Creates a stream on a socket that the peer opened.
+    pub(super) fn accepted(stream: Arc<StreamSocket>) -> Self {
         Self {
-            wire: Some(wire),
+            stream: Some(stream),
             pending: Vec::new(),
-            owed: 0,
-            is_held: false,
+            chunk_remaining: 0,
+            awaits_server_close: false,
             outcome: None,
-            later: None,
-            held: Weak::new(),
+            flushing: None,
+            unconfirmed: Weak::new(),
         }
     }
 
-    fn closed(&self) -> SendFail {
+    fn closed(&self) -> SendError {
         match &self.outcome {
-            Some(Err(fail)) => fail.clone(),
-            Some(Ok(())) | None => SendFail::Closed,
+            Some(Err(error)) => error.clone(),
+            Some(Ok(())) | None => SendError::Closed,
         }
     }
 
-    /// Ends the half; what comes after is told `outcome`.
-    fn end(&mut self, outcome: Result<(), SendFail>) {
-        if let Some(wire) = self.wire.take() {
+    /// Ends the stream and stores `outcome` for later calls.
+    fn end(&mut self, outcome: Result<(), SendError>) {
+        if let Some(stream) = self.stream.take() {
             match &outcome {
-                Ok(()) => wire.finished(),
-                Err(SendFail::Closed) => wire.abandoned(),
-                Err(_) => wire.broken(),
+                Ok(()) => stream.finished(),
+                Err(SendError::Closed) => stream.abandoned(),
+                Err(_) => stream.broken(),
             }
-            if self.is_held && outcome.is_ok() {
-                self.held = Arc::downgrade(&wire);
-                let group = wire.group().clone();
-                group.hold(wire);
+            if self.awaits_server_close && outcome.is_ok() {
+                self.unconfirmed = Arc::downgrade(&stream);
+                let group = stream.group().clone();
+                group.hold(stream);
             }
         }
         self.pending = Vec::new();
         self.outcome = Some(outcome);
     }
 
-    fn fail(&mut self, wire: &Wire) -> SendFail {
-        let fail = wire.lost();
-        self.end(Err(fail.clone()));
-        fail
+    fn end_with_error(&mut self, stream: &StreamSocket) -> SendError {
+        let error = stream.write_error();
+        self.end(Err(error.clone()));
+        error
     }
 
-    /// Writes some of `buf` as one chunk, or as more of one that a dropped write
-    /// left open. Until it says how much, nothing of `buf` is taken: the next
-    /// call may bring something else.
+    /// Writes a prefix of `buf` as a new chunk, or continues a chunk that a cancelled write left
+    /// incomplete. Consumes nothing when it returns `Pending`.
     pub(crate) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         buf: &[u8],
-    ) -> Poll<Result<usize, SendFail>> {
-        let Some(wire) = self.wire.clone() else {
+    ) -> Poll<Result<usize, SendError>> {
+        let Some(stream) = self.stream.clone() else {
             return Poll::Ready(Err(self.closed()));
         };
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let is_open = self.owed > 0;
+        let is_open = self.chunk_remaining > 0;
         if !is_open && self.pending.len() > COPY_BYTES / 2 {
-            ready!(self.poll_flush(&wire, cx))?;
+            ready!(self.poll_flush(&stream, cx))?;
         }
-        let room = if is_open {
-            self.owed
+        let capacity = if is_open {
+            self.chunk_remaining
         } else {
             COPY_BYTES - self.pending.len() - CHUNK_HEAD_LEN
         };
-        let taken = buf.len().min(room);
-        let buf = &buf[..taken];
+        let len = buf.len().min(capacity);
+        let buf = &buf[..len];
         let before = self.pending.len();
         if !is_open {
-            self.pending.extend_from_slice(&chunk_head(taken as u32));
+            self.pending.extend_from_slice(&chunk_head(len as u32));
         }
         loop {
             let slices = [IoSlice::new(&self.pending), IoSlice::new(buf)];
-            match wire.socket.try_write_vectored(&slices) {
+            match stream.socket.try_write_vectored(&slices) {
                 Ok(written) => {
-                    let of_buf = written.saturating_sub(self.pending.len());
+                    let from_buf = written.saturating_sub(self.pending.len());
                     self.pending.drain(..written.min(self.pending.len()));
                     if !is_open {
-                        // The chunk is announced, so all of it is taken.
-                        self.pending.extend_from_slice(&buf[of_buf..]);
-                        return Poll::Ready(Ok(taken));
+                        // The chunk head is committed, so buffer the rest of the chunk.
+                        self.pending.extend_from_slice(&buf[from_buf..]);
+                        return Poll::Ready(Ok(len));
                     }
-                    if of_buf > 0 {
-                        self.owed -= of_buf;
-                        return Poll::Ready(Ok(of_buf));
+                    if from_buf > 0 {
+                        self.chunk_remaining -= from_buf;
+                        return Poll::Ready(Ok(from_buf));
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    match wire.socket.poll_write_ready(cx) {
+                    match stream.socket.poll_write_ready(cx) {
                         Poll::Ready(Ok(())) => {}
-                        Poll::Ready(Err(_)) => return Poll::Ready(Err(self.fail(&wire))),
+                        Poll::Ready(Err(_)) => {
+                            return Poll::Ready(Err(self.end_with_error(&stream)));
+                        }
                         Poll::Pending => {
                             if !is_open {
-                                // The next call says it again.
+                                // Undo the chunk head, because the next call may pass a different
+                                // buffer.
                                 self.pending.truncate(before);
                             }
                             return Poll::Pending;
                         }
                     }
                 }
-                Err(_) => return Poll::Ready(Err(self.fail(&wire))),
+                Err(_) => return Poll::Ready(Err(self.end_with_error(&stream))),
             }
         }
     }
 
-    fn poll_flush(&mut self, wire: &Wire, cx: &mut Context<'_>) -> Poll<Result<(), SendFail>> {
+    fn poll_flush(
+        &mut self,
+        stream: &StreamSocket,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), SendError>> {
         while !self.pending.is_empty() {
-            match wire.socket.try_write(&self.pending) {
+            match stream.socket.try_write(&self.pending) {
                 Ok(written) => drop(self.pending.drain(..written)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if ready!(wire.socket.poll_write_ready(cx)).is_err() {
-                        return Poll::Ready(Err(self.fail(wire)));
+                    if ready!(stream.socket.poll_write_ready(cx)).is_err() {
+                        return Poll::Ready(Err(self.end_with_error(stream)));
                     }
                 }
-                Err(_) => return Poll::Ready(Err(self.fail(wire))),
+                Err(_) => return Poll::Ready(Err(self.end_with_error(stream))),
             }
         }
         Poll::Ready(Ok(()))
     }
 
     /// Writes all of `chunks` without copying them.
-    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendFail> {
+    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
         poll_fn(|cx| self.poll_chunks(cx, chunks, false)).await
     }
 
-    /// [`UnixSend::write_chunks`] and the FIN, in one write if there is room.
-    pub(crate) async fn write_last(&mut self, chunks: &mut [Bytes]) -> Result<(), SendFail> {
+    /// Like [`UnixSend::write_chunks`], but also writes the FIN, in a single write if possible.
+    pub(crate) async fn write_last(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
         poll_fn(|cx| self.poll_chunks(cx, chunks, true)).await?;
         self.end(Ok(()));
         Ok(())
@@ -192,155 +200,155 @@ impl UnixSend {
         cx: &mut Context<'_>,
         chunks: &mut [Bytes],
         last: bool,
-    ) -> Poll<Result<(), SendFail>> {
-        let Some(wire) = self.wire.clone() else {
+    ) -> Poll<Result<(), SendError>> {
+        let Some(stream) = self.stream.clone() else {
             return Poll::Ready(Err(self.closed()));
         };
         let mut fin = &FIN[usize::from(!last)..];
         loop {
-            let left: usize = chunks.iter().map(Bytes::len).sum();
-            if self.owed == 0 && left > 0 {
-                self.owed = left.min(CHUNK_BYTES);
+            let remaining: usize = chunks.iter().map(Bytes::len).sum();
+            if self.chunk_remaining == 0 && remaining > 0 {
+                self.chunk_remaining = remaining.min(CHUNK_BYTES);
                 self.pending
-                    .extend_from_slice(&chunk_head(self.owed as u32));
+                    .extend_from_slice(&chunk_head(self.chunk_remaining as u32));
             }
             let written = {
                 let mut slices = [IoSlice::new(&[]); SLICES + 2];
                 let mut used = 1;
                 slices[0] = IoSlice::new(&self.pending);
-                let mut owed = self.owed;
+                let mut chunk_remaining = self.chunk_remaining;
                 for chunk in chunks.iter().filter(|chunk| !chunk.is_empty()) {
-                    if owed == 0 || used > SLICES {
+                    if chunk_remaining == 0 || used > SLICES {
                         break;
                     }
-                    let part = &chunk[..chunk.len().min(owed)];
+                    let part = &chunk[..chunk.len().min(chunk_remaining)];
                     slices[used] = IoSlice::new(part);
-                    owed -= part.len();
+                    chunk_remaining -= part.len();
                     used += 1;
                 }
-                // Behind the last byte only.
-                if owed == 0 && self.owed == left {
+                // Append the FIN only after the last payload byte.
+                if chunk_remaining == 0 && self.chunk_remaining == remaining {
                     slices[used] = IoSlice::new(fin);
                     used += 1;
                 }
                 if slices[..used].iter().all(|slice| slice.is_empty()) {
                     return Poll::Ready(Ok(()));
                 }
-                wire.socket.try_write_vectored(&slices[..used])
+                stream.socket.try_write_vectored(&slices[..used])
             };
             match written {
                 Ok(mut written) => {
-                    let of_pending = written.min(self.pending.len());
-                    self.pending.drain(..of_pending);
-                    written -= of_pending;
+                    let from_pending = written.min(self.pending.len());
+                    self.pending.drain(..from_pending);
+                    written -= from_pending;
                     for chunk in chunks.iter_mut() {
-                        let part = written.min(chunk.len()).min(self.owed);
+                        let part = written.min(chunk.len()).min(self.chunk_remaining);
                         chunk.advance(part);
-                        self.owed -= part;
+                        self.chunk_remaining -= part;
                         written -= part;
                     }
                     fin = &fin[written..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if ready!(wire.socket.poll_write_ready(cx)).is_err() {
-                        return Poll::Ready(Err(self.fail(&wire)));
+                    if ready!(stream.socket.poll_write_ready(cx)).is_err() {
+                        return Poll::Ready(Err(self.end_with_error(&stream)));
                     }
                 }
-                Err(_) => return Poll::Ready(Err(self.fail(&wire))),
+                Err(_) => return Poll::Ready(Err(self.end_with_error(&stream))),
             }
         }
     }
 
-    /// Queues the FIN. What the kernel has no room for now is written by a task
-    /// of the runtime.
-    pub(crate) fn finish(&mut self) -> Result<(), SendFail> {
-        let Some(wire) = self.wire.clone() else {
+    /// Queues the FIN. If the socket buffer is full, a background task writes the rest.
+    pub(crate) fn finish(&mut self) -> Result<(), SendError> {
+        let Some(stream) = self.stream.clone() else {
             return match &self.outcome {
-                // Written as the last of a whole transfer.
+                // `write_last` has already written the FIN.
                 Some(Ok(())) => Ok(()),
                 _ => Err(self.closed()),
             };
         };
-        if self.owed > 0 {
-            // A write was dropped inside a chunk: closing is all that is left.
-            self.end(Err(SendFail::Closed));
-            return Err(SendFail::Closed);
+        if self.chunk_remaining > 0 {
+            // A write was cancelled in the middle of a chunk, so the stream cannot be finished.
+            self.end(Err(SendError::Closed));
+            return Err(SendError::Closed);
         }
         self.pending.extend_from_slice(&FIN);
-        match wire.socket.try_write(&self.pending) {
+        match stream.socket.try_write(&self.pending) {
             Ok(written) if written == self.pending.len() => {
                 self.end(Ok(()));
                 Ok(())
             }
             Ok(written) => {
                 self.pending.drain(..written);
-                self.finish_later(wire);
+                self.finish_in_background(stream);
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.finish_later(wire);
+                self.finish_in_background(stream);
                 Ok(())
             }
-            Err(_) => Err(self.fail(&wire)),
+            Err(_) => Err(self.end_with_error(&stream)),
         }
     }
 
-    fn finish_later(&mut self, wire: Arc<Wire>) {
+    fn finish_in_background(&mut self, stream: Arc<StreamSocket>) {
         let mut rest = Self {
-            wire: self.wire.take(),
+            stream: self.stream.take(),
             pending: std::mem::take(&mut self.pending),
-            owed: 0,
-            is_held: self.is_held,
+            chunk_remaining: 0,
+            awaits_server_close: self.awaits_server_close,
             outcome: None,
-            later: None,
-            held: Weak::new(),
+            flushing: None,
+            unconfirmed: Weak::new(),
         };
-        self.later = Some(Arc::clone(&wire));
-        let group = wire.group().clone();
+        self.flushing = Some(Arc::clone(&stream));
+        let group = stream.group().clone();
         group.shared().tasks.spawn(async move {
-            if poll_fn(|cx| rest.poll_flush(&wire, cx)).await.is_ok() {
+            if poll_fn(|cx| rest.poll_flush(&stream, cx)).await.is_ok() {
                 rest.end(Ok(()));
             }
         });
     }
 
-    /// Abandons the payload: RESET if there is room for it and no chunk is
-    /// open, and the end of the socket in any case, which a reader takes for a
-    /// failure too.
+    /// Resets the stream. Writes RESET if no chunk is incomplete and the socket has capacity, and
+    /// always closes the socket, which the reader also treats as a failure.
     pub(crate) fn reset(&mut self, code: u64) {
-        if let Some(wire) = self.wire.clone() {
-            // A peer that never heard of the stream need not.
-            let unheard = self.is_held && self.pending.first() == Some(&2);
-            if self.owed == 0 && !unheard {
+        if let Some(stream) = self.stream.clone() {
+            // Skip the RESET if not even the opening has been sent.
+            let unsent = self.awaits_server_close && self.pending.first() == Some(&2);
+            if self.chunk_remaining == 0 && !unsent {
                 self.pending.extend_from_slice(&reset(code));
-                drop(wire.socket.try_write(&self.pending));
+                drop(stream.socket.try_write(&self.pending));
             }
-            self.end(Err(SendFail::Closed));
+            self.end(Err(SendError::Closed));
         }
     }
 
-    /// Resolves once the server answered a finished one-way stream or closed it:
-    /// it has read the frame by then.
-    pub(crate) fn taken(&self) -> impl Future<Output = ()> + Send + use<> {
-        let held = self.held.upgrade();
+    /// Waits until the server has responded on a finished one-way stream or closed it, which means
+    /// that it has read the frame.
+    pub(crate) fn read_by_server(&self) -> impl Future<Output = ()> + Send + use<> {
+        let unconfirmed = self.unconfirmed.upgrade();
         async move {
-            if let Some(wire) = held {
-                // A failure is an end as well.
-                drop(wire.socket.readable().await);
+            if let Some(stream) = unconfirmed {
+                // An error also means that the server closed the socket.
+                drop(stream.socket.readable().await);
             }
         }
     }
 
-    /// Resolves once every byte is in the kernel's hands, which is the receipt
-    /// of a socket, or nobody is left to take them. `[wire 20.4]`
-    pub(crate) fn settled(&self) -> impl Future<Output = Result<(), SendFail>> + Send + use<> {
+    /// Returns a future for the receipt. On a socket, this completes when the kernel has accepted
+    /// all data, and fails if the peer disconnects first.
+    pub(crate) fn acknowledged(
+        &self,
+    ) -> impl Future<Output = Result<(), SendError>> + Send + use<> {
         let outcome = self.outcome.clone();
-        let wire = self.wire.clone().or_else(|| self.later.clone());
+        let stream = self.stream.clone().or_else(|| self.flushing.clone());
         async move {
-            match (outcome, wire) {
+            match (outcome, stream) {
                 (Some(outcome), _) => outcome,
-                (None, Some(wire)) => wire.settled().await,
-                (None, None) => Err(SendFail::Closed),
+                (None, Some(stream)) => stream.acknowledged().await,
+                (None, None) => Err(SendError::Closed),
             }
         }
     }

@@ -1,8 +1,7 @@
-//! A socket that the reactor hears of only when somebody has to wait for it.
+//! A Unix socket that registers with Tokio only when an operation has to wait.
 //!
-//! Every message has a socket of its own here, and nearly always it is written
-//! and read without a wait: two calls of the kernel less at each end, and no
-//! events for it.
+//! Each message uses its own socket, which can almost always be read and written without waiting.
+//! Skipping registration saves two system calls at each end.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -20,38 +19,37 @@ use weida_core::LocalPrincipal;
 
 use crate::exec::Exec;
 
-/// One end of a connected `AF_UNIX` stream.
+/// One end of a connected Unix stream socket.
 ///
-/// Calls that may have to wait come in pairs, as with the sockets of Tokio: a
-/// `try_` call, and where that says `WouldBlock` a wait.
-pub(crate) struct Socket {
-    /// From the first wait on.
+/// As with Tokio's sockets, call a `try_` method and wait for readiness if it returns `WouldBlock`.
+pub(crate) struct LazyUnixSocket {
+    /// The registered socket, set by the first wait.
     registered: OnceLock<UnixStream>,
-    /// Until then; each call holds the lock.
-    unknown: Mutex<Option<OwnedFd>>,
+    /// The descriptor before registration. Each call holds the lock.
+    unregistered: Mutex<Option<OwnedFd>>,
     exec: Exec,
 }
 
-impl Socket {
-    /// Takes in a connected socket that does not block.
+impl LazyUnixSocket {
+    /// Wraps a connected non-blocking socket.
     pub(super) fn new(exec: &Exec, fd: OwnedFd) -> Self {
         Self {
             registered: OnceLock::new(),
-            unknown: Mutex::new(Some(fd)),
+            unregistered: Mutex::new(Some(fd)),
             exec: exec.clone(),
         }
     }
 
-    /// Connects without a wait; a full queue of the listener is `WouldBlock`.
+    /// Connects without waiting. Returns `WouldBlock` if the listener's backlog is full.
     pub(super) fn connect(exec: &Exec, addr: &SockAddr) -> io::Result<Self> {
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
         socket.connect(addr)?;
         Ok(Self::new(exec, socket.into()))
     }
 
-    /// Whom the kernel names at the other end, as of connect. `[weida 5.2]`
+    /// Returns the peer's credentials at the time of connecting (`SO_PEERCRED`).
     pub(crate) fn principal(&self) -> io::Result<LocalPrincipal> {
-        // A process of another namespace has the number 0.
+        // The PID is 0 if the peer is in another PID namespace.
         let cred = self.call(|fd| Ok(getsockopt(&fd, sockopt::PeerCredentials)?))?;
         Ok(LocalPrincipal {
             uid: cred.uid(),
@@ -60,15 +58,15 @@ impl Socket {
         })
     }
 
-    /// Reads into the room `buf` has left; 0 is the end.
+    /// Reads into the spare capacity of `buf`. Returns 0 at end of stream.
     pub(crate) fn try_read(&self, buf: &mut Vec<u8>) -> io::Result<usize> {
         self.try_io(Interest::READABLE, |fd| {
-            let room = rustix::buffer::spare_capacity(buf);
-            Ok(rustix::net::recv(fd, room, RecvFlags::empty())?.0)
+            let spare = rustix::buffer::spare_capacity(buf);
+            Ok(rustix::net::recv(fd, spare, RecvFlags::empty())?.0)
         })
     }
 
-    /// Whether there is something to read, or the end of it; takes nothing.
+    /// Succeeds if data or the end of the stream is available, without consuming anything.
     pub(super) fn try_peek(&self) -> io::Result<()> {
         self.try_io(Interest::READABLE, |fd| {
             let mut byte = [0];
@@ -77,114 +75,112 @@ impl Socket {
         })
     }
 
-    /// Writes some of `bytes`.
+    /// Writes a prefix of `bytes` and returns its length.
     pub(crate) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         self.try_io(Interest::WRITABLE, |fd| {
             Ok(rustix::net::send(fd, bytes, SendFlags::NOSIGNAL)?)
         })
     }
 
-    /// Writes some of `slices`, in their order.
+    /// Writes a prefix of `slices` and returns its length.
     pub(super) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.try_io(Interest::WRITABLE, |fd| {
-            let mut nothing = SendAncillaryBuffer::default();
-            let sent = rustix::net::sendmsg(fd, slices, &mut nothing, SendFlags::NOSIGNAL)?;
+            let mut no_ancillary = SendAncillaryBuffer::default();
+            let sent = rustix::net::sendmsg(fd, slices, &mut no_ancillary, SendFlags::NOSIGNAL)?;
             Ok(sent)
         })
     }
 
-    /// Nothing more is written.
+    /// Shuts down the write direction.
     pub(crate) fn shut_down_writing(&self) -> io::Result<()> {
         self.call(|fd| SockRef::from(&fd).shutdown(std::net::Shutdown::Write))
     }
 
-    /// Wakes whoever reads or writes, at both ends.
+    /// Shuts down both directions, which wakes all readers and writers at both ends.
     pub(super) fn shut_down(&self) {
-        // A peer that is gone already has shut it down itself.
+        // This fails only if the peer has already disconnected.
         drop(self.call(|fd| SockRef::from(&fd).shutdown(std::net::Shutdown::Both)));
     }
 
-    /// Whether the other end is closed in both directions.
+    /// Returns whether the peer has closed both directions.
     pub(super) fn is_hung_up(&self) -> bool {
-        self.says(PollFlags::HUP)
+        self.has_events(PollFlags::HUP)
     }
 
-    /// Whether the other end writes no more, whatever is unread.
-    pub(super) fn is_ended(&self) -> bool {
-        self.says(PollFlags::RDHUP | PollFlags::HUP)
+    /// Returns whether the peer has closed its write direction, even if unread data remains.
+    pub(super) fn is_read_closed(&self) -> bool {
+        self.has_events(PollFlags::RDHUP | PollFlags::HUP)
     }
 
-    /// Whether any of `what` is so, asked without a wait.
-    fn says(&self, what: PollFlags) -> bool {
-        let asked = self.call(|fd| {
-            let mut polled = [PollFd::from_borrowed_fd(fd, what)];
+    /// Polls without waiting and returns whether any of `flags` is set.
+    fn has_events(&self, flags: PollFlags) -> bool {
+        let polled_events = self.call(|fd| {
+            let mut polled = [PollFd::from_borrowed_fd(fd, flags)];
             rustix::event::poll(&mut polled, Some(&Timespec::default()))?;
             Ok(polled[0].revents())
         });
-        // One that is not there any more is closed.
-        asked.map_or(true, |said| said.intersects(what))
+        // Treat an error as a closed socket.
+        polled_events.map_or(true, |events| events.intersects(flags))
     }
 
-    /// Resolves once the other end writes no more, on a socket nobody reads.
+    /// Waits until the peer closes its write direction. No other task may read from the socket.
     ///
     /// # Cancel safety
     ///
-    /// Safe.
-    pub(super) async fn ended(&self) {
+    /// This method is cancel safe.
+    pub(super) async fn read_closed(&self) {
         loop {
             match self.ready(Interest::READABLE).await {
-                Ok(ready) if !ready.is_read_closed() => self.forget(Interest::READABLE),
-                // Without a reactor nothing more is waited for.
+                Ok(ready) if !ready.is_read_closed() => self.clear_readiness(Interest::READABLE),
+                // An error means that the Tokio runtime has shut down.
                 Ok(_) | Err(_) => return,
             }
         }
     }
 
-    /// Forgets what the reactor said of `interest`, so that the next wait is for
-    /// something new. With another one at work on the socket that would make it
-    /// wait for ever.
-    fn forget(&self, interest: Interest) {
+    /// Clears the cached readiness for `interest`, so that the next wait needs a new event. Another
+    /// task waiting for the same interest could then hang.
+    fn clear_readiness(&self, interest: Interest) {
         if let Some(stream) = self.registered.get() {
             let stale = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
             drop(stream.try_io(interest, stale));
         }
     }
 
-    /// Waits until a read may find something.
+    /// Waits until the socket may be readable.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is read.
+    /// This method is cancel safe.
     pub(crate) async fn readable(&self) -> io::Result<()> {
         self.ready(Interest::READABLE).await.map(drop)
     }
 
-    /// Waits until a write may find room.
+    /// Waits until the socket may be writable.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is written.
+    /// This method is cancel safe.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         self.ready(Interest::WRITABLE).await.map(drop)
     }
 
-    /// [`Socket::readable`] for one who is polled.
+    /// Polling version of [`Socket::readable`].
     pub(super) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.registered()?.poll_read_ready(cx)
     }
 
-    /// [`Socket::writable`] for one who is polled.
+    /// Polling version of [`Socket::writable`].
     pub(super) fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.registered()?.poll_write_ready(cx)
     }
 
-    /// Waits until the reactor says something of `interest`. What it says stays
-    /// until a call finds that it is over.
+    /// Waits for readiness, which stays set until an operation returns `WouldBlock`.
     async fn ready(&self, interest: Interest) -> io::Result<Ready> {
         self.registered()?.ready(interest).await
     }
 
-    /// One call, of which the reactor learns whether it found nothing.
+    /// Runs `call` and clears the readiness if it returns `WouldBlock`.
     fn try_io<R>(
         &self,
         interest: Interest,
@@ -196,56 +192,62 @@ impl Socket {
         }
     }
 
-    /// One call that never waits.
+    /// Runs `call` on the descriptor without affecting readiness.
     fn call<R>(&self, call: impl FnOnce(BorrowedFd<'_>) -> io::Result<R>) -> io::Result<R> {
         if let Some(stream) = self.registered.get() {
             return call(stream.as_fd());
         }
-        let unknown = self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
-        match (&*unknown, self.registered.get()) {
+        let unregistered = self
+            .unregistered
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        match (&*unregistered, self.registered.get()) {
             (Some(fd), _) => call(fd.as_fd()),
             (None, Some(stream)) => call(stream.as_fd()),
-            (None, None) => Err(Self::refused()),
+            (None, None) => Err(Self::not_registered()),
         }
     }
 
-    /// Tells the reactor of the socket, once.
+    /// Registers the socket with Tokio on first use.
     fn registered(&self) -> io::Result<&UnixStream> {
         if let Some(stream) = self.registered.get() {
             return Ok(stream);
         }
-        let mut unknown = self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(fd) = unknown.take() {
+        let mut unregistered = self
+            .unregistered
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(fd) = unregistered.take() {
             let _context = self.exec.handle().enter();
             let stream = UnixStream::from_std(fd.into())?;
             return Ok(self.registered.get_or_init(|| stream));
         }
-        self.registered.get().ok_or_else(Self::refused)
+        self.registered.get().ok_or_else(Self::not_registered)
     }
 
-    /// What a socket is that the reactor did not take: closed.
-    fn refused() -> io::Error {
+    /// Returns the error for a socket that was closed because its registration failed.
+    fn not_registered() -> io::Error {
         io::ErrorKind::NotConnected.into()
     }
 }
 
-/// Resolves once the other end of a socket nobody writes to is closed.
+/// Waits until the peer closes the socket. No other task may write to it.
 ///
 /// # Cancel safety
 ///
-/// Safe.
-pub(crate) async fn left(socket: &Socket) {
+/// This function is cancel safe.
+pub(crate) async fn wait_for_hangup(socket: &LazyUnixSocket) {
     loop {
         match socket.ready(Interest::WRITABLE).await {
             Ok(ready) if !ready.is_write_closed() => {}
             Ok(_) | Err(_) => return,
         }
-        socket.forget(Interest::WRITABLE);
+        socket.clear_readiness(Interest::WRITABLE);
         tokio::task::yield_now().await;
     }
 }
 
-impl fmt::Debug for Socket {
+impl fmt::Debug for LazyUnixSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Socket").finish_non_exhaustive()
     }

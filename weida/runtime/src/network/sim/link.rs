@@ -1,4 +1,4 @@
-//! What a simulated path does to a datagram.
+//! Models latency, loss, duplication, reordering and bandwidth of a simulated path.
 
 use std::time::Duration;
 
@@ -6,33 +6,30 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 
-/// The properties of a simulated path, the same in both directions.
+/// The properties of a simulated path, which apply in both directions.
 ///
-/// Probabilities are between 0 and 1. The default carries everything in order
-/// within a millisecond.
+/// Probabilities range from 0 to 1. The default link delivers every datagram in order after 1 ms.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SimLink {
-    /// One-way delay. 1 ms; tokio's clock has no finer step.
+    /// One-way delay. Defaults to 1 ms, the resolution of Tokio's timers.
     pub latency: Duration,
-    /// Up to this much more, drawn per datagram. 0. More than the distance of
-    /// two datagrams reorders them.
+    /// Maximum random extra delay per datagram, which can reorder datagrams. Defaults to 0.
     pub jitter: Duration,
-    /// Chance that a datagram is lost. 0.
+    /// Probability that a datagram is lost. Defaults to 0.
     pub loss: f64,
-    /// Chance that a datagram arrives twice. 0.
+    /// Probability that a datagram is duplicated. Defaults to 0.
     pub duplicate: f64,
-    /// Chance that a datagram is held back by [`SimLink::reorder_by`]. 0.
+    /// Probability that a datagram is delayed by [`SimLink::reorder_by`]. Defaults to 0.
     pub reorder: f64,
-    /// How long a reordered datagram is held back. 10 ms.
+    /// Extra delay of a reordered datagram. Defaults to 10 ms.
     pub reorder_by: Duration,
-    /// Largest UDP payload the path carries, in bytes; a larger one vanishes
-    /// without a word, as in a path MTU black hole. 65 527.
+    /// Maximum UDP payload size in bytes. Larger datagrams are dropped silently, as in a path MTU
+    /// black hole. Defaults to 65 527.
     pub mtu: usize,
-    /// Bytes the path carries in a second, in each direction; `None`, the
-    /// default, for as many as come.
+    /// Bandwidth per direction in bytes per second. Defaults to `None`, which is unlimited.
     pub bytes_per_second: Option<u64>,
-    /// Bytes that wait in front of a limited path; what comes then is dropped.
-    /// 256 KiB.
+    /// Queue size of a bandwidth-limited path in bytes. Datagrams that do not fit are dropped.
+    /// Defaults to 256 KiB.
     pub queue_bytes: u64,
 }
 
@@ -52,70 +49,68 @@ impl Default for SimLink {
     }
 }
 
-/// What becomes of one datagram.
+/// The outcome for one datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    /// It arrives then, and perhaps once more.
+pub(super) enum LinkOutcome {
+    /// The datagram arrives at `at`, and possibly a second time.
     Carried {
         at: Instant,
-        again: Option<Instant>,
+        duplicate_at: Option<Instant>,
         reordered: bool,
     },
-    /// Larger than the path carries.
+    /// The datagram exceeds the MTU.
     TooLarge,
     Lost,
-    /// The queue in front of the path is full.
+    /// The path's queue is full.
     Overflow,
 }
 
-/// One direction between two hosts: its chance, and when it is free again.
-///
-/// The chance of the n-th datagram depends on the seed, the two hosts and n
-/// alone, whatever the other paths carry meanwhile.
+/// One direction of a path. Each has its own random number generator, so traffic on other paths
+/// does not affect it.
 #[derive(Debug)]
-pub(super) struct Wire {
-    chance: StdRng,
+pub(super) struct LinkDirection {
+    rng: StdRng,
     free_at: Option<Instant>,
 }
 
-impl Wire {
+impl LinkDirection {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            chance: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             free_at: None,
         }
     }
 
-    /// Decides about the next datagram, of `bytes` bytes.
-    pub(super) fn carry(&mut self, link: &SimLink, bytes: usize, now: Instant) -> Fate {
-        // Always the same number of draws, so that changing one property of a
-        // link leaves the fates that depend on the others as they were.
+    /// Decides the outcome for the next datagram of `bytes` bytes.
+    pub(super) fn transmit(&mut self, link: &SimLink, bytes: usize, now: Instant) -> LinkOutcome {
+        // Always draw the same number of values, so that changing one link property does not affect
+        // the others.
         let [lost, duplicate, reorder, first, second] =
-            std::array::from_fn(|_| self.chance.random::<f64>());
+            std::array::from_fn(|_| self.rng.random::<f64>());
         if bytes > link.mtu {
-            return Fate::TooLarge;
+            return LinkOutcome::TooLarge;
         }
         if lost < link.loss {
-            return Fate::Lost;
+            return LinkOutcome::Lost;
         }
-        let Some(leaves) = self.leaves(link, bytes, now) else {
-            return Fate::Overflow;
+        let Some(departure) = self.departure(link, bytes, now) else {
+            return LinkOutcome::Overflow;
         };
         let reordered = reorder < link.reorder;
-        let mut at = leaves + link.latency + link.jitter.mul_f64(first);
+        let mut at = departure + link.latency + link.jitter.mul_f64(first);
         if reordered {
             at += link.reorder_by;
         }
-        let again = leaves + link.latency + link.jitter.mul_f64(second);
-        Fate::Carried {
+        let duplicate_at = departure + link.latency + link.jitter.mul_f64(second);
+        LinkOutcome::Carried {
             at,
-            again: (duplicate < link.duplicate).then_some(again),
+            duplicate_at: (duplicate < link.duplicate).then_some(duplicate_at),
             reordered,
         }
     }
 
-    /// When the last byte is on the path; `None` when the queue is full.
-    fn leaves(&mut self, link: &SimLink, bytes: usize, now: Instant) -> Option<Instant> {
+    /// Returns when the datagram has been fully transmitted, or `None` if the queue is full.
+    fn departure(&mut self, link: &SimLink, bytes: usize, now: Instant) -> Option<Instant> {
         let Some(rate) = link.bytes_per_second else {
             return Some(now);
         };
@@ -124,9 +119,9 @@ impl Wire {
         if free - now > seconds(link.queue_bytes) {
             return None;
         }
-        let leaves = free + seconds(bytes as u64);
-        self.free_at = Some(leaves);
-        Some(leaves)
+        let departure = free + seconds(bytes as u64);
+        self.free_at = Some(departure);
+        Some(departure)
     }
 }
 
@@ -134,13 +129,15 @@ impl Wire {
 mod tests {
     use super::*;
 
-    fn fates(seed: u64, link: &SimLink, now: Instant) -> Vec<Fate> {
-        let mut wire = Wire::new(seed);
-        (0..200).map(|_| wire.carry(link, 100, now)).collect()
+    fn outcomes(seed: u64, link: &SimLink, now: Instant) -> Vec<LinkOutcome> {
+        let mut direction = LinkDirection::new(seed);
+        (0..200)
+            .map(|_| direction.transmit(link, 100, now))
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_seed_is_one_sequence_of_fates() {
+    async fn same_seed_gives_the_same_outcomes() {
         let now = Instant::now();
         let link = SimLink {
             jitter: Duration::from_millis(5),
@@ -149,48 +146,51 @@ mod tests {
             reorder: 0.1,
             ..SimLink::default()
         };
-        assert_eq!(fates(7, &link, now), fates(7, &link, now));
-        assert_ne!(fates(7, &link, now), fates(8, &link, now));
+        assert_eq!(outcomes(7, &link, now), outcomes(7, &link, now));
+        assert_ne!(outcomes(7, &link, now), outcomes(8, &link, now));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn every_property_has_its_effect() {
+    async fn each_link_property_affects_delivery() {
         let now = Instant::now();
-        let all = fates(7, &SimLink::default(), now);
+        let all = outcomes(7, &SimLink::default(), now);
         let at = now + Duration::from_millis(1);
-        let carried = Fate::Carried {
+        let carried = LinkOutcome::Carried {
             at,
-            again: None,
+            duplicate_at: None,
             reordered: false,
         };
-        assert!(all.iter().all(|fate| *fate == carried));
+        assert!(all.iter().all(|outcome| *outcome == carried));
         let half = SimLink {
             loss: 0.5,
             ..SimLink::default()
         };
-        let lost = fates(7, &half, now);
-        let lost = lost.iter().filter(|fate| **fate == Fate::Lost).count();
+        let lost = outcomes(7, &half, now);
+        let lost = lost
+            .iter()
+            .filter(|outcome| **outcome == LinkOutcome::Lost)
+            .count();
         assert!((60..140).contains(&lost), "{lost} of 200");
         let twice = SimLink {
             duplicate: 1.0,
             reorder: 1.0,
             ..SimLink::default()
         };
-        let twin = Fate::Carried {
+        let duplicated = LinkOutcome::Carried {
             at: at + twice.reorder_by,
-            again: Some(at),
+            duplicate_at: Some(at),
             reordered: true,
         };
-        assert_eq!(fates(7, &twice, now)[0], twin);
+        assert_eq!(outcomes(7, &twice, now)[0], duplicated);
         let narrow = SimLink {
             mtu: 99,
             ..SimLink::default()
         };
-        assert_eq!(fates(7, &narrow, now)[0], Fate::TooLarge);
+        assert_eq!(outcomes(7, &narrow, now)[0], LinkOutcome::TooLarge);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_limited_path_delays_what_waits_and_drops_what_does_not_fit() {
+    async fn limited_bandwidth_delays_and_then_drops() {
         let now = Instant::now();
         let slow = SimLink {
             latency: Duration::ZERO,
@@ -198,11 +198,15 @@ mod tests {
             queue_bytes: 250,
             ..SimLink::default()
         };
-        let all = fates(7, &slow, now);
-        for (n, fate) in (1..).zip(&all[..3]) {
+        let all = outcomes(7, &slow, now);
+        for (n, outcome) in (1..).zip(&all[..3]) {
             let at = now + Duration::from_millis(100 * n);
-            assert!(matches!(fate, Fate::Carried { at: it, .. } if *it == at));
+            assert!(matches!(outcome, LinkOutcome::Carried { at: arrival, .. } if *arrival == at));
         }
-        assert!(all[3..].iter().all(|fate| *fate == Fate::Overflow));
+        assert!(
+            all[3..]
+                .iter()
+                .all(|outcome| *outcome == LinkOutcome::Overflow)
+        );
     }
 }

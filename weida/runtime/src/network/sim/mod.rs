@@ -1,9 +1,8 @@
-//! A simulated UDP network under real QUIC, for tests.
+//! A simulated UDP network for tests.
 //!
-//! Datagrams travel on tokio's clock: on a runtime whose time is paused, a
-//! minute of timeouts passes in a moment, and a run depends on no machine's
-//! load. QUIC, TLS and everything above are the real ones; only the socket is
-//! replaced.
+//! Only the socket is replaced; QUIC, TLS and everything above are real. Datagrams are timed by
+//! Tokio's clock, so with paused time, timeouts elapse instantly and results do not depend on
+//! machine load.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -22,17 +21,16 @@ mod link;
 mod socket;
 
 pub use link::SimLink;
-use link::{Fate, Wire};
+use link::{LinkDirection, LinkOutcome};
 use socket::Datagram;
 pub(crate) use socket::SimSocket;
 
-/// A simulated network; clones are the same one.
+/// A cloneable handle to a simulated network.
 ///
-/// Hosts are made by [`Network::sim`](super::Network::sim) and named by their
-/// IP address; any two reach each other over a [`SimLink`]. One seed is one
-/// sequence of losses, delays and repeats on every path: the fate of the n-th
-/// datagram from one host to another depends on nothing else. Which datagram is
-/// the n-th is up to QUIC, whose keys and connection ids stay random.
+/// Create hosts with [`Network::sim`](super::Network::sim). Any two hosts are connected by a
+/// [`SimLink`]. The seed determines whether the n-th datagram from one host to another is lost,
+/// delayed or duplicated. The contents of that datagram still vary, because TLS keys and connection
+/// IDs are random.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -53,34 +51,34 @@ pub(crate) use socket::SimSocket;
 #[derive(Clone)]
 pub struct SimNet(Arc<Inner>);
 
-/// What a [`SimNet`] did with the datagrams it was given, since it was made.
+/// Cumulative datagram counters of a [`SimNet`].
 ///
-/// `sent` is the sum of `carried` and every cause of a drop.
+/// `sent` is the sum of `carried` and all drop counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SimStats {
-    /// Datagrams handed to the network.
+    /// Datagrams passed to the network.
     pub sent: u64,
-    /// Datagrams on their way to a socket, or there.
+    /// Datagrams delivered or in flight to a socket.
     pub carried: u64,
-    /// Carried ones that arrive a second time.
+    /// Carried datagrams that were duplicated.
     pub duplicated: u64,
-    /// Carried ones that were held back.
+    /// Carried datagrams that were delayed to reorder them.
     pub reordered: u64,
-    /// Dropped by the chance of the link.
+    /// Datagrams dropped by random loss.
     pub lost: u64,
-    /// Dropped at a partition.
-    pub cut: u64,
-    /// Dropped because they are larger than the path carries.
+    /// Datagrams dropped by a partition or an isolated host.
+    pub partitioned: u64,
+    /// Datagrams dropped because they exceeded the MTU.
     pub too_large: u64,
-    /// Dropped in front of a limited path, or of a reader that does not read.
+    /// Datagrams dropped because a link queue or receive buffer was full.
     pub overflowed: u64,
-    /// Dropped because nothing is bound where they go.
-    pub nowhere: u64,
+    /// Datagrams dropped because no socket was bound to their destination.
+    pub unreachable: u64,
 }
 
 impl SimNet {
-    /// A network in which every path is `SimLink::default()`.
+    /// Creates a network in which all paths use `SimLink::default()`.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Inner {
             seed,
@@ -88,44 +86,43 @@ impl SimNet {
         }))
     }
 
-    /// Makes every path that has no link of its own like `link`, from the next
-    /// datagram on.
+    /// Sets the link for all paths that have no specific one. Applies to datagrams sent from now
+    /// on.
     pub fn set_link(&self, link: SimLink) {
         self.0.state().link = link;
     }
 
-    /// Gives the path between two hosts a link of its own.
+    /// Sets the link between two hosts.
     pub fn set_link_between(&self, one: IpAddr, other: IpAddr, link: SimLink) {
         self.0.state().links.insert(pair(one, other), link);
     }
 
-    /// Drops every datagram that is sent between two hosts from now on. What is
-    /// under way arrives.
+    /// Drops all future datagrams between two hosts. Datagrams in flight still arrive.
     pub fn partition(&self, one: IpAddr, other: IpAddr) {
-        self.0.state().cut.insert(pair(one, other));
+        self.0.state().partitions.insert(pair(one, other));
     }
 
-    /// Ends [`SimNet::partition`].
+    /// Undoes [`SimNet::partition`].
     pub fn heal(&self, one: IpAddr, other: IpAddr) {
-        self.0.state().cut.remove(&pair(one, other));
+        self.0.state().partitions.remove(&pair(one, other));
     }
 
-    /// Drops every datagram that is sent to or by `host` from now on.
+    /// Drops all future datagrams to and from `host`.
     pub fn isolate(&self, host: IpAddr) {
         self.0.state().isolated.insert(host);
     }
 
-    /// Ends [`SimNet::isolate`].
+    /// Undoes [`SimNet::isolate`].
     pub fn rejoin(&self, host: IpAddr) {
         self.0.state().isolated.remove(&host);
     }
 
-    /// What became of the datagrams so far.
+    /// Returns the datagram counters.
     pub fn stats(&self) -> SimStats {
         self.0.state().stats
     }
 
-    pub(super) fn new_host(&self) -> Host {
+    pub(super) fn new_host(&self) -> SimHost {
         let mut state = self.0.state();
         state.hosts += 1;
         // 10.0.0.1, 10.0.0.2 and so on.
@@ -133,8 +130,8 @@ impl SimNet {
         self.host(ip.into())
     }
 
-    pub(super) fn host(&self, ip: IpAddr) -> Host {
-        Host {
+    pub(super) fn host(&self, ip: IpAddr) -> SimHost {
+        SimHost {
             net: self.clone(),
             ip,
         }
@@ -149,19 +146,19 @@ impl fmt::Debug for SimNet {
     }
 }
 
-/// Where the sockets of one runtime are.
+/// A simulated host, on which one runtime binds its sockets.
 #[derive(Clone, Debug)]
-pub(crate) struct Host {
+pub(crate) struct SimHost {
     net: SimNet,
     ip: IpAddr,
 }
 
-impl Host {
+impl SimHost {
     pub(super) fn ip(&self) -> IpAddr {
         self.ip
     }
 
-    /// Binds `addr`; the unspecified address is this host's.
+    /// Binds `addr`. An unspecified IP address stands for this host's address.
     pub(super) fn bind(&self, exec: &Exec, addr: SocketAddr) -> io::Result<Arc<SimSocket>> {
         let ip = if addr.ip().is_unspecified() {
             if addr.is_ipv4() != self.ip.is_ipv4() {
@@ -179,32 +176,32 @@ impl Host {
     }
 }
 
-/// The inside of a network.
+/// Shared state of a simulated network.
 pub(super) struct Inner {
     seed: u64,
     state: Mutex<State>,
 }
 
-/// All of it grows with the hosts and sockets of a test, never with traffic.
+/// Mutable network state. Its size depends on the number of hosts and sockets, not on traffic.
 #[derive(Default)]
 struct State {
     hosts: u32,
     serial: u64,
     sockets: HashMap<SocketAddr, Weak<SimSocket>>,
-    wires: HashMap<(IpAddr, IpAddr), Wire>,
+    directions: HashMap<(IpAddr, IpAddr), LinkDirection>,
     link: SimLink,
     links: HashMap<(IpAddr, IpAddr), SimLink>,
-    cut: HashSet<(IpAddr, IpAddr)>,
+    partitions: HashSet<(IpAddr, IpAddr)>,
     isolated: HashSet<IpAddr>,
     stats: SimStats,
 }
 
-/// The two in one order, so that a path has one name.
+/// Orders two addresses, so that both directions of a path have the same key.
 fn pair(one: IpAddr, other: IpAddr) -> (IpAddr, IpAddr) {
     (one.min(other), one.max(other))
 }
 
-/// First of the ports a bind to port 0 picks from, in turn.
+/// First port that a bind to port 0 tries.
 const FIRST_PORT: u16 = 49152;
 
 impl Inner {
@@ -232,7 +229,7 @@ impl Inner {
         Ok(socket)
     }
 
-    /// The seed of the QUIC endpoint at `addr`.
+    /// Returns the random seed for the QUIC endpoint at `addr`.
     fn endpoint_seed(&self, addr: SocketAddr) -> [u8; 32] {
         let mut seed = [0; 32];
         for (part, bytes) in seed.chunks_exact_mut(8).enumerate() {
@@ -245,8 +242,8 @@ impl Inner {
 
     fn unbind(&self, addr: SocketAddr, socket: &SimSocket) {
         let mut state = self.state();
-        let ours = |known: &Weak<SimSocket>| std::ptr::eq(known.as_ptr(), socket);
-        if state.sockets.get(&addr).is_some_and(ours) {
+        let is_same = |known: &Weak<SimSocket>| std::ptr::eq(known.as_ptr(), socket);
+        if state.sockets.get(&addr).is_some_and(is_same) {
             state.sockets.remove(&addr);
         }
     }
@@ -264,37 +261,39 @@ impl Inner {
         state.stats.sent += 1;
         let path = pair(from.ip(), to.ip());
         let link = state.links.get(&path).unwrap_or(&state.link);
-        let wire = state
-            .wires
+        let direction = state
+            .directions
             .entry((from.ip(), to.ip()))
-            .or_insert_with_key(|(from, to)| Wire::new(wire_seed(self.seed, *from, *to)));
-        let fate = wire.carry(link, bytes.len(), now);
-        let apart = |host: &IpAddr| state.isolated.contains(host);
-        if apart(&from.ip()) || apart(&to.ip()) || state.cut.contains(&path) {
-            state.stats.cut += 1;
+            .or_insert_with_key(|(from, to)| {
+                LinkDirection::new(direction_seed(self.seed, *from, *to))
+            });
+        let outcome = direction.transmit(link, bytes.len(), now);
+        let is_isolated = |host: &IpAddr| state.isolated.contains(host);
+        if is_isolated(&from.ip()) || is_isolated(&to.ip()) || state.partitions.contains(&path) {
+            state.stats.partitioned += 1;
             return;
         }
-        let (at, again, reordered) = match fate {
-            Fate::Carried {
+        let (at, duplicate_at, reordered) = match outcome {
+            LinkOutcome::Carried {
                 at,
-                again,
+                duplicate_at,
                 reordered,
-            } => (at, again, reordered),
-            Fate::TooLarge => {
+            } => (at, duplicate_at, reordered),
+            LinkOutcome::TooLarge => {
                 state.stats.too_large += 1;
                 return;
             }
-            Fate::Lost => {
+            LinkOutcome::Lost => {
                 state.stats.lost += 1;
                 return;
             }
-            Fate::Overflow => {
+            LinkOutcome::Overflow => {
                 state.stats.overflowed += 1;
                 return;
             }
         };
         let Some(socket) = state.sockets.get(&to).and_then(Weak::upgrade) else {
-            state.stats.nowhere += 1;
+            state.stats.unreachable += 1;
             return;
         };
         let serial = state.serial;
@@ -308,21 +307,22 @@ impl Inner {
             ecn,
             bytes: bytes.clone(),
         };
-        let taken = socket.push(datagram(at, serial));
-        let twice = again.is_some_and(|again| taken && socket.push(datagram(again, serial + 1)));
+        let queued = socket.push(datagram(at, serial));
+        let duplicated = duplicate_at
+            .is_some_and(|duplicate_at| queued && socket.push(datagram(duplicate_at, serial + 1)));
         let stats = &mut self.state().stats;
-        if taken {
+        if queued {
             stats.carried += 1;
             stats.reordered += u64::from(reordered);
-            stats.duplicated += u64::from(twice);
+            stats.duplicated += u64::from(duplicated);
         } else {
             stats.overflowed += 1;
         }
     }
 }
 
-/// The seed of one direction. The hasher's keys are fixed.
-fn wire_seed(seed: u64, from: IpAddr, to: IpAddr) -> u64 {
+/// Returns the seed for one direction of a path. `DefaultHasher::new` is deterministic.
+fn direction_seed(seed: u64, from: IpAddr, to: IpAddr) -> u64 {
     let mut hasher = DefaultHasher::new();
     (seed, from, to).hash(&mut hasher);
     hasher.finish()

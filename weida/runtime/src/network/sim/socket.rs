@@ -1,4 +1,4 @@
-//! A UDP socket of a simulated network, as quinn drives it.
+//! A simulated UDP socket for quinn.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -18,15 +18,15 @@ use tokio::time::{Instant, Sleep};
 use super::Inner;
 use crate::exec::Exec;
 
-/// Datagrams that wait to be read. What comes then is dropped, as a full kernel
-/// buffer does; more than any congestion window of a test.
+/// Receive buffer size in datagrams, larger than any congestion window in tests. Further datagrams
+/// are dropped.
 const INBOX_DATAGRAMS: usize = 1 << 16;
 
-/// One datagram under way, ordered by when it arrives.
+/// A datagram in flight, ordered by arrival time.
 #[derive(Debug)]
 pub(super) struct Datagram {
     pub(super) due: Instant,
-    /// Ties go by the order of sending.
+    /// Breaks ties in send order.
     pub(super) serial: u64,
     pub(super) from: SocketAddr,
     pub(super) ecn: Option<EcnCodepoint>,
@@ -53,7 +53,7 @@ impl PartialEq for Datagram {
 
 impl Eq for Datagram {}
 
-/// A bound socket; closed, it sends and receives nothing.
+/// A bound simulated socket. After `close`, it sends and receives nothing.
 pub(crate) struct SimSocket {
     net: Arc<Inner>,
     exec: Exec,
@@ -65,8 +65,8 @@ pub(crate) struct SimSocket {
 struct Inbox {
     queue: BinaryHeap<Reverse<Datagram>>,
     reader: Option<Waker>,
-    /// Rings when the first of the queue arrives.
-    alarm: Option<Pin<Box<Sleep>>>,
+    /// Fires when the first queued datagram is due.
+    timer: Option<Pin<Box<Sleep>>>,
     closed: bool,
 }
 
@@ -80,7 +80,7 @@ impl SimSocket {
         }
     }
 
-    /// The seed of everything above that draws lots.
+    /// Returns the random seed for the QUIC endpoint on this socket.
     pub(crate) fn seed(&self) -> [u8; 32] {
         self.net.endpoint_seed(self.local_addr)
     }
@@ -94,7 +94,8 @@ impl SimSocket {
         };
     }
 
-    /// Puts a datagram under way to this socket; `false` when there is no room.
+    /// Schedules a datagram for delivery. Returns `false` if the socket is closed or its buffer is
+    /// full.
     pub(super) fn push(&self, datagram: Datagram) -> bool {
         let mut inbox = self.inbox();
         if inbox.closed || inbox.queue.len() >= INBOX_DATAGRAMS {
@@ -151,7 +152,7 @@ impl AsyncUdpSocket for SimSocket {
                 let Some(Reverse(datagram)) = inbox.queue.pop() else {
                     break;
                 };
-                // A longer one is cut off, as the system does.
+                // Truncate oversized datagrams, as the kernel does.
                 let len = datagram.bytes.len().min(buf.len());
                 buf[..len].copy_from_slice(&datagram.bytes[..len]);
                 *meta = RecvMeta {
@@ -170,19 +171,19 @@ impl AsyncUdpSocket for SimSocket {
             let Some(due) = inbox.queue.peek().map(|Reverse(next)| next.due) else {
                 return Poll::Pending;
             };
-            let alarm = match &mut inbox.alarm {
-                Some(alarm) => {
-                    if alarm.deadline() != due {
-                        alarm.as_mut().reset(due);
+            let timer = match &mut inbox.timer {
+                Some(timer) => {
+                    if timer.deadline() != due {
+                        timer.as_mut().reset(due);
                     }
-                    alarm
+                    timer
                 }
                 none => none.insert(Box::pin(self.exec.sleep_until(due))),
             };
-            if alarm.as_mut().poll(cx).is_pending() {
+            if timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
-            inbox.alarm = None;
+            inbox.timer = None;
         }
     }
 
@@ -209,7 +210,7 @@ impl fmt::Debug for SimSocket {
     }
 }
 
-/// A simulated path takes everything; what it cannot carry is lost.
+/// A simulated socket is always writable; excess datagrams are dropped instead.
 #[derive(Debug)]
 struct AlwaysWritable;
 

@@ -1,4 +1,4 @@
-//! What a path remembers: its members, their filters, its numbers.
+//! The locked state of a path: subscribers, filters and sequence numbers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,116 +7,116 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use weida_core::{Filter, GuaranteeSet, Limits};
 
 use crate::connection::{Connection, ConnectionId};
-use crate::pubsub::admission::Hook;
-use crate::pubsub::budget::Budget;
+use crate::pubsub::admission::AdmissionHook;
+use crate::pubsub::budget::ByteBudget;
 use crate::pubsub::index::FilterIndex;
-use crate::pubsub::writer::Writer;
-use crate::pubsub::{DropCause, FilterTerms};
-use crate::sequence::{Numbers, numbers_messages};
+use crate::pubsub::writer::CopyWriter;
+use crate::pubsub::{DropCause, FilterOptions};
+use crate::sequence::{SequenceCounters, uses_sequence_numbers};
 
-pub(super) struct State {
+pub(super) struct PathState {
     pub(super) index: FilterIndex,
-    pub(super) members: Vec<Option<Member>>,
+    pub(super) members: Vec<Option<PathMember>>,
     pub(super) free: Vec<u32>,
     pub(super) by_connection: HashMap<ConnectionId, u32>,
-    /// Writers of connections without a filter here that still have copies.
-    pub(super) leaving: HashMap<ConnectionId, Arc<Writer>>,
-    /// Filters over all members.
+    /// Writers of connections that have unsubscribed but still have queued copies.
+    pub(super) draining: HashMap<ConnectionId, Arc<CopyWriter>>,
+    /// Total number of filters.
     pub(super) filters: usize,
-    /// Publishers at this path now: one or none, but a successor may register
-    /// before the predecessor's last clone is gone.
+    /// Number of attached publishers. It can briefly exceed one, because a successor may register
+    /// before its predecessor is fully dropped.
     pub(super) publishers: usize,
-    pub(super) hook: Option<Arc<Hook>>,
-    /// Which installation this is, so that an answer of an older hook is
-    /// noticed; 0 without a hook.
+    pub(super) hook: Option<Arc<AdmissionHook>>,
+    /// Identifies the installed callback, so that results of a replaced one are detected. 0 without
+    /// a callback.
     pub(super) hook_epoch: u64,
-    /// Counts publishes; tells a member's fresh mark from an old one.
+    /// Incremented per publish, to visit each member only once.
     pub(super) round: u64,
-    /// Members the current publish goes to. Kept for its allocation.
+    /// The members that match the current publish. Reused to avoid allocations.
     pub(super) hits: Vec<u32>,
-    /// Next numbers by topic; exists only under an ordering guarantee.
-    /// `[weida S8-20, GS-7]`
-    pub(super) numbers: Option<Numbers>,
+    /// Next sequence number per topic. Set only with an ordering guarantee.
+    pub(super) numbers: Option<SequenceCounters>,
 }
 
 /// One subscribed connection at this path.
-pub(super) struct Member {
+pub(super) struct PathMember {
     pub(super) connection: ConnectionId,
-    pub(super) writer: Arc<Writer>,
-    /// The largest frame header the subscriber reads.
+    pub(super) writer: Arc<CopyWriter>,
+    /// The subscriber's header size limit.
     pub(super) max_header_bytes: u64,
-    /// Its filters, and what is known of each.
-    pub(super) filters: HashMap<Filter, Held>,
+    /// The subscriber's filters.
+    pub(super) filters: HashMap<Filter, Subscription>,
     pub(super) round: u64,
     pub(super) declined: bool,
 }
 
-/// One filter of one member.
+/// The admission result and options of one filter.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Held {
+pub(super) struct Subscription {
     pub(super) declined: bool,
-    pub(super) terms: FilterTerms,
+    pub(super) options: FilterOptions,
 }
 
-impl State {
+impl PathState {
     pub(super) fn new(guarantees: &GuaranteeSet, limits: &Limits) -> Self {
         Self {
             index: FilterIndex::default(),
             members: Vec::new(),
             free: Vec::new(),
             by_connection: HashMap::new(),
-            leaving: HashMap::new(),
+            draining: HashMap::new(),
             filters: 0,
             publishers: 0,
             hook: None,
             hook_epoch: 0,
             round: 0,
             hits: Vec::new(),
-            numbers: numbers_messages(guarantees).then(|| Numbers::new(limits.max_sequence_scopes)),
+            numbers: uses_sequence_numbers(guarantees)
+                .then(|| SequenceCounters::new(limits.max_sequence_scopes)),
         }
     }
 
-    /// The connection's place, made if it has none.
-    pub(super) fn member(&mut self, connection: &Connection, budget: &Arc<Budget>) -> u32 {
-        if let Some(at) = self.by_connection.get(&connection.id()) {
-            return *at;
+    /// Returns the member index of `connection`, adding it if necessary.
+    pub(super) fn member(&mut self, connection: &Connection, budget: &Arc<ByteBudget>) -> u32 {
+        if let Some(index) = self.by_connection.get(&connection.id()) {
+            return *index;
         }
-        let member = Member {
+        let member = PathMember {
             connection: connection.id(),
-            writer: match self.leaving.remove(&connection.id()) {
-                Some(writer) if writer.rejoin() => writer,
-                Some(_) | None => Writer::start(connection, budget),
+            writer: match self.draining.remove(&connection.id()) {
+                Some(writer) if writer.reopen() => writer,
+                Some(_) | None => CopyWriter::start(connection, budget),
             },
             max_header_bytes: connection
-                .agreed()
-                .map_or(0, |agreed| agreed.send_max_header_bytes),
+                .negotiated()
+                .map_or(0, |negotiated| negotiated.send_max_header_bytes),
             filters: HashMap::new(),
             round: 0,
             declined: false,
         };
-        let at = match self.free.pop() {
-            Some(at) => {
-                self.members[at as usize] = Some(member);
-                at
+        let index = match self.free.pop() {
+            Some(index) => {
+                self.members[index as usize] = Some(member);
+                index
             }
             None => {
                 self.members.push(Some(member));
                 u32::try_from(self.members.len() - 1).expect("fewer connections than u32")
             }
         };
-        self.by_connection.insert(connection.id(), at);
-        at
+        self.by_connection.insert(connection.id(), index);
+        index
     }
 
-    pub(super) fn forget(&mut self, at: u32) -> Option<Member> {
-        let member = self.members[at as usize].take()?;
+    pub(super) fn remove_member(&mut self, index: u32) -> Option<PathMember> {
+        let member = self.members[index as usize].take()?;
         self.by_connection.remove(&member.connection);
-        self.free.push(at);
+        self.free.push(index);
         Some(member)
     }
 
-    /// Every (connection, filter) held.
-    pub(super) fn held(&self) -> Vec<(Connection, Filter)> {
+    /// Returns all subscriptions as pairs of connection and filter.
+    pub(super) fn subscriptions(&self) -> Vec<(Connection, Filter)> {
         let members = self.members.iter().flatten();
         members
             .flat_map(|member| {
@@ -127,66 +127,65 @@ impl State {
             .collect()
     }
 
-    /// Puts `hook` in place and every held filter at `declined`.
-    pub(super) fn install(&mut self, hook: Option<Arc<Hook>>, declined: bool) {
-        // Never the same twice in a process: a path may go and come again.
+    /// Installs `hook` and sets all filters to `declined`.
+    pub(super) fn install(&mut self, hook: Option<Arc<AdmissionHook>>, declined: bool) {
+        // Epochs are unique per process, because a path can be removed and created again.
         static EPOCH: AtomicU64 = AtomicU64::new(1);
         self.hook_epoch = match &hook {
             Some(_) => EPOCH.fetch_add(1, Ordering::Relaxed),
             None => 0,
         };
         self.hook = hook;
-        for (at, member) in (0..).zip(&mut self.members) {
+        for (index, member) in (0..).zip(&mut self.members) {
             for (filter, known) in member.iter_mut().flat_map(|member| &mut member.filters) {
                 known.declined = declined;
-                self.index.set_declined(filter, at, declined);
+                self.index.set_declined(filter, index, declined);
             }
         }
     }
 
-    /// Fills `hits` with the members that hold a matching filter, each once. A
-    /// member is declined only if every matching filter of it is.
-    /// `[weida PS-2, PS-16]`
-    pub(super) fn collect(&mut self, topic: &str) {
+    /// Fills `hits` with the members that have a matching filter, without duplicates. A member is
+    /// declined only if all its matching filters are.
+    pub(super) fn find_matches(&mut self, topic: &str) {
         self.round += 1;
         self.hits.clear();
         let (round, hits, members) = (self.round, &mut self.hits, &mut self.members);
-        self.index.visit(topic, |holder| {
-            let Some(member) = &mut members[holder.member as usize] else {
+        self.index.visit(topic, |entry| {
+            let Some(member) = &mut members[entry.member as usize] else {
                 return;
             };
             if member.round == round {
-                member.declined &= holder.declined;
+                member.declined &= entry.declined;
                 return;
             }
             member.round = round;
-            member.declined = holder.declined;
-            hits.push(holder.member);
+            member.declined = entry.declined;
+            hits.push(entry.member);
         });
     }
 
-    /// The next number of `topic`, for every message from the path's first
-    /// subscriber on, whether it matches anybody or not: before fan-out, so that
-    /// a copy somebody lost is a hole. `[wire 13]`
+    /// Allocates the next sequence number of `topic` if the path has any subscriber, even if none
+    /// matches. Numbering happens before fan-out, so a dropped copy appears as a gap.
     pub(super) fn take_number(&mut self, topic: &str) -> Option<u64> {
         let numbers = self.numbers.as_mut()?;
         if self.by_connection.is_empty() {
             return None;
         }
-        numbers.take(topic)
+        numbers.allocate(topic)
     }
 
-    /// The message of `number` was refused before anything of it was queued.
-    pub(super) fn give_back(&mut self, topic: &str, number: Option<u64>) {
+    /// Returns `number` to the counter after its message was rejected.
+    pub(super) fn return_number(&mut self, topic: &str, number: Option<u64>) {
         if let (Some(numbers), Some(number)) = (&mut self.numbers, number) {
-            numbers.give_back(topic, number);
+            numbers.release(topic, number);
         }
     }
 }
 
-impl Member {
-    /// Why this member gets no copy of a message with such a header.
-    pub(super) fn refuses(&self, header_bytes: u64) -> Option<DropCause> {
+impl PathMember {
+    /// Returns the reason, if any, why this member cannot receive a message with a header of this
+    /// size.
+    pub(super) fn drop_cause(&self, header_bytes: u64) -> Option<DropCause> {
         if self.declined {
             Some(DropCause::Declined)
         } else if header_bytes > self.max_header_bytes {

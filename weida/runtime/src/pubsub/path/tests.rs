@@ -1,12 +1,11 @@
-//! Numbers cost nothing where nobody asked for them, and are bounded where
-//! somebody did.
+//! Tests for the sequence numbers of a path.
 
 use weida_core::{GuaranteeSet, OrderingMode};
 
 use super::*;
-use crate::sequence::Numbers;
+use crate::sequence::SequenceCounters;
 
-fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<Path> {
+fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<PathSubscriptions> {
     let mut config = RuntimeConfig {
         guarantees: GuaranteeSet {
             ordering,
@@ -15,7 +14,7 @@ fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<Path> {
         ..RuntimeConfig::default()
     };
     config.limits.max_sequence_scopes = max_sequence_scopes;
-    let path = Path::new("/p", &config);
+    let path = PathSubscriptions::new("/p", &config);
     // Numbering begins with the first subscriber.
     let mut state = path.lock();
     state.by_connection.insert(ConnectionId::next(), 0);
@@ -23,10 +22,8 @@ fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<Path> {
     path
 }
 
-/// Under core there is no table, so a message can neither allocate in one nor
-/// carry a number. The neighbour, with ordering, has one.
 #[test]
-fn gs_7_pf_7_no_guarantee_no_table() {
+fn numbers_are_tracked_only_with_an_ordering_guarantee() {
     let core = path(OrderingMode::None, 1024);
     for topic in ["a", "b", "a"] {
         assert_eq!(core.lock().take_number(topic), None);
@@ -37,10 +34,8 @@ fn gs_7_pf_7_no_guarantee_no_table() {
     assert_eq!(numbers, [Some(0), Some(0), Some(1)]);
 }
 
-/// Topics that a publisher's users choose fill the table to its bound; what
-/// comes after is not tracked, and what was there goes on.
 #[test]
-fn inv_6_scopes_past_the_bound_are_not_tracked() {
+fn topics_beyond_the_limit_are_not_numbered() {
     let ordered = path(OrderingMode::PerProducerDetect, 16);
     for n in 0..10_000_u32 {
         let number = ordered.lock().take_number(&n.to_string());
@@ -48,5 +43,5 @@ fn inv_6_scopes_past_the_bound_are_not_tracked() {
     }
     let mut state = ordered.lock();
     assert_eq!(state.take_number("15"), Some(1));
-    assert_eq!(state.numbers.as_ref().map(Numbers::len), Some(16));
+    assert_eq!(state.numbers.as_ref().map(SequenceCounters::len), Some(16));
 }

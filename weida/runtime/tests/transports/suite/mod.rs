@@ -1,34 +1,38 @@
-//! Bodies that run on every transport. `[weida TR-1]`
+//! Tests that run on every transport.
 
 use weida::{Publisher, Puller, Pusher, Runtime};
 
-use crate::world::{Via, World, eventually, soon, terms};
+use crate::fixture::{Fixture, Transport, eventually, trust, with_timeout};
 
-mod copies;
-mod endings;
-mod numbers;
+mod lifecycle;
+mod ordering;
+mod pubsub;
 mod pushes;
 mod requests;
 
-async fn requester(world: &World, runtime: &Runtime, path: &str) -> weida::Requester {
-    let requester = runtime.requester(terms());
-    soon(requester.connect(&world.url(path))).await.unwrap();
+async fn requester(fixture: &Fixture, runtime: &Runtime, path: &str) -> weida::Requester {
+    let requester = runtime.requester(trust());
+    with_timeout(requester.connect(&fixture.url(path)))
+        .await
+        .unwrap();
     assert_eq!(requester.peer_count(), 1);
     requester
 }
 
-async fn pusher(world: &World, runtime: &Runtime, path: &str) -> (Pusher, Puller) {
-    let puller = world.listener.puller(path).unwrap();
-    let pusher = runtime.pusher(terms());
-    soon(pusher.connect(&world.url(path))).await.unwrap();
+async fn pusher(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Pusher, Puller) {
+    let puller = fixture.listener.puller(path).unwrap();
+    let pusher = runtime.pusher(trust());
+    with_timeout(pusher.connect(&fixture.url(path)))
+        .await
+        .unwrap();
     (pusher, puller)
 }
 
-/// One copy goes out; over a socket once a connection is parked for it.
-async fn one_copy(via: Via, publisher: &Publisher, topic: &str, body: &[u8]) {
+/// Publishes one message to one subscriber. On a Unix socket, retries until a connection is parked.
+async fn publish_one(transport: Transport, publisher: &Publisher, topic: &str, body: &[u8]) {
     let copies = || publisher.publish(topic, body.to_vec()).unwrap();
-    match via {
-        Via::Quic | Via::Inproc => assert_eq!(copies(), 1),
-        Via::Unix => eventually(|| copies() == 1).await,
+    match transport {
+        Transport::Quic | Transport::Inproc => assert_eq!(copies(), 1),
+        Transport::Unix => eventually(|| copies() == 1).await,
     }
 }

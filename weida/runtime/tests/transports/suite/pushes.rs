@@ -1,48 +1,55 @@
-//! One-way transfers, and what bounds them.
+//! Tests of one-way transfers and their limits.
 
 use std::time::Duration;
 
 use weida::{Error, Incoming, Limits, OutgoingTransfer, Runtime, RuntimeConfig, TransferMeta};
 
 use super::{pusher, requester};
-use crate::world::{Via, World, client, on_every_transport, soon, stays_pending, terms};
+use crate::fixture::{
+    Fixture, Transport, client, on_every_transport, stays_pending, trust, with_timeout,
+};
 
 on_every_transport! {
-    tr_1_pushes_arrive_once_with_their_metadata,
-    tr_1_a_large_push_is_whole,
-    tx_2_a_write_that_was_given_up_took_nothing,
-    tx_2_a_chunk_that_was_given_up_is_gone_on_with,
-    tr_2_tx_4_a_reset_is_never_an_end,
-    tx_11_tx_12_a_refused_rest_hurts_nobody,
-    fc_6_an_open_waits_at_the_budget,
-    fc_4_a_full_queue_makes_senders_wait,
-    fc_4_inv_14_events_nobody_reads_make_their_sender_wait,
+    pushes_arrive_once_with_their_metadata,
+    large_push_arrives_intact,
+    canceled_write_writes_nothing,
+    writing_continues_after_a_canceled_chunk,
+    canceled_transfer_fails_the_reader,
+    rejected_transfer_does_not_affect_the_next,
+    open_waits_at_the_stream_limit,
+    full_queue_applies_backpressure,
+    unread_subscription_events_apply_backpressure,
 }
 
-async fn tr_1_pushes_arrive_once_with_their_metadata(via: Via) {
-    let world = World::start(via).await;
+async fn pushes_arrive_once_with_their_metadata(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
     let meta = TransferMeta::default()
         .with_content_type("text/plain")
         .with_topic("a.b");
     pusher.send_with(meta, b"job-1").await.unwrap();
-    let transfer = soon(puller.recv()).await.unwrap();
+    let transfer = with_timeout(puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().endpoint.as_deref(), Some("/jobs"));
     assert_eq!(transfer.meta().content_type.as_deref(), Some("text/plain"));
     assert_eq!(transfer.meta().topic.as_deref(), Some("a.b"));
-    assert_eq!(soon(transfer.collect(64)).await.unwrap(), b"job-1");
+    assert_eq!(with_timeout(transfer.collect(64)).await.unwrap(), b"job-1");
 
     const MESSAGES: u32 = 2000;
     let send = async {
         for n in 0..MESSAGES {
-            soon(pusher.send(&n.to_be_bytes())).await.unwrap();
+            with_timeout(pusher.send(&n.to_be_bytes())).await.unwrap();
         }
     };
     let receive = async {
         let mut seen = vec![false; MESSAGES as usize];
         for _ in 0..MESSAGES {
-            let body = soon(puller.recv()).await.unwrap().collect(4).await.unwrap();
+            let body = with_timeout(puller.recv())
+                .await
+                .unwrap()
+                .collect(4)
+                .await
+                .unwrap();
             let n = u32::from_be_bytes(body.try_into().unwrap()) as usize;
             assert!(!std::mem::replace(&mut seen[n], true), "{n} arrived twice");
         }
@@ -51,114 +58,126 @@ async fn tr_1_pushes_arrive_once_with_their_metadata(via: Via) {
     assert!(stays_pending(puller.recv()).await, "no duplicate arrives");
 }
 
-async fn tr_1_a_large_push_is_whole(via: Via) {
-    let world = World::start(via).await;
+async fn large_push_arrives_intact(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
     let body: Vec<u8> = (0..5_000_000u32).map(|n| (n % 251) as u8).collect();
     let send = async {
-        let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+        let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+            .await
+            .unwrap();
         let (first, rest) = body.split_at(1_000_001);
-        soon(transfer.write_chunk(first.to_vec())).await.unwrap();
-        soon(transfer.write_all(rest)).await.unwrap();
-        soon(transfer.finish().unwrap().delivered()).await.unwrap();
+        with_timeout(transfer.write_chunk(first.to_vec()))
+            .await
+            .unwrap();
+        with_timeout(transfer.write_all(rest)).await.unwrap();
+        with_timeout(transfer.finish().unwrap().delivered())
+            .await
+            .unwrap();
     };
     let receive = async {
-        let transfer = soon(puller.recv()).await.unwrap();
-        let got = soon(transfer.collect(10_000_000)).await.unwrap();
-        assert!(got == body, "the payload is the one that was sent");
+        let transfer = with_timeout(puller.recv()).await.unwrap();
+        let received = with_timeout(transfer.collect(10_000_000)).await.unwrap();
+        assert!(received == body, "the payload is the one that was sent");
     };
     tokio::join!(send, receive);
 }
 
-/// One write of `body` unless it has to wait; what it took.
-async fn some(transfer: &mut OutgoingTransfer, body: &[u8]) -> usize {
+/// Writes `body` once and returns the number of bytes written, or 0 if the write blocks.
+async fn try_write(transfer: &mut OutgoingTransfer, body: &[u8]) -> usize {
     let write = tokio::io::AsyncWriteExt::write(transfer, body);
     let written = tokio::time::timeout(Duration::from_millis(50), write);
     written.await.map_or(0, Result::unwrap)
 }
 
-/// Dropping a write that waits loses none of what is written next, whatever
-/// that is, and repeats none.
-async fn tx_2_a_write_that_was_given_up_took_nothing(via: Via) {
-    let world = World::start(via).await;
+async fn canceled_write_writes_nothing(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
-    let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
-    let mut said = Vec::new();
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
+    let mut expected = Vec::new();
     for n in 0..u8::MAX {
         let body = vec![n; 300_000];
-        let taken = some(&mut transfer, &body).await;
-        said.extend_from_slice(&body[..taken]);
-        if taken == 0 {
+        let written_len = try_write(&mut transfer, &body).await;
+        expected.extend_from_slice(&body[..written_len]);
+        if written_len == 0 {
             break;
         }
     }
     for body in [&b"another"[..], b"one more"] {
-        let taken = some(&mut transfer, body).await;
-        said.extend_from_slice(&body[..taken]);
+        let written_len = try_write(&mut transfer, body).await;
+        expected.extend_from_slice(&body[..written_len]);
     }
-    let arrived = soon(puller.recv()).await.unwrap();
+    let incoming = with_timeout(puller.recv()).await.unwrap();
     let send = async {
-        soon(transfer.write_all(b"the last")).await.unwrap();
-        soon(transfer.finish().unwrap().delivered()).await.unwrap();
+        with_timeout(transfer.write_all(b"the last")).await.unwrap();
+        with_timeout(transfer.finish().unwrap().delivered())
+            .await
+            .unwrap();
     };
-    let receive = async { soon(arrived.collect(100_000_000)).await.unwrap() };
-    let ((), got) = tokio::join!(send, receive);
-    said.extend_from_slice(b"the last");
+    let receive = async { with_timeout(incoming.collect(100_000_000)).await.unwrap() };
+    let ((), received) = tokio::join!(send, receive);
+    expected.extend_from_slice(b"the last");
     assert!(
-        got == said,
+        received == expected,
         "received {} bytes, sent {}",
-        got.len(),
-        said.len()
+        received.len(),
+        expected.len()
     );
 }
 
-/// A chunk whose write was dropped may be there in part, and what is written
-/// after it is behind that: nothing of the transport comes between them.
-async fn tx_2_a_chunk_that_was_given_up_is_gone_on_with(via: Via) {
+/// A canceled `write_chunk` may have been written in part. Later writes must not corrupt the
+/// framing.
+async fn writing_continues_after_a_canceled_chunk(transport: Transport) {
     const CHUNK: usize = 30_000_000;
-    let world = World::start(via).await;
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
-    let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+        .await
+        .unwrap();
     assert!(stays_pending(transfer.write_chunk(vec![0; CHUNK])).await);
-    let mut arrived = soon(puller.recv()).await.unwrap();
-    // Ones, which a socket would take for the end of a payload.
+    let mut incoming = with_timeout(puller.recv()).await.unwrap();
+    // A misplaced 0x01 would be read as FIN on a Unix socket.
     let send = async {
         transfer.write_all(&vec![1; CHUNK + 1_000_000]).await?;
         transfer.finish()?.delivered().await
     };
     let receive = async {
-        let mut got = Vec::new();
+        let mut received = Vec::new();
         loop {
-            match soon(arrived.read_chunk(usize::MAX)).await {
-                Ok(Some(bytes)) => got.extend_from_slice(&bytes),
-                Ok(None) => return got,
+            match with_timeout(incoming.read_chunk(usize::MAX)).await {
+                Ok(Some(bytes)) => received.extend_from_slice(&bytes),
+                Ok(None) => return received,
                 Err(error) => panic!("{error}"),
             }
         }
     };
-    let (sent, got) = tokio::join!(send, receive);
+    let (sent, received) = tokio::join!(send, receive);
     sent.unwrap();
-    let zeros = got.iter().take_while(|byte| **byte == 0).count();
+    let zeros = received.iter().take_while(|byte| **byte == 0).count();
     assert!(zeros < CHUNK, "the first write was canceled");
-    assert!(got[zeros..].iter().all(|byte| *byte == 1));
-    assert_eq!(got.len() - zeros, CHUNK + 1_000_000);
+    assert!(received[zeros..].iter().all(|byte| *byte == 1));
+    assert_eq!(received.len() - zeros, CHUNK + 1_000_000);
 }
 
-async fn tr_2_tx_4_a_reset_is_never_an_end(via: Via) {
-    let world = World::start(via).await;
+async fn canceled_transfer_fails_the_reader(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
     for body in [0, 1, 4096, 200_000] {
-        let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+        let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
+            .await
+            .unwrap();
         transfer.write_all(&vec![7; body]).await.unwrap();
-        let mut arrived = soon(puller.recv()).await.unwrap();
+        let mut incoming = with_timeout(puller.recv()).await.unwrap();
         transfer.cancel();
-        let error = soon(async {
+        let error = with_timeout(async {
             loop {
-                match arrived.read_chunk(1 << 20).await {
+                match incoming.read_chunk(1 << 20).await {
                     Ok(Some(_)) => {}
                     Ok(None) => panic!("a canceled payload of {body} bytes ended normally"),
                     Err(error) => break error,
@@ -167,35 +186,34 @@ async fn tr_2_tx_4_a_reset_is_never_an_end(via: Via) {
         })
         .await;
         assert!(matches!(error, Error::Canceled), "{body}: {error}");
-        // And it stays so.
-        assert!(arrived.read_chunk(1).await.is_err());
+        // Later reads fail as well.
+        assert!(incoming.read_chunk(1).await.is_err());
     }
     assert_eq!(pusher.peer_count(), 1);
 }
 
-async fn tx_11_tx_12_a_refused_rest_hurts_nobody(via: Via) {
-    let world = World::start(via).await;
+async fn rejected_transfer_does_not_affect_the_next(transport: Transport) {
+    let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
     let big = vec![1; 600_000];
-    let (sent, ()) = tokio::join!(soon(pusher.send(&big)), async {
-        let mut transfer = soon(puller.recv()).await.unwrap();
-        let error = soon(transfer.read_capped(10)).await.unwrap_err();
+    let (sent, ()) = tokio::join!(with_timeout(pusher.send(&big)), async {
+        let mut transfer = with_timeout(puller.recv()).await.unwrap();
+        let error = with_timeout(transfer.read_capped(10)).await.unwrap_err();
         assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
     });
     drop(sent);
-    let (sent, ()) = tokio::join!(soon(pusher.send(&big)), async {
-        drop(soon(puller.recv()).await.unwrap());
+    let (sent, ()) = tokio::join!(with_timeout(pusher.send(&big)), async {
+        drop(with_timeout(puller.recv()).await.unwrap());
     });
     drop(sent);
-    soon(pusher.send(b"next")).await.unwrap();
-    let next = soon(puller.recv()).await.unwrap();
-    assert_eq!(soon(next.collect(8)).await.unwrap(), b"next");
+    with_timeout(pusher.send(b"next")).await.unwrap();
+    let next = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(with_timeout(next.collect(8)).await.unwrap(), b"next");
 }
 
-/// FC-2, FC-5, INV-9: the next open waits, a dropped wait leaks nothing, and a
-/// stream that is done makes room.
-async fn fc_6_an_open_waits_at_the_budget(via: Via) {
+/// A canceled `open` leaks no credit, and a completed stream frees one.
+async fn open_waits_at_the_stream_limit(transport: Transport) {
     let limits = Limits {
         max_local_streams: 2,
         max_concurrent_uni_streams: 2,
@@ -205,41 +223,52 @@ async fn fc_6_an_open_waits_at_the_budget(via: Via) {
         limits,
         ..RuntimeConfig::default()
     };
-    let world = World::with(via, config.clone()).await;
+    let fixture = Fixture::with_config(transport, config.clone()).await;
     let runtime = Runtime::new(config).unwrap();
-    let (pusher, puller) = pusher(&world, &runtime, "/jobs").await;
+    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
     for round in 0..3 {
         let mut open = Vec::new();
         for _ in 0..2 {
-            let transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
+            let transfer = with_timeout(pusher.open(TransferMeta::default()))
+                .await
+                .unwrap();
             open.push(transfer);
         }
         assert!(stays_pending(pusher.open(TransferMeta::default())).await);
         let first = open.remove(0);
-        soon(first.finish().unwrap().delivered()).await.unwrap();
-        let arrived = soon(puller.recv()).await.unwrap();
-        assert!(soon(arrived.collect(1)).await.unwrap().is_empty());
-        let third = soon(pusher.open(TransferMeta::default())).await.unwrap();
+        with_timeout(first.finish().unwrap().delivered())
+            .await
+            .unwrap();
+        let incoming = with_timeout(puller.recv()).await.unwrap();
+        assert!(with_timeout(incoming.collect(1)).await.unwrap().is_empty());
+        let third = with_timeout(pusher.open(TransferMeta::default()))
+            .await
+            .unwrap();
         open.push(third);
         for transfer in open {
             transfer.finish().unwrap();
-            soon(puller.recv()).await.unwrap().collect(1).await.unwrap();
+            with_timeout(puller.recv())
+                .await
+                .unwrap()
+                .collect(1)
+                .await
+                .unwrap();
         }
         assert_eq!(pusher.peer_count(), 1, "round {round}");
     }
 }
 
-async fn fc_4_a_full_queue_makes_senders_wait(via: Via) {
+async fn full_queue_applies_backpressure(transport: Transport) {
     let config = RuntimeConfig {
         endpoint_queue: 2,
         ..RuntimeConfig::default()
     };
-    let world = World::with(via, config).await;
-    let replier = world.listener.replier("/x").unwrap();
+    let fixture = Fixture::with_config(transport, config).await;
+    let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&world, &runtime, "/x").await;
-    let mut asking: Vec<_> = (0..8).map(|_| Box::pin(requester.request(b"?"))).collect();
-    for request in &mut asking {
+    let requester = requester(&fixture, &runtime, "/x").await;
+    let mut requests: Vec<_> = (0..8).map(|_| Box::pin(requester.request(b"?"))).collect();
+    for request in &mut requests {
         assert!(
             stays_pending(request).await,
             "no request has been accepted yet"
@@ -247,18 +276,20 @@ async fn fc_4_a_full_queue_makes_senders_wait(via: Via) {
     }
     let serve = async {
         for _ in 0..8 {
-            let incoming = soon(replier.accept()).await.unwrap();
+            let incoming = with_timeout(replier.accept()).await.unwrap();
             let reply = incoming.reply(TransferMeta::default()).await.unwrap();
             reply.finish().unwrap();
         }
     };
-    let (answers, ()) = tokio::join!(soon(futures_util::future::join_all(asking)), serve);
-    assert!(answers.iter().all(Result::is_ok));
+    let (replies, ()) = tokio::join!(
+        with_timeout(futures_util::future::join_all(requests)),
+        serve
+    );
+    assert!(replies.iter().all(Result::is_ok));
 }
 
-/// Nothing but the stream budget stands between a subscriber that changes its mind
-/// all the time and the memory of an acceptor that reads nothing.
-async fn fc_4_inv_14_events_nobody_reads_make_their_sender_wait(via: Via) {
+/// The stream limit bounds the memory used by subscription churn while the acceptor is not read.
+async fn unread_subscription_events_apply_backpressure(transport: Transport) {
     const BUDGET: usize = 4;
     let config = RuntimeConfig {
         endpoint_queue: 1,
@@ -270,12 +301,14 @@ async fn fc_4_inv_14_events_nobody_reads_make_their_sender_wait(via: Via) {
         },
         ..RuntimeConfig::default()
     };
-    let world = World::with(via, config.clone()).await;
-    let acceptor = world.listener.acceptor("/x").unwrap();
+    let fixture = Fixture::with_config(transport, config.clone()).await;
+    let acceptor = fixture.listener.acceptor("/x").unwrap();
     let runtime = Runtime::new(config).unwrap();
-    let subscriber = runtime.subscriber(terms());
-    soon(subscriber.connect(&world.url("/x"))).await.unwrap();
-    let change = async |held: bool| match held {
+    let subscriber = runtime.subscriber(trust());
+    with_timeout(subscriber.connect(&fixture.url("/x")))
+        .await
+        .unwrap();
+    let change = async |is_subscribed: bool| match is_subscribed {
         false => subscriber.subscribe("a").await.unwrap(),
         true => subscriber.unsubscribe("a").await.unwrap(),
     };
@@ -283,11 +316,11 @@ async fn fc_4_inv_14_events_nobody_reads_make_their_sender_wait(via: Via) {
     while written < 50 && !stays_pending(change(written % 2 == 1)).await {
         written += 1;
     }
-    // One is queued, and the streams of the others are open.
+    // One event is queued, and the others keep their streams open.
     assert!(written <= 1 + BUDGET, "{written} were taken");
     let mut subscribed = 0;
     for _ in 0..written {
-        match soon(acceptor.accept()).await.unwrap() {
+        match with_timeout(acceptor.accept()).await.unwrap() {
             Incoming::Subscribed(_) => subscribed += 1,
             Incoming::Unsubscribed { .. } => {}
             other => panic!("{other:?}"),
@@ -295,7 +328,7 @@ async fn fc_4_inv_14_events_nobody_reads_make_their_sender_wait(via: Via) {
     }
     assert!(subscribed >= written / 2, "{subscribed} of {written}");
     assert_eq!(subscriber.peer_count(), 1);
-    // And it goes on.
+    // Reading unblocks the subscriber.
     let more = async {
         for n in written + 1..written + 21 {
             change(n % 2 == 1).await;
@@ -306,7 +339,7 @@ async fn fc_4_inv_14_events_nobody_reads_make_their_sender_wait(via: Via) {
             acceptor.accept().await.unwrap();
         }
     };
-    soon(async {
+    with_timeout(async {
         tokio::select! {
             () = more => {}
             () = read => {}

@@ -1,4 +1,4 @@
-//! The file of a socket, and who may use it. `[weida TR-3]`
+//! Tests of the socket file and its permissions.
 
 use std::fs;
 use std::io;
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use weida::{Error, Limits};
 
 use super::Server;
-use crate::world::{client, soon, terms, unix_base};
+use crate::fixture::{client, trust, unix_base, with_timeout};
 
 #[tokio::test]
-async fn tr_3_the_socket_is_private_and_nothing_else_is_left() {
+async fn socket_file_is_private_and_removed_on_shutdown() {
     let server = Server::start(Limits::default());
     let meta = fs::symlink_metadata(server.socket()).unwrap();
     assert!(meta.file_type().is_socket());
@@ -27,14 +27,14 @@ async fn tr_3_the_socket_is_private_and_nothing_else_is_left() {
         dir,
         ..
     } = server;
-    // DR-7: the end of the runtime frees the path under a handle.
-    soon(runtime.shutdown()).await;
+    // Shutdown removes the file even though the binding handle is alive.
+    with_timeout(runtime.shutdown()).await;
     assert!(!binding.path().exists());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn tr_3_a_live_socket_is_refused_and_a_stale_one_replaced() {
+async fn bind_replaces_only_a_stale_socket() {
     let server = Server::start(Limits::default());
     let other = client();
     let error = other.listener().bind_unix(server.socket()).unwrap_err();
@@ -42,7 +42,7 @@ async fn tr_3_a_live_socket_is_refused_and_a_stale_one_replaced() {
         matches!(&error, Error::Io(io) if io.kind() == io::ErrorKind::AddrInUse),
         "{error}"
     );
-    server.serves_others().await;
+    server.assert_serves_others().await;
 
     let stale = server.dir.path().join("stale");
     drop(std::os::unix::net::UnixListener::bind(&stale).unwrap());
@@ -68,7 +68,7 @@ async fn tr_3_a_live_socket_is_refused_and_a_stale_one_replaced() {
 }
 
 #[tokio::test]
-async fn tr_3_only_the_own_file_is_removed() {
+async fn binding_removes_only_its_own_file() {
     let server = Server::start(Limits::default());
     let path = server.socket().to_owned();
     fs::remove_file(&path).unwrap();
@@ -82,7 +82,7 @@ async fn tr_3_only_the_own_file_is_removed() {
 }
 
 #[tokio::test]
-async fn tr_3_a_directory_others_can_write_is_refused() {
+async fn directory_writable_by_others_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let inner = dir.path().join("d");
     fs::create_dir(&inner).unwrap();
@@ -105,25 +105,30 @@ async fn tr_3_a_directory_others_can_write_is_refused() {
     }
 }
 
-/// A path of exactly `length` bytes in a fresh directory.
+/// Returns a path of exactly `length` bytes in `dir`.
 fn path_of(dir: &Path, length: usize) -> PathBuf {
     let used = dir.as_os_str().len() + 1;
     dir.join("x".repeat(length - used))
 }
 
 #[tokio::test]
-async fn ad_7_the_path_budget_holds_before_bind_and_before_connect() {
+async fn socket_path_limit_applies_to_bind_and_connect() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = client();
     let listener = runtime.listener();
     let puller = listener.puller("/x").unwrap();
     let longest = path_of(dir.path(), 107);
     let binding = listener.bind_unix(&longest).unwrap();
-    let pusher = runtime.pusher(terms());
+    let pusher = runtime.pusher(trust());
     let url = unix_base(&longest) + "/x";
-    soon(pusher.connect(&url)).await.unwrap();
+    with_timeout(pusher.connect(&url)).await.unwrap();
     pusher.send(b"far").await.unwrap();
-    let body = soon(puller.recv()).await.unwrap().collect(8).await.unwrap();
+    let body = with_timeout(puller.recv())
+        .await
+        .unwrap()
+        .collect(8)
+        .await
+        .unwrap();
     assert_eq!(body, b"far");
     drop(binding);
 
@@ -133,7 +138,7 @@ async fn ad_7_the_path_budget_holds_before_bind_and_before_connect() {
     let error = listener.bind_unix("").unwrap_err();
     assert!(matches!(error, Error::InvalidAddress(_)), "{error}");
     let url = unix_base(&over) + "/x";
-    let error = soon(pusher.connect(&url)).await.unwrap_err();
+    let error = with_timeout(pusher.connect(&url)).await.unwrap_err();
     assert!(matches!(error, Error::InvalidAddress(_)), "{error}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

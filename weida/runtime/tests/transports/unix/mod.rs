@@ -1,23 +1,22 @@
-//! What is peculiar to sockets: the file, the openings, the chunks, the groups.
-//! `[wire 20]`, `[weida TR-3 to TR-8]`
+//! Tests specific to the Unix socket transport. See `docs/wire-protocol.md#local-transports`.
 
 use std::path::Path;
 
 use weida::{Limits, Listener, Runtime, RuntimeConfig, TransferMeta, UnixBinding};
 
-use crate::world::{client, soon, terms, unix_base};
+use crate::fixture::{client, trust, unix_base, with_timeout};
 
 mod bounds;
-mod bytes;
-mod dialler;
+mod client;
 mod file;
-mod openings;
+mod framing;
 mod parked;
+mod preface;
 
-/// RESET with CANCELED, the answer to everything that has no other.
-pub(super) const RESET_3: &str = "02 0300000000000000";
+/// A RESET chunk with CANCELED, the server's response to any frame that has no reply.
+pub(super) const RESET_CANCELED: &str = "02 0300000000000000";
 
-/// A binding on a socket in a directory of its own.
+/// A server on a socket in a temporary directory.
 pub(super) struct Server {
     runtime: Runtime,
     pub(super) listener: Listener,
@@ -27,13 +26,13 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(limits: Limits) -> Self {
-        Self::with(RuntimeConfig {
+        Self::with_config(RuntimeConfig {
             limits,
             ..RuntimeConfig::default()
         })
     }
 
-    pub(super) fn with(config: RuntimeConfig) -> Self {
+    pub(super) fn with_config(config: RuntimeConfig) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Runtime::new(config).unwrap();
         let listener = runtime.listener();
@@ -54,15 +53,17 @@ impl Server {
         unix_base(self.socket()) + path
     }
 
-    /// Somebody else is served right now.
-    pub(super) async fn serves_others(&self) {
+    /// Asserts that a new client can complete a request.
+    pub(super) async fn assert_serves_others(&self) {
         let path = "/others";
         let replier = self.listener.replier(path).unwrap();
         let runtime = client();
-        let requester = runtime.requester(terms());
-        soon(requester.connect(&self.url(path))).await.unwrap();
-        let (reply, ()) = tokio::join!(soon(requester.request(b"?")), async {
-            let request = soon(replier.accept()).await.unwrap();
+        let requester = runtime.requester(trust());
+        with_timeout(requester.connect(&self.url(path)))
+            .await
+            .unwrap();
+        let (reply, ()) = tokio::join!(with_timeout(requester.request(b"?")), async {
+            let request = with_timeout(replier.accept()).await.unwrap();
             let reply = request.reply(TransferMeta::default()).await.unwrap();
             reply.finish().unwrap();
         });
@@ -70,7 +71,7 @@ impl Server {
     }
 }
 
-pub(super) fn quick() -> Limits {
+pub(super) fn short_timeouts() -> Limits {
     Limits {
         hello_timeout_ms: 400,
         header_timeout_ms: 400,

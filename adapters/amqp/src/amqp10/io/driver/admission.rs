@@ -1,4 +1,4 @@
-//! Whether a client gets in: its login, and room for its connection. [amqp 10] [amqp 11]
+//! Admits a client: authentication, and the connection limits that apply at `open`.
 
 use std::sync::Arc;
 
@@ -7,85 +7,96 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::{debug, info};
 use weida_bridge::metrics as general;
-use weida_bridge::{Claim, SessionRef, TurnedAway};
+use weida_bridge::{Rejection, SessionRef, Untrusted};
 
 use super::Driver;
-use crate::amqp10::Caller;
+use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{Condition, ErrorBody, Open, SaslCode};
 use crate::amqp10::io::login;
-use crate::amqp10::io::seen::Seen;
-use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
-use crate::bridge::{Inlets, Sender};
+use crate::amqp10::io::registration::Registration;
+use crate::amqp10::metrics::{CloseReason, RejectedOp, RejectionCause};
+use crate::bridge::{IncomingLinks, SenderInfo};
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn on_login(&mut self, mechanism: Box<str>, response: Bytes, now: Instant) {
-        if !self.host.gate.may_log_in(self.from.ip(), now) {
-            self.refused(Refusal::Limit);
-            return self.connection.logged_in(SaslCode::SysTemp);
+        if !self.shared.limiter.may_log_in(self.peer_addr.ip(), now) {
+            self.record_rejection(RejectionCause::Limit);
+            return self.connection.finish_login(SaslCode::SysTemp);
         }
-        let (host, certified) = (Arc::clone(&self.host), self.certified.clone());
-        self.login = Some(Box::pin(login::check(host, certified, mechanism, response)));
+        let (shared, tls_identity) = (Arc::clone(&self.shared), self.tls_identity.clone());
+        self.login = Some(Box::pin(login::authenticate(
+            shared,
+            tls_identity,
+            mechanism,
+            response,
+        )));
     }
 
-    pub(super) fn logged_in(&mut self, caller: Option<Caller>) {
-        let code = match &caller {
+    pub(super) fn finish_login(&mut self, identity: Option<ClientIdentity>) {
+        let code = match &identity {
             Some(_) => SaslCode::Ok,
             None => {
-                info!(from = %self.from, "authentication failed");
-                self.refused(Refusal::NotAuthenticated);
-                let from = self.from.ip();
-                self.host.gate.login_failed(from, Instant::now());
+                info!(peer_addr = %self.peer_addr, "authentication failed");
+                self.record_rejection(RejectionCause::NotAuthenticated);
+                let ip = self.peer_addr.ip();
+                self.shared.limiter.login_failed(ip, Instant::now());
                 SaslCode::Auth
             }
         };
-        self.caller = caller;
-        self.connection.logged_in(code);
+        self.identity = identity;
+        self.connection.finish_login(code);
     }
 
     pub(super) fn on_open(&mut self, open: &Open) {
-        self.open_until = None;
+        self.open_deadline = None;
         self.container_id = Some(open.container_id.clone());
-        if self.host.cx.pressure().refuses_sessions() {
-            return self.no_room("the gateway is low on memory; try again later");
+        if self.shared.cx.pressure().refuses_sessions() {
+            return self.reject_over_limit("the gateway is low on memory; try again later");
         }
-        let caller = self.caller.get_or_insert_with(Caller::anonymous).clone();
-        if !caller.principal.is_anonymous() {
-            self.place = self.host.gate.principal(&caller.principal);
-            if self.place.is_none() {
-                return self.no_room("too many connections for this user");
+        let identity = self
+            .identity
+            .get_or_insert_with(ClientIdentity::anonymous)
+            .clone();
+        if !identity.principal.is_anonymous() {
+            self.principal_permit = self
+                .shared
+                .limiter
+                .acquire_for_principal(&identity.principal);
+            if self.principal_permit.is_none() {
+                return self.reject_over_limit("too many connections for this user");
             }
         }
-        debug!(principal = %caller.principal, claimed_id = ?Claim(&open.container_id), "open");
-        let shown = SessionRef {
+        debug!(principal = %identity.principal, claimed_id = ?Untrusted(&open.container_id), "open");
+        let session = SessionRef {
             adapter: "amqp",
-            listener: (*self.host.config.name).into(),
-            principal: Some(caller.principal),
-            foreign: (*open.container_id).into(),
-            address: Some(self.from.to_string()),
+            listener: (*self.shared.config.name).into(),
+            principal: Some(identity.principal),
+            client_id: (*open.container_id).into(),
+            address: Some(self.peer_addr.to_string()),
         };
-        self.seen = Seen::new(&self.host.cx.roster(), shown.clone());
-        self.inlets = Some(Inlets::new(Sender {
-            shown: Arc::new(shown),
-            metrics: Arc::clone(&self.host.metrics),
+        self.registration = Registration::new(&self.shared.cx.client_registry(), session.clone());
+        self.incoming = Some(IncomingLinks::new(SenderInfo {
+            session: Arc::new(session),
+            metrics: Arc::clone(&self.shared.metrics),
         }));
     }
 
-    pub(super) fn refused(&self, why: Refusal) {
+    pub(super) fn record_rejection(&self, cause: RejectionCause) {
         let op = general::RefusedOp::Connect;
-        self.host.cx.turned_away(&TurnedAway {
-            address: Some(self.from.to_string()),
-            ..TurnedAway::new(&self.host.config.name, op, why.as_str())
+        self.shared.cx.record_rejection(&Rejection {
+            address: Some(self.peer_addr.to_string()),
+            ..Rejection::new(&self.shared.config.name, op, cause.as_str())
         });
-        let metrics = &self.host.metrics;
-        metrics.refused(RefusedOp::Connect, why).inc();
+        let metrics = &self.shared.metrics;
+        metrics.refused(RejectedOp::Connect, cause).inc();
     }
 
-    /// The client may come again when there is room.
-    fn no_room(&mut self, why: &'static str) {
-        self.refused(Refusal::Limit);
+    /// Closes the connection with `resource-limit-exceeded`, so that the client may retry later.
+    fn reject_over_limit(&mut self, description: &'static str) {
+        self.record_rejection(RejectionCause::Limit);
 
-        let error = ErrorBody::new(Condition::ResourceLimitExceeded, why);
+        let error = ErrorBody::new(Condition::ResourceLimitExceeded, description);
         self.connection.close(Some(error));
-        self.closed.get_or_insert(Closed::Handshake);
+        self.close_reason.get_or_insert(CloseReason::Handshake);
     }
 }

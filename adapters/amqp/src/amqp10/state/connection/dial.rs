@@ -1,11 +1,12 @@
-//! A connection that we open: header, login, open, a session, and the links that we ask for. [AMQP10 2.4.1] [AMQP10 2.5.1]
+//! The client side of a connection: SASL, `open`, and the sessions and links that we initiate.
+//! [AMQP10 2.4.1] [AMQP10 2.5.1]
 //!
 //! ```text
-//!  header ──> mechanisms ──> outcome ──> header ──> open ──> begin ──> attach ──> the rest as with everybody
+//!  SASL header --> mechanisms --> outcome --> AMQP header --> open --> begin --> attach
 //! ```
 //!
-//! Each side numbers its channels and handles itself. What the broker says is put under our numbers here, and the rest of the
-//! machine knows no others.
+//! Each peer chooses its own channel and handle numbers. This module translates the broker's
+//! numbers to the local ones, which the rest of the state machine uses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,26 +15,26 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::{Connection, Event, LinkId, Phase, Violation};
+use super::{Connection, Event, LinkId, Phase, ProtocolViolation};
 use crate::amqp10::codec::{
-    Attach, Begin, Condition, End, ErrorBody, Frame, Header, Open, Performative,
+    Attach, Begin, Condition, End, ErrorBody, Frame, Open, Performative, ProtocolHeader,
     ReceiverSettleMode, Role, SaslCode, SaslFrame,
 };
-use crate::amqp10::state::Terms;
-use crate::amqp10::state::link::{Accepted, Incoming, Link, Outgoing};
+use crate::amqp10::state::ConnectionLimits;
+use crate::amqp10::state::link::{Link, LinkParams, ReceiverLink, SenderLink};
 use crate::amqp10::state::session::Session;
 
-/// How we get in, and where.
-pub struct Calling {
-    /// The one way to log in; no other is taken instead.
+/// The credentials and the host name for a connection to a broker.
+pub struct ClientLogin {
+    /// The SASL mechanism. There is no fallback to another one.
     pub mechanism: Box<str>,
-    /// What it says.
+    /// The initial SASL response.
     pub response: Zeroizing<Vec<u8>>,
-    /// Whom we want to talk to.
+    /// The `hostname` for `open`.
     pub hostname: Option<Box<str>>,
 }
 
-impl fmt::Debug for Calling {
+impl fmt::Debug for ClientLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Calling")
             .field("mechanism", &self.mechanism)
@@ -42,253 +43,268 @@ impl fmt::Debug for Calling {
     }
 }
 
-/// What only a connection of ours knows.
+/// The additional state of a connection that we opened.
 #[derive(Debug)]
-pub(super) struct Dialled {
-    calling: Calling,
-    /// Highest channel that the broker takes.
+pub(super) struct ClientState {
+    login: ClientLogin,
+    /// The broker's `channel-max`.
     channel_max: u16,
-    /// Where the next session is looked for a place.
-    next: u16,
-    /// By our channel.
-    sessions: BTreeMap<u16, Ours>,
-    /// Why the last link or session ended.
-    reason: Option<ErrorBody>,
+    /// The channel at which the search for a free one starts.
+    next_channel: u16,
+    /// The broker's side of each session, by local channel.
+    sessions: BTreeMap<u16, RemoteSession>,
+    /// The error that ended the last link or session.
+    last_error: Option<ErrorBody>,
 }
 
-/// The broker's half of a session that we began.
+/// The broker's side of a session that we began.
 #[derive(Debug, Default)]
-struct Ours {
-    /// Its channel.
+struct RemoteSession {
+    /// The broker's channel.
     channel: Option<u16>,
-    /// Its handles, and ours for the same links.
+    /// The local handle for each of the broker's handles.
     handles: BTreeMap<u32, u32>,
-    /// On what terms we asked for links that it has not answered.
-    asked: BTreeMap<u32, Accepted>,
+    /// The parameters of the links whose `attach` the broker has not answered.
+    pending: BTreeMap<u32, LinkParams>,
 }
 
-impl Ours {
-    /// Our handle for one of the broker's. One that is nowhere attached stays so.
-    fn handle(&self, theirs: u32) -> u32 {
-        self.handles.get(&theirs).copied().unwrap_or(u32::MAX)
+impl RemoteSession {
+    /// Translates a broker's handle. An unknown one maps to a handle that is never attached.
+    fn handle(&self, remote_handle: u32) -> u32 {
+        self.handles
+            .get(&remote_handle)
+            .copied()
+            .unwrap_or(u32::MAX)
     }
 }
 
-impl Dialled {
-    /// Whom we want to talk to.
+impl ClientState {
+    /// Returns the `hostname` for `open`.
     pub(super) fn hostname(&self) -> Option<Box<str>> {
-        self.calling.hostname.clone()
+        self.login.hostname.clone()
     }
 
-    /// What the broker says of itself.
-    pub(super) const fn opened(&mut self, open: &Open) {
+    /// Records the limits from the broker's `open`.
+    pub(super) const fn on_open(&mut self, open: &Open) {
         self.channel_max = open.channel_max;
     }
 }
 
 impl Connection {
-    /// A connection that we open, with the first bytes ready to go.
+    /// Creates the client side of a new connection, and queues the SASL header.
     #[must_use]
-    pub fn dial(terms: Terms, calling: Calling, now: Instant) -> Self {
-        let mut made = Self::new(terms, now);
-        made.out.extend_from_slice(Header::Sasl.as_bytes());
-        made.phase = Phase::Calling;
-        made.dialled = Some(Box::new(Dialled {
-            calling,
+    pub fn dial(limits: ConnectionLimits, login: ClientLogin, now: Instant) -> Self {
+        let mut connection = Self::new(limits, now);
+        connection
+            .out
+            .extend_from_slice(ProtocolHeader::Sasl.as_bytes());
+        connection.phase = Phase::AwaitingSaslHeader;
+        connection.client = Some(Box::new(ClientState {
+            login,
             channel_max: 0,
-            next: 0,
+            next_channel: 0,
             sessions: BTreeMap::new(),
-            reason: None,
+            last_error: None,
         }));
-        made
+        connection
     }
 
-    /// The next channel without a session, of those that both sides take.
+    /// Returns the next unused channel within both peers' `channel-max`.
     fn free_channel(&self) -> Option<u16> {
-        let dialled = self.dialled.as_ref()?;
-        let most = dialled.channel_max.min(self.terms.channel_max);
-        // In turn: what was said of the last session there may not be heard yet.
-        let mut all = (dialled.next..=most).chain(0..=most);
-        all.find(|it| !self.sessions.contains_key(it))
+        let client = self.client.as_ref()?;
+        let max = client.channel_max.min(self.limits.channel_max);
+        // Rotate through the channels, because events of a channel's last session may still be
+        // queued.
+        let mut channels = (client.next_channel..=max).chain(0..=max);
+        channels.find(|channel| !self.sessions.contains_key(channel))
     }
 
-    /// Whether there may be another session. One that we ended counts until [`Event::Left`].
+    /// Returns whether another session can begin. A session that we ended counts until
+    /// [`Event::SessionEnded`].
     #[must_use]
     pub fn can_begin(&self) -> bool {
         self.free_channel().is_some()
     }
 
-    /// Begins a session, and gives its channel; `None` while there [can](Self::can_begin) be no other one.
+    /// Begins a session and returns its channel. Returns `None` if no channel
+    /// [is free](Self::can_begin).
     pub fn begin(&mut self) -> Option<u16> {
         let channel = self.free_channel()?;
-        let unknown = Begin {
+        let placeholder = Begin {
             remote_channel: None,
             next_outgoing_id: 0,
             incoming_window: 0,
             outgoing_window: 0,
             handle_max: u32::MAX,
         };
-        let beside = self.ahead_bytes(None);
-        let mut session = Session::new(channel, &unknown, &self.terms);
-        session.make_room(beside);
-        let mut begin = session.begin(self.terms.handle_max);
+        let other_bytes = self.window_bytes(None);
+        let mut session = Session::new(channel, &placeholder, &self.limits);
+        session.init_window(other_bytes);
+        let mut begin = session.begin(self.limits.handle_max);
         if let Performative::Begin(begin) = &mut begin {
             begin.remote_channel = None;
         }
-        session.say(&begin, &mut self.out);
+        session.write(&begin, &mut self.out);
         self.sessions.insert(channel, session);
-        if let Some(dialled) = &mut self.dialled {
-            dialled.next = channel.saturating_add(1);
-            dialled.sessions.insert(channel, Ours::default());
+        if let Some(client) = &mut self.client {
+            client.next_channel = channel.saturating_add(1);
+            client.sessions.insert(channel, RemoteSession::default());
         }
         Some(channel)
     }
 
-    /// Asks for a link on a session of ours, under a handle that is free. The answer is [`Event::Attached`], or
-    /// [`Event::Detached`] with a [`reason`](Self::reason). `None` when there is no session, or it has no room for a link.
+    /// Attaches a link with a free handle. The result is [`Event::Attached`], or
+    /// [`Event::Detached`] with an [error](Self::reason). Returns `None` if the session does not
+    /// exist or has no free handle.
     pub fn attach(&mut self, channel: u16, mut attach: Attach, credit: u32) -> Option<LinkId> {
-        let ours = self.dialled.as_mut()?.sessions.get_mut(&channel)?;
-        let session = self.sessions.get_mut(&channel).filter(|it| !it.ending)?;
-        let most = session.peer_handle_max.min(self.terms.handle_max);
-        let handle = (0..=most).find(|it| !session.links.contains_key(it))?;
+        let remote = self.client.as_mut()?.sessions.get_mut(&channel)?;
+        let session = self
+            .sessions
+            .get_mut(&channel)
+            .filter(|session| !session.ending)?;
+        let max = session.peer_handle_max.min(self.limits.handle_max);
+        let handle = (0..=max).find(|handle| !session.links.contains_key(handle))?;
         attach.handle = handle;
         session.receiver_first &= attach.rcv_settle_mode == ReceiverSettleMode::First;
-        // Without a bound of its own a message has that of all that have not come whole.
-        let most = attach.max_message_size.unwrap_or(u64::MAX);
-        let terms = Accepted {
+        // Without a `max-message-size`, only `max_partial_bytes` limits a message.
+        let max = attach.max_message_size.unwrap_or(u64::MAX);
+        let params = LinkParams {
             source: None,
             target: None,
-            max_message_bytes: usize::try_from(most).unwrap_or(usize::MAX),
+            max_message_bytes: usize::try_from(max).unwrap_or(usize::MAX),
             credit,
             snd_settle_mode: attach.snd_settle_mode,
         };
-        ours.asked.insert(handle, terms);
-        let asked = Link::Asked {
+        remote.pending.insert(handle, params);
+        let pending = Link::Attaching {
             name: attach.name.clone(),
-            role: other(attach.role),
+            role: opposite(attach.role),
             max_message_bytes: 0,
             count: 0,
         };
-        session.links.insert(handle, asked);
-        session.say(&Performative::Attach(Box::new(attach)), &mut self.out);
+        session.links.insert(handle, pending);
+        session.write(&Performative::Attach(Box::new(attach)), &mut self.out);
         Some(LinkId { channel, handle })
     }
 
-    /// Why the last link, or the session with it, ended.
-    pub fn reason(&mut self) -> Option<ErrorBody> {
-        self.dialled.as_mut()?.reason.take()
+    /// Takes the error that ended the last link or session.
+    pub fn take_error(&mut self) -> Option<ErrorBody> {
+        self.client.as_mut()?.last_error.take()
     }
 
-    /// Ends every session: what was said on it is heard before the end.
-    pub fn leave(&mut self) {
+    /// Ends all sessions. The broker processes earlier frames before it confirms the end.
+    pub fn end_sessions(&mut self) {
         let channels: Vec<u16> = self.sessions.keys().copied().collect();
         for channel in channels {
-            self.leave_session(channel);
+            self.close_session(channel);
         }
     }
 
-    /// Ends one of them.
-    pub fn leave_session(&mut self, channel: u16) {
+    /// Ends one session.
+    pub fn close_session(&mut self, channel: u16) {
         let session = self.sessions.get_mut(&channel);
-        if let Some(session) = session.filter(|it| !it.ending) {
+        if let Some(session) = session.filter(|session| !session.ending) {
             session.flush(&mut self.out);
-            session.say(&Performative::End(End::default()), &mut self.out);
+            session.write(&Performative::End(End::default()), &mut self.out);
             session.ending = true;
         }
     }
 
-    /// Whether a session that we ended has yet to be [`Event::Left`].
+    /// Returns whether an [`Event::SessionEnded`] is outstanding for a session that we ended.
     #[must_use]
-    pub fn is_leaving(&self) -> bool {
-        self.sessions.values().any(|it| it.ending)
+    pub fn has_ending_sessions(&self) -> bool {
+        self.sessions.values().any(|session| session.ending)
     }
 
-    /// Whether every session is over.
+    /// Returns whether all sessions have ended.
     #[must_use]
-    pub fn has_left(&self) -> bool {
-        self.is_over() || self.sessions.is_empty()
+    pub fn sessions_ended(&self) -> bool {
+        self.is_closed() || self.sessions.is_empty()
     }
 
-    /// The broker's half of a header.
-    pub(super) fn header_back(&mut self, input: &mut BytesMut) -> Result<bool, Violation> {
-        let (wanted, next) = match self.phase {
-            Phase::Calling => (Header::Sasl, Phase::Choosing),
-            _ => (Header::Amqp, Phase::Awaiting),
+    /// Reads the broker's protocol header.
+    pub(super) fn read_broker_header(
+        &mut self,
+        input: &mut BytesMut,
+    ) -> Result<bool, ProtocolViolation> {
+        let (expected, next) = match self.phase {
+            Phase::AwaitingSaslHeader => (ProtocolHeader::Sasl, Phase::AwaitingMechanisms),
+            _ => (ProtocolHeader::Amqp, Phase::AwaitingBrokerOpen),
         };
-        match Header::take(input) {
+        match ProtocolHeader::take(input) {
             Ok(None) => return Ok(false),
-            Ok(Some(header)) if header == wanted => {}
+            Ok(Some(header)) if header == expected => {}
             Ok(Some(_)) | Err(_) => {
-                return Err(Violation {
+                return Err(ProtocolViolation {
                     condition: Condition::FramingError,
-                    why: "the broker does not support AMQP 1.0 with SASL",
+                    description: "the broker does not support AMQP 1.0 with SASL",
                 });
             }
         }
         self.phase = next;
-        if next == Phase::Awaiting {
-            self.open();
+        if next == Phase::AwaitingBrokerOpen {
+            self.send_open();
         }
         Ok(true)
     }
 
-    /// The broker's half of the login.
-    pub(super) fn login_back(&mut self, frame: &Frame) -> Result<bool, Violation> {
-        let strange = Violation {
+    /// Handles a SASL frame from the broker.
+    pub(super) fn on_broker_sasl(&mut self, frame: &Frame) -> Result<bool, ProtocolViolation> {
+        let unexpected = ProtocolViolation {
             condition: Condition::FramingError,
-            why: "unexpected SASL frame; challenges are not supported",
+            description: "unexpected SASL frame; challenges are not supported",
         };
-        let said = SaslFrame::decode(&frame.body).map_err(|_| strange)?;
-        let Some(dialled) = &mut self.dialled else {
-            return Err(strange);
+        let sasl = SaslFrame::decode(&frame.body).map_err(|_| unexpected)?;
+        let Some(client) = &mut self.client else {
+            return Err(unexpected);
         };
-        let calling = &mut dialled.calling;
-        let (condition, why) = match (self.phase, said) {
-            (Phase::Choosing, SaslFrame::Mechanisms(offered)) => {
-                if offered.contains(&calling.mechanism) {
-                    let response = std::mem::take(&mut calling.response);
+        let login = &mut client.login;
+        let (condition, description) = match (self.phase, sasl) {
+            (Phase::AwaitingMechanisms, SaslFrame::Mechanisms(offered)) => {
+                if offered.contains(&login.mechanism) {
+                    let response = std::mem::take(&mut login.response);
                     let init = SaslFrame::Init {
-                        mechanism: calling.mechanism.clone(),
+                        mechanism: login.mechanism.clone(),
                         response: Some(Bytes::copy_from_slice(&response)),
                     };
                     init.encode(&mut self.out);
-                    self.phase = Phase::Judged;
+                    self.phase = Phase::AwaitingSaslOutcome;
                     return Ok(true);
                 }
-                let why = "the broker does not offer the configured SASL mechanism";
-                (Condition::UnauthorizedAccess, why)
+                let description = "the broker does not offer the configured SASL mechanism";
+                (Condition::UnauthorizedAccess, description)
             }
-            (Phase::Judged, SaslFrame::Outcome(SaslCode::Ok)) => {
-                self.out.extend_from_slice(Header::Amqp.as_bytes());
-                self.phase = Phase::Greeting;
+            (Phase::AwaitingSaslOutcome, SaslFrame::Outcome(SaslCode::Ok)) => {
+                self.out.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
+                self.phase = Phase::AwaitingAmqpHeader;
                 return Ok(true);
             }
-            (Phase::Judged, SaslFrame::Outcome(SaslCode::Auth)) => {
-                let why = "the broker rejected the credentials";
-                (Condition::UnauthorizedAccess, why)
+            (Phase::AwaitingSaslOutcome, SaslFrame::Outcome(SaslCode::Auth)) => {
+                let description = "the broker rejected the credentials";
+                (Condition::UnauthorizedAccess, description)
             }
-            (Phase::Judged, SaslFrame::Outcome(_)) => (
+            (Phase::AwaitingSaslOutcome, SaslFrame::Outcome(_)) => (
                 Condition::InternalError,
                 "authentication failed with a system error on the broker",
             ),
-            _ => return Err(strange),
+            _ => return Err(unexpected),
         };
-        self.phase = Phase::Over;
-        let error = Some(ErrorBody::new(condition, why));
+        self.phase = Phase::Closed;
+        let error = Some(ErrorBody::new(condition, description));
         self.events.push_back(Event::Closed(error));
         Ok(true)
     }
 
-    /// What the broker says on an open connection, or to open it.
-    pub(super) fn heard(
+    /// Handles a performative from the broker.
+    pub(super) fn on_broker_performative(
         &mut self,
         channel: u16,
         performative: Performative,
-        part: Bytes,
-    ) -> Result<(), Violation> {
-        let not_now = |why| Violation {
+        payload: Bytes,
+    ) -> Result<(), ProtocolViolation> {
+        let illegal_state = |description| ProtocolViolation {
             condition: Condition::IllegalState,
-            why,
+            description,
         };
         match (self.phase, performative) {
             (_, Performative::Close(close)) => {
@@ -296,148 +312,150 @@ impl Connection {
                 self.events.push_back(Event::Closed(close.error));
                 Ok(())
             }
-            (Phase::Awaiting, Performative::Open(open)) => self.on_open(open),
-            (Phase::Awaiting, _) => Err(not_now("the first frame must be open")),
-            (_, Performative::Open(_)) => Err(not_now("duplicate open frame")),
+            (Phase::AwaitingBrokerOpen, Performative::Open(open)) => self.on_open(open),
+            (Phase::AwaitingBrokerOpen, _) => Err(illegal_state("the first frame must be open")),
+            (_, Performative::Open(_)) => Err(illegal_state("duplicate open frame")),
             (_, Performative::Begin(begin)) => {
-                let asked = begin.remote_channel.unwrap_or(u16::MAX);
-                let dialled = self.dialled.as_mut();
-                let ours = dialled.and_then(|it| it.sessions.get_mut(&asked));
-                let ours = ours.filter(|it| it.channel.is_none());
-                let (Some(ours), Some(session)) = (ours, self.sessions.get_mut(&asked)) else {
-                    return Err(not_now(
+                let local_channel = begin.remote_channel.unwrap_or(u16::MAX);
+                let client = self.client.as_mut();
+                let remote = client.and_then(|client| client.sessions.get_mut(&local_channel));
+                let remote = remote.filter(|remote| remote.channel.is_none());
+                let (Some(remote), Some(session)) = (remote, self.sessions.get_mut(&local_channel))
+                else {
+                    return Err(illegal_state(
                         "received begin for a session that was not requested",
                     ));
                 };
-                ours.channel = Some(channel);
-                session.answered(&begin);
+                remote.channel = Some(channel);
+                session.on_begin(&begin);
                 Ok(())
             }
             (_, other) => {
-                let mut ours = self.dialled.iter().flat_map(|it| &it.sessions);
-                let ours = ours.find(|(_, ours)| ours.channel == Some(channel));
-                let Some(ours) = ours.map(|(channel, _)| *channel) else {
-                    return Err(Violation {
+                let mut remote = self.client.iter().flat_map(|client| &client.sessions);
+                let remote = remote.find(|(_, remote)| remote.channel == Some(channel));
+                let Some(local_channel) = remote.map(|(channel, _)| *channel) else {
+                    return Err(ProtocolViolation {
                         condition: Condition::NotAllowed,
-                        why: "received a frame on a channel that has no session",
+                        description: "received a frame on a channel that has no session",
                     });
                 };
-                self.on_our_session(ours, other, part)
+                self.on_client_session(local_channel, other, payload)
             }
         }
     }
 
-    /// Puts our handle in place of the broker's, and remembers why something ended.
-    fn on_our_session(
+    /// Translates the broker's handle to the local one, and records the error of a `detach` or
+    /// `end`.
+    fn on_client_session(
         &mut self,
         channel: u16,
         performative: Performative,
-        part: Bytes,
-    ) -> Result<(), Violation> {
+        payload: Bytes,
+    ) -> Result<(), ProtocolViolation> {
         let mut performative = match performative {
             Performative::Attach(attach) => {
-                self.on_answer(channel, attach);
+                self.on_attach_response(channel, attach);
                 return Ok(());
             }
             other => other,
         };
-        let Some(dialled) = &mut self.dialled else {
+        let Some(client) = &mut self.client else {
             return Ok(());
         };
-        let Some(ours) = dialled.sessions.get_mut(&channel) else {
+        let Some(remote) = client.sessions.get_mut(&channel) else {
             return Ok(());
         };
         let mut unanswered = Vec::new();
         match &mut performative {
             Performative::Flow(flow) => {
-                flow.handle = flow.handle.map(|it| ours.handle(it));
+                flow.handle = flow.handle.map(|handle| remote.handle(handle));
             }
             Performative::Transfer(transfer) => {
-                transfer.handle = ours.handle(transfer.handle);
+                transfer.handle = remote.handle(transfer.handle);
             }
             Performative::Detach(detach) => {
-                let handle = ours.handle(detach.handle);
-                ours.handles.remove(&detach.handle);
-                ours.asked.remove(&handle);
-                dialled.reason = detach.error.clone();
+                let handle = remote.handle(detach.handle);
+                remote.handles.remove(&detach.handle);
+                remote.pending.remove(&handle);
+                client.last_error = detach.error.clone();
                 detach.handle = handle;
             }
             Performative::End(end) => {
-                dialled.reason = end.error.clone();
-                unanswered.extend(std::mem::take(&mut ours.asked).into_keys());
-                dialled.sessions.remove(&channel);
+                client.last_error = end.error.clone();
+                unanswered.extend(std::mem::take(&mut remote.pending).into_keys());
+                client.sessions.remove(&channel);
             }
             _ => {}
         }
-        // Some brokers end the whole session over a link that they will not have. [amqp 4]
-        // Told before `Left`, after which the channel may be that of another link.
+        // Some brokers end the whole session to reject a link. Report these links before
+        // `SessionEnded`, after which the channel may be reused.
         for handle in unanswered {
             let link = LinkId { channel, handle };
             self.events.push_back(Event::Detached(link));
         }
-        self.on_session(channel, performative, part)
+        self.on_session(channel, performative, payload)
     }
 
-    /// The broker answers one of our links.
-    fn on_answer(&mut self, channel: u16, attach: Box<Attach>) {
-        let dialled = self.dialled.as_mut();
-        let ours = dialled.and_then(|it| it.sessions.get_mut(&channel));
-        let (Some(ours), Some(session)) = (ours, self.sessions.get_mut(&channel)) else {
+    /// Handles the broker's response to our `attach`.
+    fn on_attach_response(&mut self, channel: u16, attach: Box<Attach>) {
+        let client = self.client.as_mut();
+        let remote = client.and_then(|client| client.sessions.get_mut(&channel));
+        let (Some(remote), Some(session)) = (remote, self.sessions.get_mut(&channel)) else {
             return;
         };
         if session.ending {
             return;
         }
-        let asked = session.links.iter().find(|(_, link)| {
-            matches!(link, Link::Asked { name, role, .. }
+        let pending = session.links.iter().find(|(_, link)| {
+            matches!(link, Link::Attaching { name, role, .. }
                 if *name == attach.name && *role == attach.role)
         });
-        let Some(handle) = asked.map(|(handle, _)| *handle) else {
-            let why = "received attach for a link that was not requested";
-            return self.end(channel, Condition::NotAllowed, why);
+        let Some(handle) = pending.map(|(handle, _)| *handle) else {
+            let description = "received attach for a link that was not requested";
+            return self.end_session(channel, Condition::NotAllowed, description);
         };
-        ours.handles.retain(|_, it| *it != handle);
-        ours.handles.insert(attach.handle, handle);
-        let refused = match attach.role {
+        remote.handles.retain(|_, local| *local != handle);
+        remote.handles.insert(attach.handle, handle);
+        let is_refused = match attach.role {
             Role::Sender => attach.source.is_none(),
             Role::Receiver => attach.target.is_none(),
         };
-        if refused {
-            // Why comes with the detach that follows. [AMQP10 2.6.3]
+        if is_refused {
+            // The error follows in a `detach`. [AMQP10 2.6.3]
             return;
         }
-        let Some(terms) = ours.asked.remove(&handle) else {
+        let Some(params) = remote.pending.remove(&handle) else {
             return;
         };
-        let made = match attach.role {
+        let link = match attach.role {
             Role::Sender => {
-                let mut link = Incoming::new(attach.name.clone(), &terms);
+                let mut link = ReceiverLink::new(attach.name.clone(), &params);
                 link.count = attach.initial_delivery_count.unwrap_or(0);
-                Link::In(link)
+                Link::Receiver(link)
             }
-            Role::Receiver => Link::Out(Outgoing::new(
+            Role::Receiver => Link::Sender(SenderLink::new(
                 attach.name.clone(),
                 attach.max_message_size.unwrap_or(0),
             )),
         };
-        session.links.insert(handle, made);
+        session.links.insert(handle, link);
         if attach.role == Role::Sender {
             let flow = session.link_flow(handle);
-            session.say(&Performative::Flow(flow), &mut self.out);
+            session.write(&Performative::Flow(flow), &mut self.out);
         }
         let link = LinkId { channel, handle };
         self.events.push_back(Event::Attached(link, attach));
     }
 
-    /// Keeps the reason of an end that we bring about ourselves.
-    pub(super) fn remember(&mut self, error: Option<&ErrorBody>) {
-        if let (Some(dialled), Some(error)) = (&mut self.dialled, error) {
-            dialled.reason = Some(error.clone());
+    /// Records the error with which we end a link or session.
+    pub(super) fn record_error(&mut self, error: Option<&ErrorBody>) {
+        if let (Some(client), Some(error)) = (&mut self.client, error) {
+            client.last_error = Some(error.clone());
         }
     }
 }
 
-const fn other(role: Role) -> Role {
+const fn opposite(role: Role) -> Role {
     match role {
         Role::Sender => Role::Receiver,
         Role::Receiver => Role::Sender,

@@ -1,63 +1,72 @@
-//! How somebody gets in: protocol headers and the login. [AMQP10 2.2] [AMQP10 5.3]
+//! The server side of protocol header exchange and SASL. [AMQP10 2.2] [AMQP10 5.3]
 
 use bytes::BytesMut;
 
-use super::{Connection, Event, Phase, Violation};
-use crate::amqp10::codec::{Frame, Header, SaslCode, SaslFrame};
+use super::{Connection, Event, Phase, ProtocolViolation};
+use crate::amqp10::codec::{Frame, ProtocolHeader, SaslCode, SaslFrame};
 
 impl Connection {
-    /// Answers a login. A refusal is final. [amqp 11]
-    pub fn logged_in(&mut self, code: SaslCode) {
-        if self.phase == Phase::Checking {
+    /// Sends the outcome of a login. Any code other than `Ok` closes the connection.
+    pub fn finish_login(&mut self, code: SaslCode) {
+        if self.phase == Phase::Authenticating {
             SaslFrame::Outcome(code).encode(&mut self.out);
             self.phase = match code {
-                SaslCode::Ok => Phase::LoggedIn,
-                _ => Phase::Over,
+                SaslCode::Ok => Phase::Authenticated,
+                _ => Phase::Closed,
             };
         }
     }
 
-    pub(super) fn header(&mut self, input: &mut BytesMut) -> Result<bool, Violation> {
-        let logs_in = !self.terms.mechanisms.is_empty() && self.phase == Phase::Start;
-        let header = match Header::take(input) {
+    pub(super) fn read_header(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolViolation> {
+        let expects_sasl =
+            !self.limits.mechanisms.is_empty() && self.phase == Phase::AwaitingHeader;
+        let header = match ProtocolHeader::take(input) {
             Ok(None) => return Ok(false),
             Ok(Some(header)) => header,
             Err(_) => {
-                // Whoever speaks something else reads what we speak. [AMQP10 2.2]
-                let spoken = if logs_in { Header::Sasl } else { Header::Amqp };
-                self.out.extend_from_slice(spoken.as_bytes());
-                self.phase = Phase::Over;
+                // Respond to an unsupported header with a supported one. [AMQP10 2.2]
+                let supported = if expects_sasl {
+                    ProtocolHeader::Sasl
+                } else {
+                    ProtocolHeader::Amqp
+                };
+                self.out.extend_from_slice(supported.as_bytes());
+                self.phase = Phase::Closed;
                 return Ok(false);
             }
         };
         match header {
-            Header::Sasl if logs_in => {
-                self.out.extend_from_slice(Header::Sasl.as_bytes());
-                let offered = self.terms.mechanisms.clone();
+            ProtocolHeader::Sasl if expects_sasl => {
+                self.out.extend_from_slice(ProtocolHeader::Sasl.as_bytes());
+                let offered = self.limits.mechanisms.clone();
                 SaslFrame::Mechanisms(offered).encode(&mut self.out);
-                self.phase = Phase::Offered;
+                self.phase = Phase::AwaitingSaslInit;
             }
-            Header::Amqp if self.phase == Phase::LoggedIn || self.terms.anonymous => {
-                self.out.extend_from_slice(Header::Amqp.as_bytes());
-                self.phase = Phase::Opening;
+            ProtocolHeader::Amqp if self.phase == Phase::Authenticated || self.limits.anonymous => {
+                self.out.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
+                self.phase = Phase::AwaitingOpen;
             }
             _ => {
-                let wanted = if logs_in { Header::Sasl } else { Header::Amqp };
-                self.out.extend_from_slice(wanted.as_bytes());
-                self.phase = Phase::Over;
+                let supported = if expects_sasl {
+                    ProtocolHeader::Sasl
+                } else {
+                    ProtocolHeader::Amqp
+                };
+                self.out.extend_from_slice(supported.as_bytes());
+                self.phase = Phase::Closed;
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    pub(super) fn login(&mut self, frame: &Frame) -> bool {
+    pub(super) fn on_sasl_frame(&mut self, frame: &Frame) -> bool {
         match SaslFrame::decode(&frame.body) {
             Ok(SaslFrame::Init {
                 mechanism,
                 response,
-            }) if self.terms.mechanisms.contains(&mechanism) => {
-                self.phase = Phase::Checking;
+            }) if self.limits.mechanisms.contains(&mechanism) => {
+                self.phase = Phase::Authenticating;
                 let response = response.unwrap_or_default();
                 self.events.push_back(Event::Login {
                     mechanism,
@@ -65,14 +74,14 @@ impl Connection {
                 });
                 true
             }
-            Ok(SaslFrame::Init { .. }) => self.no_login(SaslCode::Auth),
-            _ => self.no_login(SaslCode::Sys),
+            Ok(SaslFrame::Init { .. }) => self.fail_login(SaslCode::Auth),
+            _ => self.fail_login(SaslCode::Sys),
         }
     }
 
-    pub(super) fn no_login(&mut self, code: SaslCode) -> bool {
+    pub(super) fn fail_login(&mut self, code: SaslCode) -> bool {
         SaslFrame::Outcome(code).encode(&mut self.out);
-        self.phase = Phase::Over;
+        self.phase = Phase::Closed;
         false
     }
 }

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{AckOn, Claim, DropCause, Envelope, Outcome, Refusal};
+use weida_bridge::{AckOn, DropCause, Envelope, Outcome, Refusal, Untrusted};
 
-use super::Sink;
+use super::ExchangePublisher;
 use crate::amqp091::{Channel, Properties};
 use crate::bridge::names::{TOPIC, reserved_routing_keys};
-use crate::bridge::queue::properties::{Spelling, cc_keys};
+use crate::bridge::queue::properties::{PropertyBuilder, cc_keys};
 
 /// A message that is ready to publish.
 pub(super) struct Message {
@@ -16,7 +16,7 @@ pub(super) struct Message {
     pub(super) payload: Bytes,
 }
 
-impl Sink {
+impl ExchangePublisher {
     /// Returns the message for `envelope`, or the outcome and the reason if it has none.
     pub(super) fn convert(
         &self,
@@ -36,11 +36,11 @@ impl Sink {
                 .destination_name(envelope, &reserved)
                 .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?,
         };
-        let spelling = Spelling {
+        let builder = PropertyBuilder {
             persistent: self.config.persistent,
             allow_cc: self.allow_cc,
         };
-        let (mut properties, left_out) = spelling.of_envelope(envelope, now);
+        let (mut properties, dropped) = builder.for_envelope(envelope, now);
         let topic = envelope.topic.as_str();
         if self.config.queue.is_some() && !topic.is_empty() {
             properties.headers.push((TOPIC.into(), topic.into()));
@@ -53,12 +53,13 @@ impl Sink {
                     error.to_string(),
                 )
             })?;
-        if left_out > 0 {
-            self.metrics.meta_left_out.inc_by(left_out);
+        if dropped > 0 {
+            self.metrics.headers_dropped.inc_by(dropped);
         }
         // The broker would not store a transient message.
         properties.persistent |= route.ack_on == AckOn::Stored;
-        // Returned messages are matched by ID. A resend has the same one, so consumers can detect it.
+        // Returned messages are matched by ID. A resend has the same one, so consumers can detect
+        // it.
         properties
             .message_id
             .get_or_insert_with(|| envelope.id.to_string().into());
@@ -74,14 +75,17 @@ impl Sink {
 impl Message {
     /// Checks that AMQP 0-9-1 can encode the properties on `channel`.
     pub(super) fn check(&self, channel: &Channel) -> Result<(), (Outcome, String)> {
-        if let Some(name) = self.properties.unsendable() {
-            let reason = format!("header {:?} cannot be encoded in AMQP 0-9-1", Claim(name));
+        if let Some(name) = self.properties.unencodable_key() {
+            let reason = format!(
+                "header {:?} cannot be encoded in AMQP 0-9-1",
+                Untrusted(name)
+            );
             return Err((Outcome::Dropped(DropCause::BadPayload), reason));
         }
         if !channel.fits(&self.properties) {
             let size = self.properties.frame_len();
             let reason = format!("the headers have {size} bytes, which exceeds frame_max");
-            return Err((Outcome::Dropped(DropCause::MetaTooLarge), reason));
+            return Err((Outcome::Dropped(DropCause::HeadersTooLarge), reason));
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ const MAX_DENIED_KEYS: usize = 1024;
 
 /// How to send the next message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum SendMode {
     Pipelined,
     /// After all earlier messages are confirmed.
     AfterConfirms,
@@ -27,7 +27,7 @@ pub(super) enum Pace {
     Denied(Reason),
 }
 
-/// What the broker has refused recently.
+/// The broker's recent rejections.
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
     /// The confirms that remain until pipelining resumes.
@@ -40,12 +40,14 @@ impl Pacing {
         self.serial > 0
     }
 
-    pub(super) fn pace(&self, routing_key: &str, now: Instant) -> Pace {
+    pub(super) fn pace(&self, routing_key: &str, now: Instant) -> SendMode {
         match self.denied.get(routing_key) {
-            Some((at, reason)) if now < *at + DENIAL_TTL => Pace::Denied(reason.clone()),
-            Some(_) => Pace::AfterConfirms,
-            None if self.is_serial() => Pace::AfterConfirms,
-            None => Pace::Pipelined,
+            Some((denied_at, reason)) if now < *denied_at + DENIAL_TTL => {
+                SendMode::Denied(reason.clone())
+            }
+            Some(_) => SendMode::AfterConfirms,
+            None if self.is_serial() => SendMode::AfterConfirms,
+            None => SendMode::Pipelined,
         }
     }
 
@@ -81,20 +83,20 @@ mod tests {
         let (mut pacing, now) = (Pacing::default(), Instant::now());
         pacing.slow_down(3);
         for _ in 0..SERIAL_MESSAGES {
-            assert_eq!(pacing.pace("a", now), Pace::AfterConfirms);
+            assert_eq!(pacing.pace("a", now), SendMode::AfterConfirms);
             pacing.on_confirmed("a");
         }
-        assert_eq!(pacing.pace("a", now), Pace::Pipelined);
+        assert_eq!(pacing.pace("a", now), SendMode::Pipelined);
     }
 
     #[test]
     fn denied_key_is_tried_again_after_a_second() {
         let (mut pacing, now) = (Pacing::default(), Instant::now());
         assert!(pacing.on_denied("no", "why".into(), now));
-        assert_eq!(pacing.pace("no", now), Pace::Denied("why".into()));
-        assert_eq!(pacing.pace("ok", now), Pace::Pipelined);
-        assert_eq!(pacing.pace("no", now + DENIAL_TTL), Pace::AfterConfirms);
+        assert_eq!(pacing.pace("no", now), SendMode::Denied("why".into()));
+        assert_eq!(pacing.pace("ok", now), SendMode::Pipelined);
+        assert_eq!(pacing.pace("no", now + DENIAL_TTL), SendMode::AfterConfirms);
         pacing.on_confirmed("no");
-        assert_eq!(pacing.pace("no", now), Pace::Pipelined);
+        assert_eq!(pacing.pace("no", now), SendMode::Pipelined);
     }
 }

@@ -17,32 +17,32 @@ use weida_bridge::{
     Reply,
 };
 
-use super::Sink;
-use super::closure::{Closure, denies_key, refuses_size};
+use super::ExchangePublisher;
+use super::close_cause::{CloseCause, denies_key, rejects_size};
 use super::message::Message;
-use super::pacing::Pace;
-use crate::amqp091::{Answer, Channel, Confirmation, Delivered, Fault};
-use crate::bridge::queue::requests::Replies;
+use super::pacing::SendMode;
+use crate::amqp091::{Channel, ChannelDelivery, ClientError, PublishResult, PublisherConfirm};
+use crate::bridge::queue::requests::ReplyConsumer;
 use crate::bridge::queue::sleep_until_some;
 use crate::metrics::gauge_value;
 
 /// With this many unconfirmed messages the broker is busy, and the sink sleeps for one timer tick.
 /// Confirms and new messages then pass through the route in batches instead of one by one.
-const BUSY: usize = 64;
+const BATCHING_THRESHOLD: usize = 64;
 /// How long to collect the results of publishes after their channel has closed.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a session ended.
-pub(super) enum End {
+pub(super) enum SessionEnd {
     /// The connector is shutting down, or the route has closed.
     Stopped,
     /// The broker closed the channel over a message. The next channel can be opened at once.
-    MessageRefused,
+    MessageRejected,
     Failed,
 }
 
 /// A message that the broker has not confirmed.
-struct Published {
+struct UnconfirmedMessage {
     id: DeliveryId,
     /// The ordering key's hash.
     key: u64,
@@ -61,32 +61,32 @@ struct Published {
     correlation_id: Option<Box<str>>,
 }
 
-/// Resolves to a message and the broker's answer. The first poll writes the message.
-struct PendingConfirm(Option<Published>, Confirmation);
+/// Resolves to a message and its publisher confirm. The first poll writes the message.
+struct ConfirmFuture(Option<UnconfirmedMessage>, PublisherConfirm);
 
-impl Future for PendingConfirm {
-    type Output = (Published, Result<Answer, Fault>);
+impl Future for ConfirmFuture {
+    type Output = (UnconfirmedMessage, Result<PublishResult, ClientError>);
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = self.1.as_mut().poll(cx);
-        answer.map(|answer| (self.0.take().expect("polled after completion"), answer))
+        let result = self.1.as_mut().poll(cx);
+        result.map(|result| (self.0.take().expect("polled after completion"), result))
     }
 }
 
 /// One channel and the deliveries on it, which `in_flight` bounds.
-pub(super) struct Session<'a> {
-    sink: &'a mut Sink,
+pub(super) struct PublishSession<'a> {
+    sink: &'a mut ExchangePublisher,
     channel: &'a Channel,
-    replies: Option<Replies>,
+    replies: Option<ReplyConsumer>,
     /// Deliveries that wait for earlier confirms.
     unsent: VecDeque<Delivery>,
     /// Polled for the first time in the order of insertion, which keeps publishes in order.
-    confirms: FuturesUnordered<PendingConfirm>,
+    confirms: FuturesUnordered<ConfirmFuture>,
     /// Messages whose channel ended before their confirm.
-    unconfirmed: Vec<(Published, Fault)>,
+    unconfirmed: Vec<(UnconfirmedMessage, ClientError)>,
     /// Outcomes to report as one batch.
     completed: Vec<(DeliveryId, Outcome)>,
-    /// Whether a queue has taken a message from this channel.
+    /// Whether a message from this channel has reached a queue.
     has_routed: bool,
     /// Whether a queue or binding that the route declared has been deleted.
     must_redeclare: bool,
@@ -94,8 +94,12 @@ pub(super) struct Session<'a> {
     is_blocked: bool,
 }
 
-impl<'a> Session<'a> {
-    pub(super) fn new(sink: &'a mut Sink, channel: &'a Channel, replies: Option<Replies>) -> Self {
+impl<'a> PublishSession<'a> {
+    pub(super) fn new(
+        sink: &'a mut ExchangePublisher,
+        channel: &'a Channel,
+        replies: Option<ReplyConsumer>,
+    ) -> Self {
         Self {
             sink,
             channel,
@@ -111,10 +115,10 @@ impl<'a> Session<'a> {
     }
 
     /// Publishes until the channel ends or the sink stops, and completes every delivery.
-    pub(super) async fn run(mut self, stop: &CancellationToken, drain: Duration) -> End {
+    pub(super) async fn run(mut self, stop: &CancellationToken, drain: Duration) -> SessionEnd {
         let end = match self.publish(stop, drain).await {
-            Ok(()) => End::Stopped,
-            Err(fault) => self.on_channel_end(fault).await,
+            Ok(()) => SessionEnd::Stopped,
+            Err(error) => self.on_channel_end(error).await,
         };
         let unconfirmed = gauge_value(self.confirms.len());
         self.sink.metrics.status.in_flight().dec_by(unconfirmed);
@@ -123,7 +127,7 @@ impl<'a> Session<'a> {
             .iter()
             .filter_map(|pending| pending.0.as_ref())
             .inspect(|message| self.sink.has_suspect |= message.is_resent);
-        let requests = self.replies.iter_mut().flat_map(Replies::drain);
+        let requests = self.replies.iter_mut().flat_map(ReplyConsumer::drain);
         let unknown = in_flight.map(|message| message.id).chain(requests);
         self.completed
             .extend(unknown.map(|id| (id, Outcome::Indeterminate)));
@@ -134,16 +138,20 @@ impl<'a> Session<'a> {
         end
     }
 
-    async fn publish(&mut self, stop: &CancellationToken, drain: Duration) -> Result<(), Fault> {
+    async fn publish(
+        &mut self,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> Result<(), ClientError> {
         let mut stopped = pin!(stop.cancelled());
         let mut deadline = None;
         let mut batch = Vec::new();
         loop {
-            while let Some(Some((message, answer))) = self.confirms.next().now_or_never() {
-                self.on_answer(message, answer);
+            while let Some(Some((message, result))) = self.confirms.next().now_or_never() {
+                self.on_result(message, result);
             }
-            if let Some((_, fault)) = self.unconfirmed.first() {
-                return Err(fault.clone());
+            if let Some((_, error)) = self.unconfirmed.first() {
+                return Err(error.clone());
             }
             if !self.is_blocked && std::mem::take(&mut self.must_redeclare) {
                 let declared = self.sink.redeclare(self.channel);
@@ -156,7 +164,7 @@ impl<'a> Session<'a> {
             if deadline.is_some() && self.is_drained() {
                 return Ok(());
             }
-            let room = if self.is_blocked { 0 } else { self.room() };
+            let capacity = if self.is_blocked { 0 } else { self.capacity() };
             tokio::select! {
                 biased;
                 () = &mut stopped, if deadline.is_none() => deadline = Some(Instant::now() + drain),
@@ -165,13 +173,13 @@ impl<'a> Session<'a> {
                     self.is_blocked = !matches!(state, ConnectionState::Connected);
                     self.sink.handle.set_state(state);
                 }
-                Some((message, answer)) = self.confirms.next() => self.on_answer(message, answer),
+                Some((message, result)) = self.confirms.next() => self.on_result(message, result),
                 reply = poll_fn(|cx| poll_reply(&mut self.replies, cx)) => self.on_reply(reply?),
-                received = self.sink.handle.recv_many(&mut batch, room), if deadline.is_none() => {
+                received = self.sink.handle.recv_many(&mut batch, capacity), if deadline.is_none() => {
                     self.unsent.extend(batch.drain(..));
                     if received.is_none() {
                         deadline = Some(Instant::now() + drain);
-                    } else if self.confirms.len() >= BUSY {
+                    } else if self.confirms.len() >= BATCHING_THRESHOLD {
                         sleep(Duration::from_micros(1)).await;
                     }
                 }
@@ -184,7 +192,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns how many more deliveries can be sent now.
-    fn room(&self) -> usize {
+    fn capacity(&self) -> usize {
         let window = match self.sink.pacing.is_serial() {
             true => 1,
             false => self.sink.config.in_flight,
@@ -215,15 +223,15 @@ impl<'a> Session<'a> {
                 }
             };
             match self.sink.pacing.pace(&message.routing_key, now) {
-                Pace::Denied(reason) => {
+                SendMode::Denied(reason) => {
                     let outcome = Outcome::Dropped(DropCause::NotAuthorized);
                     self.sink.handle.fail(delivery.id, outcome, reason);
                 }
-                Pace::AfterConfirms if !self.confirms.is_empty() => {
+                SendMode::AfterConfirms if !self.confirms.is_empty() => {
                     self.unsent.push_front(delivery);
                     break;
                 }
-                Pace::AfterConfirms | Pace::Pipelined => self.send(&delivery, message),
+                SendMode::AfterConfirms | SendMode::Pipelined => self.send(&delivery, message),
             }
         }
         let sent = gauge_value(self.confirms.len() - before);
@@ -235,7 +243,7 @@ impl<'a> Session<'a> {
         let replies = self.replies.as_mut();
         let correlation_id =
             replies.map(|replies| replies.expect(delivery.id, &mut message.properties, handle));
-        let published = Published {
+        let published = UnconfirmedMessage {
             id: delivery.id,
             key: delivery.key,
             routing_key: String::new(),
@@ -268,8 +276,8 @@ impl<'a> Session<'a> {
             properties,
             payload,
         );
-        self.confirms.push(PendingConfirm(
-            Some(Published {
+        self.confirms.push(ConfirmFuture(
+            Some(UnconfirmedMessage {
                 routing_key,
                 ..published
             }),
@@ -277,10 +285,14 @@ impl<'a> Session<'a> {
         ));
     }
 
-    fn on_answer(&mut self, message: Published, answer: Result<Answer, Fault>) {
+    fn on_result(
+        &mut self,
+        message: UnconfirmedMessage,
+        result: Result<PublishResult, ClientError>,
+    ) {
         self.sink.metrics.status.in_flight().dec();
         let (exchange, key) = (&self.sink.config.exchange, &message.routing_key);
-        if matches!(answer, Ok(Answer::Unroutable)) {
+        if matches!(result, Ok(PublishResult::Unroutable)) {
             // Returns are matched by ID and routing key, and senders may repeat an ID.
             for other in self
                 .confirms
@@ -291,8 +303,8 @@ impl<'a> Session<'a> {
                     other.message_id == message.message_id && other.routing_key == *key;
             }
         }
-        let (outcome, reason) = match answer {
-            Ok(Answer::Confirmed) if message.may_be_returned && message.may_repeat => {
+        let (outcome, reason) = match result {
+            Ok(PublishResult::Confirmed) if message.may_be_returned && message.may_repeat => {
                 let reason = format!(
                     "exchange {exchange:?} returned one of several messages with the same \
                      message-id and routing key {key:?}; sending them one at a time"
@@ -300,8 +312,8 @@ impl<'a> Session<'a> {
                 self.sink.pacing.slow_down(self.confirms.len());
                 (Outcome::Unavailable, reason)
             }
-            Ok(Answer::Confirmed) => return self.on_confirmed(&message),
-            Ok(Answer::Unroutable) if self.sink.config.topology.binds(exchange, key) => {
+            Ok(PublishResult::Confirmed) => return self.on_confirmed(&message),
+            Ok(PublishResult::Unroutable) if self.sink.config.topology.binds(exchange, key) => {
                 let reason = format!(
                     "the declared queue for routing key {key:?} of exchange {exchange:?} is \
                      missing (basic.return); declaring it again"
@@ -309,7 +321,7 @@ impl<'a> Session<'a> {
                 self.must_redeclare = true;
                 (Outcome::Unavailable, reason)
             }
-            Ok(Answer::Unroutable) => {
+            Ok(PublishResult::Unroutable) => {
                 let reason = format!(
                     "exchange {exchange:?} has no queue for routing key {key:?} (basic.return)"
                 );
@@ -317,14 +329,14 @@ impl<'a> Session<'a> {
                 self.sink.pacing.on_confirmed(key);
                 (Outcome::Dropped(DropCause::NoSubscriber), reason)
             }
-            Ok(Answer::Refused) => {
+            Ok(PublishResult::Nacked) => {
                 let reason = format!(
                     "a queue of exchange {exchange:?} refused a message with routing key {key:?} \
                      (basic.nack); it may be full"
                 );
                 (Outcome::Refused(Refusal::QueueFull), reason)
             }
-            Err(Fault::Unsendable) => {
+            Err(ClientError::Unencodable) => {
                 let reason = "the routing key or a header cannot be encoded in AMQP 0-9-1";
                 return self.fail(
                     &message,
@@ -332,7 +344,7 @@ impl<'a> Session<'a> {
                     reason.into(),
                 );
             }
-            Err(fault) => return self.unconfirmed.push((message, fault)),
+            Err(error) => return self.unconfirmed.push((message, error)),
         };
         // The route may retry this message, so later ones with its ordering key must not pass it.
         self.unsent.retain(|delivery| {
@@ -344,7 +356,7 @@ impl<'a> Session<'a> {
         self.fail(&message, outcome, reason.into());
     }
 
-    fn on_confirmed(&mut self, message: &Published) {
+    fn on_confirmed(&mut self, message: &UnconfirmedMessage) {
         let sink = &mut *self.sink;
         sink.pacing.on_confirmed(&message.routing_key);
         if !std::mem::replace(&mut self.has_routed, true) {
@@ -368,7 +380,7 @@ impl<'a> Session<'a> {
         self.completed.push((message.id, outcome));
     }
 
-    fn on_reply(&mut self, reply: Delivered) {
+    fn on_reply(&mut self, reply: ChannelDelivery) {
         let limit = self.sink.config.route.max_message_bytes;
         match self
             .replies
@@ -382,7 +394,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn fail(&mut self, message: &Published, outcome: Outcome, reason: Reason) {
+    fn fail(&mut self, message: &UnconfirmedMessage, outcome: Outcome, reason: Reason) {
         if let (Some(replies), Some(id)) = (&mut self.replies, &message.correlation_id) {
             replies.forget(id);
         }
@@ -390,74 +402,76 @@ impl<'a> Session<'a> {
     }
 
     /// Completes the messages that the channel left unconfirmed.
-    async fn on_channel_end(&mut self, fault: Fault) -> End {
+    async fn on_channel_end(&mut self, error: ClientError) -> SessionEnd {
         let collect = async {
-            while let Some((message, answer)) = self.confirms.next().await {
-                self.on_answer(message, answer);
+            while let Some((message, result)) = self.confirms.next().await {
+                self.on_result(message, result);
             }
         };
         let is_complete = timeout(COLLECT_TIMEOUT, collect).await.is_ok();
-        let (mut messages, faults): (Vec<_>, Vec<_>) = self.unconfirmed.drain(..).unzip();
+        let (mut messages, errors): (Vec<_>, Vec<_>) = self.unconfirmed.drain(..).unzip();
         messages.sort_unstable_by_key(|message| message.id);
         // Publishes that came after the close fail without the broker's error.
-        let fault = faults
+        let error = errors
             .into_iter()
-            .find(|fault| fault.code().is_some())
-            .unwrap_or(fault);
-        let closure = Closure::of(&fault);
+            .find(|error| error.code().is_some())
+            .unwrap_or(error);
+        let close_cause = CloseCause::from_error(&error);
         let exchange = &self.sink.config.exchange;
-        let reason = Reason::from(format!("cannot publish to exchange {exchange:?}: {fault}"));
+        let reason = Reason::from(format!("cannot publish to exchange {exchange:?}: {error}"));
 
         let is_alone = is_complete && messages.len() == 1;
-        let is_named = |message: &Published| {
-            denies_key(&fault, &message.routing_key) || refuses_size(&fault, message.size)
+        let is_named = |message: &UnconfirmedMessage| {
+            denies_key(&error, &message.routing_key) || rejects_size(&error, message.size)
         };
-        let cause = match closure {
-            Closure::Connection => None,
-            Closure::Exchange | Closure::Message(_) if is_alone => Some(0),
-            Closure::Exchange | Closure::Message(_) => messages.iter().position(is_named),
+        let cause = match close_cause {
+            CloseCause::Connection => None,
+            CloseCause::Exchange | CloseCause::Message(_) if is_alone => Some(0),
+            CloseCause::Exchange | CloseCause::Message(_) => messages.iter().position(is_named),
         };
         let is_known_denial = cause
-            .map(|at| &messages[at].routing_key)
+            .map(|index| &messages[index].routing_key)
             .is_some_and(|key| {
-                denies_key(&fault, key)
+                denies_key(&error, key)
                     && !self
                         .sink
                         .pacing
                         .on_denied(key, reason.clone(), Instant::now())
             });
-        self.sink.was_refused = closure != Closure::Connection;
-        if self.sink.was_refused && !is_known_denial {
+        self.sink.was_rejected = close_cause != CloseCause::Connection;
+        if self.sink.was_rejected && !is_known_denial {
             self.sink.pacing.slow_down(messages.len());
         }
-        let end = match closure {
-            Closure::Message(_) if !messages.is_empty() => {
+        let end = match close_cause {
+            CloseCause::Message(_) if !messages.is_empty() => {
                 // The route resends the others without backoff once the next channel is open.
                 self.sink
                     .handle
                     .set_state(ConnectionState::Reconnecting(reason.clone()));
-                End::MessageRefused
+                SessionEnd::MessageRejected
             }
-            Closure::Message(_) | Closure::Exchange | Closure::Connection => {
-                self.sink.report_failure(&fault);
-                End::Failed
+            CloseCause::Message(_) | CloseCause::Exchange | CloseCause::Connection => {
+                self.sink.report_failure(&error);
+                SessionEnd::Failed
             }
         };
 
-        for (at, message) in messages.iter().enumerate() {
-            let was_discarded = cause.is_some_and(|cause| at >= cause);
-            let outcome = match &closure {
-                Closure::Message(outcome) if cause == Some(at) => outcome.clone(),
+        for (index, message) in messages.iter().enumerate() {
+            let was_discarded = cause.is_some_and(|cause| index >= cause);
+            let outcome = match &close_cause {
+                CloseCause::Message(outcome) if cause == Some(index) => outcome.clone(),
                 // `Indeterminate` would make the route suspect a message that is not at fault.
-                Closure::Message(_) | Closure::Exchange if was_discarded || message.may_repeat => {
+                CloseCause::Message(_) | CloseCause::Exchange
+                    if was_discarded || message.may_repeat =>
+                {
                     Outcome::Unavailable
                 }
                 // The broker was not reading, so no message can have ended the connection.
-                Closure::Connection if self.is_blocked && message.may_repeat => {
+                CloseCause::Connection if self.is_blocked && message.may_repeat => {
                     self.sink.handle.count_attempt(message.id);
                     Outcome::Unavailable
                 }
-                Closure::Message(_) | Closure::Exchange | Closure::Connection => {
+                CloseCause::Message(_) | CloseCause::Exchange | CloseCause::Connection => {
                     self.sink.has_suspect |= message.is_resent;
                     Outcome::Indeterminate
                 }
@@ -469,9 +483,9 @@ impl<'a> Session<'a> {
 }
 
 fn poll_reply(
-    replies: &mut Option<Replies>,
+    replies: &mut Option<ReplyConsumer>,
     cx: &mut Context<'_>,
-) -> Poll<Result<Delivered, Fault>> {
+) -> Poll<Result<ChannelDelivery, ClientError>> {
     replies
         .as_mut()
         .map_or(Poll::Pending, |replies| replies.poll_next(cx))

@@ -22,11 +22,13 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::{Ack, AckAction, BoxFuture, ConnectionState, NoAnswer, Outcome};
+use weida_bridge::{Ack, AckAction, BoxFuture, ConnectionState, Outcome, RequestFailure};
 
-use super::Source;
-use crate::amqp091::{Acks, Answer, Channel, Consumer, Delivered, Fault, Value};
-use crate::bridge::queue::properties::{Spelling, of_error};
+use super::QueueConsumer;
+use crate::amqp091::{
+    AckBatcher, Channel, ChannelDelivery, ClientError, Consumer, PublishResult, Value,
+};
+use crate::bridge::queue::properties::{PropertyBuilder, error_properties};
 use crate::bridge::queue::sleep_until_some;
 use crate::bridge::stream::STREAM_OFFSET;
 use crate::metrics::gauge_value;
@@ -36,16 +38,16 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a reply waits for the broker if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Replies are transient, because they are useless once the requester has disconnected.
-const REPLY: Spelling = Spelling {
+const REPLY_PROPERTIES: PropertyBuilder = PropertyBuilder {
     persistent: false,
     allow_cc: false,
 };
 
 /// The reason why a session ended without an error.
-pub(super) enum End {
+pub(super) enum SessionEnd {
     /// The connector is shutting down.
     Stopped,
-    /// The route does not take messages for now.
+    /// The route is suspended, or has returned messages.
     Released,
     /// The broker cancelled the consumer, for example because the queue was deleted.
     Cancelled,
@@ -68,16 +70,16 @@ struct Requester {
 }
 
 /// One channel and its unacknowledged deliveries, which the prefetch count bounds.
-pub(super) struct Session<'a> {
-    source: &'a mut Source,
+pub(super) struct ConsumeSession<'a> {
+    source: &'a mut QueueConsumer,
     channel: &'a Channel,
     queue: &'a str,
     phase: Phase,
     consumer: Option<Consumer>,
-    unacked: Acks,
+    unacked: AckBatcher,
     /// Deliveries to reject without requeueing.
     rejected: Vec<u64>,
-    /// Deliveries that the route did not take.
+    /// Deliveries that the route returned.
     to_requeue: Vec<u64>,
     requesters: HashMap<u64, Requester>,
     /// Replies being published. A request is acknowledged after its reply.
@@ -86,15 +88,15 @@ pub(super) struct Session<'a> {
     gauge: i64,
 }
 
-impl<'a> Session<'a> {
-    pub(super) fn new(source: &'a mut Source, channel: &'a Channel, queue: &'a str) -> Self {
+impl<'a> ConsumeSession<'a> {
+    pub(super) fn new(source: &'a mut QueueConsumer, channel: &'a Channel, queue: &'a str) -> Self {
         Self {
             source,
             channel,
             queue,
             phase: Phase::Idle,
             consumer: None,
-            unacked: Acks::default(),
+            unacked: AckBatcher::default(),
             rejected: Vec::new(),
             to_requeue: Vec::new(),
             requesters: HashMap::new(),
@@ -108,7 +110,7 @@ impl<'a> Session<'a> {
         &mut self,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<End, Fault> {
+    ) -> Result<SessionEnd, ClientError> {
         let (mut acks, mut deliveries) = (Vec::new(), Vec::new());
         let mut stopped = std::pin::pin!(stop.cancelled());
         let mut is_stopping = false;
@@ -126,7 +128,7 @@ impl<'a> Session<'a> {
                 Phase::Finishing(deadline) => deadline,
                 Phase::Idle | Phase::Consuming => None,
             };
-            let wants_deliveries = self.wants_deliveries();
+            let accepts_deliveries = self.accepts_deliveries();
             let (consumer, max) = (&mut self.consumer, self.source.config.prefetch.into());
             tokio::select! {
                 biased;
@@ -139,9 +141,9 @@ impl<'a> Session<'a> {
                     acks.drain(..).for_each(|ack| self.on_ack(ack));
                 }
                 Some((tag, action)) = self.replies.next() => self.settle(tag, action),
-                is_open = poll_fn(|cx| poll_batch(consumer, cx, &mut deliveries, max)), if wants_deliveries => {
+                is_open = poll_fn(|cx| poll_batch(consumer, cx, &mut deliveries, max)), if accepts_deliveries => {
                     if !is_open? {
-                        return Ok(End::Cancelled);
+                        return Ok(SessionEnd::Cancelled);
                     }
                     let now = Instant::now();
                     deliveries.drain(..).for_each(|delivery| self.on_delivery(delivery, now));
@@ -152,7 +154,7 @@ impl<'a> Session<'a> {
     }
 
     /// Makes the phase transitions that are due.
-    async fn advance(&mut self, is_stopping: bool) -> Result<Option<End>, Fault> {
+    async fn advance(&mut self, is_stopping: bool) -> Result<Option<SessionEnd>, ClientError> {
         if self.phase == Phase::Consuming
             && (self.source.should_release() || !self.to_requeue.is_empty())
         {
@@ -170,14 +172,14 @@ impl<'a> Session<'a> {
                     remaining = self.source.handle.outstanding(),
                     "source stopped"
                 );
-                return Ok(Some(End::Stopped));
+                return Ok(Some(SessionEnd::Stopped));
             }
             if !is_stopping && self.is_finished() {
                 self.source
                     .metrics
                     .nacked
                     .inc_by(self.to_requeue.len() as u64);
-                return Ok(Some(End::Released));
+                return Ok(Some(SessionEnd::Released));
             }
             if is_late {
                 // Closing the channel would duplicate the messages that the destination still has.
@@ -212,16 +214,16 @@ impl<'a> Session<'a> {
         self.is_finished() && (handle.backlog() == 0 || handle.is_suspended())
     }
 
-    fn wants_deliveries(&self) -> bool {
+    fn accepts_deliveries(&self) -> bool {
         // At-most-once messages are acknowledged on arrival, so prefetch does not bound them.
-        let has_room = || {
+        let has_capacity = || {
             self.source.handle.backlog() == 0
                 && self.replies.len() < self.source.config.prefetch.into()
         };
-        self.phase == Phase::Consuming && (!self.source.is_at_most_once() || has_room())
+        self.phase == Phase::Consuming && (!self.source.is_at_most_once() || has_capacity())
     }
 
-    fn on_delivery(&mut self, Delivered { tag, mut message }: Delivered, now: Instant) {
+    fn on_delivery(&mut self, ChannelDelivery { tag, mut message }: ChannelDelivery, now: Instant) {
         let source = &mut *self.source;
         self.unacked.delivered(tag);
         if let Some(Value::I64(offset)) = message.properties.header(STREAM_OFFSET) {
@@ -237,7 +239,7 @@ impl<'a> Session<'a> {
         if is_at_most_once {
             source.connection.backoff.reset();
             source.position.on_finished(tag);
-            self.unacked.done(tag);
+            self.unacked.complete(tag);
         }
         if is_request && let Some(reply_to) = message.properties.reply_to.take() {
             let correlation_id = message.properties.correlation_id;
@@ -275,27 +277,34 @@ impl<'a> Session<'a> {
             return;
         }
         match action {
-            AckAction::Acknowledge => self.unacked.done(tag),
+            AckAction::Acknowledge => self.unacked.complete(tag),
             AckAction::Reject => self.rejected.push(tag),
             AckAction::Requeue => self.to_requeue.push(tag),
         }
     }
 
-    /// Starts to publish the reply to a request, or the reason why there is none.
+    /// Starts to publish the reply to a request, or the reason for its failure.
     fn reply(&self, requester: Requester, ack: &Ack) {
         let (mut properties, payload) = match &ack.outcome {
-            Outcome::Reply(reply) => (REPLY.of_reply(reply), reply.payload.clone()),
-            failure => (of_error(NoAnswer::of(failure).as_str()), Bytes::new()),
+            Outcome::Reply(reply) => (REPLY_PROPERTIES.for_reply(reply), reply.payload.clone()),
+            failure => (
+                error_properties(RequestFailure::of(failure).as_str()),
+                Bytes::new(),
+            ),
         };
         properties.correlation_id = requester.correlation_id;
-        let publisher = Arc::clone(&self.source.side_publisher);
+        let publisher = Arc::clone(&self.source.reply_publisher);
         let metrics = Arc::clone(&self.source.metrics);
         let limit = self.source.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
         let result = (ack.tag, ack.action);
         self.replies.push(Box::pin(async move {
-            let published = publisher.insist("", &requester.reply_to, properties, payload);
+            let published =
+                publisher.publish_with_retry("", &requester.reply_to, properties, payload);
             // A requester that is gone or has a full queue is no reason to repeat the request.
-            if !matches!(timeout(limit, published).await, Ok(Ok(Answer::Confirmed))) {
+            if !matches!(
+                timeout(limit, published).await,
+                Ok(Ok(PublishResult::Confirmed))
+            ) {
                 metrics.reply_undeliverable.inc();
             }
             result
@@ -303,10 +312,10 @@ impl<'a> Session<'a> {
     }
 
     /// Writes rejections, then acknowledgements, because one of those may cover all earlier tags.
-    async fn flush(&mut self) -> Result<(), Fault> {
+    async fn flush(&mut self) -> Result<(), ClientError> {
         for tag in self.rejected.drain(..) {
             self.channel.nack(tag, false).await?;
-            self.unacked.gave_back(tag);
+            self.unacked.nacked(tag);
             self.source.metrics.nacked.inc();
         }
         while let Some(ack) = self.unacked.next() {
@@ -317,7 +326,7 @@ impl<'a> Session<'a> {
     }
 
     /// Cancels the consumer and marks its unread deliveries for requeueing.
-    async fn cancel(&mut self) -> Result<(), Fault> {
+    async fn cancel(&mut self) -> Result<(), ClientError> {
         let Some(mut consumer) = self.consumer.take() else {
             return Ok(());
         };
@@ -329,11 +338,11 @@ impl<'a> Session<'a> {
     }
 
     /// Returns deliveries to the queue, in order, without closing the channel.
-    async fn requeue(&mut self) -> Result<(), Fault> {
+    async fn requeue(&mut self) -> Result<(), ClientError> {
         self.to_requeue.sort_unstable();
         for tag in self.to_requeue.drain(..) {
             self.channel.nack(tag, true).await?;
-            self.unacked.gave_back(tag);
+            self.unacked.nacked(tag);
             self.source.metrics.nacked.inc();
         }
         self.set_gauge(self.unacked.len());
@@ -349,7 +358,7 @@ impl<'a> Session<'a> {
     }
 }
 
-impl Drop for Session<'_> {
+impl Drop for ConsumeSession<'_> {
     fn drop(&mut self) {
         self.set_gauge(0);
     }
@@ -359,9 +368,9 @@ impl Drop for Session<'_> {
 fn poll_batch(
     consumer: &mut Option<Consumer>,
     cx: &mut Context<'_>,
-    out: &mut Vec<Delivered>,
+    out: &mut Vec<ChannelDelivery>,
     max: usize,
-) -> Poll<Result<bool, Fault>> {
+) -> Poll<Result<bool, ClientError>> {
     while out.len() < max
         && let Some(Poll::Ready(next)) = consumer.as_mut().map(|consumer| consumer.poll_next(cx))
     {

@@ -17,26 +17,27 @@ use tracing::{debug, info, warn};
 use weida_bridge::ConnectionState;
 use weida_net::Disconnect;
 
-use super::{Consumer, exhausted, unreadable};
-use crate::bridge::source::fetcher::{Fetcher, of_status};
+use super::{StreamSource, max_deliver, poison};
+use crate::bridge::source::fetcher::{Fetcher, on_status};
 use crate::client::{
-    Api, Bound, Incoming, Line, Outgoing, Reader, Seat, Unreadable, Wire, bind, consumer_state,
-    reason,
+    BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
+    LibraryConnection, MalformedMessage, OutgoingMessage, SubscriptionReader, bind_consumer,
+    consumer_state, reason,
 };
 use crate::codec::Subject;
-use crate::state::{AckKind, ConsumerState, Pull, PullTerms, Recovery};
+use crate::state::{AckKind, ConsumerState, PullOptions, PullTracker, Recovery};
 
-/// The most messages or confirmations read in one turn.
-const ROUND: usize = 256;
+/// Maximum number of messages or confirmations read in one iteration.
+const BATCH_SIZE: usize = 256;
 /// The time for messages at the sink to finish, before the others are returned without them.
 const RETURN_DELAY: Duration = Duration::from_millis(500);
-/// The least time without pulling after messages were returned.
+/// Minimum time without pulling after messages were returned.
 const MIN_IDLE: Duration = Duration::from_secs(1);
-/// The most time that recalled messages at the sink keep the source from pulling again.
+/// Maximum time that recalled messages at the sink keep the source from pulling again.
 const MAX_IDLE: Duration = Duration::from_secs(10);
 /// The time for the last acknowledgements at shutdown.
-const LAST_ACKS: Duration = Duration::from_secs(1);
-/// The most stream sequences that a takeover asks to have redelivered.
+const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of stream sequences whose redelivery a takeover requests.
 const MAX_TAKEOVER: u64 = 16_384;
 
 enum Phase {
@@ -46,12 +47,12 @@ enum Phase {
     },
     Pulling(Box<Pulling>),
     /// Receives the messages in transit.
-    Unsubscribing(Reader),
+    Unsubscribing(SubscriptionReader),
 }
 
 struct Pulling {
-    reader: Reader,
-    pull: Pull,
+    reader: SubscriptionReader,
+    pull: PullTracker,
     recovery: Option<Recovery>,
     /// A gap after this shows that another client reads the consumer too.
     last_consumer_seq: Option<u64>,
@@ -59,7 +60,7 @@ struct Pulling {
 
 impl Phase {
     /// Returns the next delivery or status. Cancel safe.
-    async fn next(&mut self) -> Option<Result<Incoming, Unreadable>> {
+    async fn next(&mut self) -> Option<Result<IncomingMessage, MalformedMessage>> {
         match self {
             Self::Idle { .. } => pending().await,
             Self::Pulling(pulling) => pulling.reader.next().await,
@@ -68,53 +69,61 @@ impl Phase {
     }
 }
 
-pub(super) struct Session<'a> {
-    consumer: &'a mut Consumer,
-    wire: &'a mut Wire,
-    seat: &'a Seat,
-    line: Line,
-    api: Api,
-    bound: Bound,
+pub(super) struct ConsumerSession<'a> {
+    consumer: &'a mut StreamSource,
+    connection: &'a mut LibraryConnection,
+    context: &'a ConnectionContext,
+    client: ClientHandle,
+    api: JetStreamApi,
+    bound: BoundConsumer,
     fetcher: Fetcher,
     /// The inbox to which the server confirms acknowledgements.
     ack_inbox: String,
-    confirmations: Reader,
-    advisories: Reader,
+    confirmations: SubscriptionReader,
+    advisories: SubscriptionReader,
     /// Whether missing messages were lost by this gateway, and not taken by another client.
     may_take_over: bool,
     /// Set at shutdown: the time until which the route may finish its messages.
     drain_until: Option<Instant>,
 }
 
-impl<'a> Session<'a> {
+impl<'a> ConsumerSession<'a> {
     /// Finds or creates the consumer.
     pub(super) async fn open(
-        consumer: &'a mut Consumer,
-        wire: &'a mut Wire,
-        seat: &'a Seat,
+        consumer: &'a mut StreamSource,
+        connection: &'a mut LibraryConnection,
+        context: &'a ConnectionContext,
     ) -> Result<Self, Disconnect> {
-        if !wire.facts.inbox {
+        if !connection.server_info.has_inbox {
             return Err(reason::NO_INBOX);
         }
-        let (line, facts) = (wire.line.clone(), wire.facts.clone());
-        let api = Api::new(line.clone(), consumer.domain.as_deref());
-        let bound = seat
-            .attend(wire, bind(&api, &facts, &consumer.origin))
+        let (client, server_info) = (connection.client.clone(), connection.server_info.clone());
+        let api = JetStreamApi::new(client.clone(), consumer.domain.as_deref());
+        let bound = context
+            .drive(
+                connection,
+                bind_consumer(&api, &server_info, &consumer.origin),
+            )
             .await??;
         consumer.set_name(&bound.name);
-        let ack_inbox = line.new_inbox();
-        let confirmations = line.subscribe(&format!("{ack_inbox}.*"), None).await;
-        let confirmations = confirmations.map_err(|_gone| reason::LOST)?;
-        seat.round_trip(wire).await?;
-        if consumer.suspicion.is_raised(Instant::now(), bound.ack_wait) {
-            for message in seat.attend(wire, unreadable::find(&api, &bound)).await? {
-                consumer.receive(message, Instant::now(), &seat.metrics);
+        let ack_inbox = client.new_inbox();
+        let confirmations = client.subscribe(&format!("{ack_inbox}.*"), None).await;
+        let confirmations = confirmations.map_err(|_closed| reason::LOST)?;
+        context.round_trip(connection).await?;
+        if consumer.poison.is_suspected(Instant::now(), bound.ack_wait) {
+            for message in context
+                .drive(connection, poison::find(&api, &bound))
+                .await?
+            {
+                consumer.receive(message, Instant::now(), &context.metrics);
             }
-            consumer.suspicion.settle();
+            consumer.poison.reset();
         }
-        let advisories = exhausted::subscribe(&line, &bound).await;
+        let advisories = max_deliver::subscribe(&client, &bound).await;
         // Before any acknowledgement, which can move the ack floor past exhausted messages.
-        let state = seat.attend(wire, consumer_state(&api, &bound)).await??;
+        let state = context
+            .drive(connection, consumer_state(&api, &bound))
+            .await??;
         consumer
             .exhausted
             .on_connect(&state, &bound, consumer.is_at_most_once);
@@ -128,11 +137,11 @@ impl<'a> Session<'a> {
         Ok(Self {
             may_take_over: consumer.origin.exclusive || consumer.is_shared == Some(false),
             fetcher: Fetcher::new(&api, &bound)?,
-            advisories: advisories.map_err(|_gone| reason::LOST)?,
+            advisories: advisories.map_err(|_closed| reason::LOST)?,
             consumer,
-            wire,
-            seat,
-            line,
+            connection,
+            context,
+            client,
             api,
             bound,
             ack_inbox,
@@ -145,11 +154,11 @@ impl<'a> Session<'a> {
         let mut phase = Phase::Idle { since: None };
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stopped = pin!(self.seat.stop.cancelled());
+        let mut stopped = pin!(self.context.stop.cancelled());
         loop {
             if std::mem::take(&mut self.consumer.was_reset) {
-                let why = "the stream was recreated or has lost messages";
-                return Err(reason::unavailable(why));
+                let message = "the stream was recreated or has lost messages";
+                return Err(reason::unavailable(message));
             }
             let now = Instant::now();
             self.send_acks(now).await?;
@@ -158,9 +167,9 @@ impl<'a> Session<'a> {
             if let Some(until) = self.drain_until {
                 let is_done =
                     matches!(phase, Phase::Idle { .. }) && self.consumer.pending.is_empty();
-                if is_done || now >= until + RETURN_DELAY + LAST_ACKS {
+                if is_done || now >= until + RETURN_DELAY + FINAL_ACK_TIMEOUT {
                     // The server does not confirm a NAK, and closing at once could discard it.
-                    let _answered: bool = self.line.round_trip(LAST_ACKS).await;
+                    let _confirmed: bool = self.client.round_trip(FINAL_ACK_TIMEOUT).await;
                     return Err(Disconnect::SHUTDOWN);
                 }
             }
@@ -168,10 +177,10 @@ impl<'a> Session<'a> {
             let consumer = &mut *self.consumer;
             tokio::select! {
                 () = &mut stopped, if self.drain_until.is_none() => {
-                    self.drain_until = Some(Instant::now() + self.seat.drain);
+                    self.drain_until = Some(Instant::now() + self.context.drain);
                 }
-                heard = self.wire.watch.next() => {
-                    self.fetcher.hear(self.seat.judge(&self.line, heard)?)?;
+                event = self.connection.events.next() => {
+                    self.fetcher.check_permissions(self.context.handle_event(&self.client, event)?)?;
                 }
                 first = self.confirmations.next() => self.on_confirmations(first.ok_or(reason::LOST)?),
                 () = consumer.source.acks(&mut consumer.acks) => consumer.take_acks(),
@@ -187,7 +196,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Recalls the route's messages when it is suspended, or when the time to drain is over.
+    /// Recalls the route's messages when it is suspended or the drain has timed out.
     fn follow_route(&mut self, now: Instant) {
         let consumer = &mut *self.consumer;
         consumer.park_if_nearly_exhausted(&self.bound);
@@ -231,7 +240,7 @@ impl<'a> Session<'a> {
         }
         let mut pulling = match phase {
             Phase::Pulling(mut pulling) if is_releasing => {
-                pulling.reader.part(&self.line);
+                pulling.reader.unsubscribe(&self.client);
                 consumer.inbox = None;
                 return Ok(Phase::Unsubscribing(pulling.reader));
             }
@@ -278,7 +287,11 @@ impl<'a> Session<'a> {
             Phase::Unsubscribing(_) => {}
         }
         if let Some(until) = self.drain_until {
-            let delays = [Duration::ZERO, RETURN_DELAY, RETURN_DELAY + LAST_ACKS];
+            let delays = [
+                Duration::ZERO,
+                RETURN_DELAY,
+                RETURN_DELAY + FINAL_ACK_TIMEOUT,
+            ];
             steps = delays.map(|delay| Some(until + delay));
         }
         let steps = steps.into_iter().flatten().filter(|step| *step > now);
@@ -312,8 +325,8 @@ impl<'a> Session<'a> {
         loop {
             tokio::select! {
                 biased;
-                heard = self.wire.watch.next() => {
-                    self.fetcher.hear(self.seat.judge(&self.line, heard)?)?;
+                event = self.connection.events.next() => {
+                    self.fetcher.check_permissions(self.context.handle_event(&self.client, event)?)?;
                 }
                 result = &mut request => return Ok(result),
             }
@@ -321,13 +334,13 @@ impl<'a> Session<'a> {
     }
 
     async fn start_pulling(&mut self) -> Result<Box<Pulling>, Disconnect> {
-        // The server may not know yet that the last connection is gone, and still serve its pull
-        // requests. Subscribing to the same inbox receives those messages too.
+        // The server may not have noticed that the last connection is gone, and still serve its
+        // pull requests. Subscribing to the same inbox receives those messages too.
         let inbox = self
             .consumer
             .inbox
-            .get_or_insert_with(|| self.line.new_inbox());
-        let reader = self.fetcher.subscribe(&self.line, inbox.clone()).await?;
+            .get_or_insert_with(|| self.client.new_inbox());
+        let reader = self.fetcher.subscribe(&self.client, inbox.clone()).await?;
         let state = self.state().await?;
         let ack_wait = match state.redelivered {
             0 => self.bound.ack_wait,
@@ -341,8 +354,8 @@ impl<'a> Session<'a> {
         self.consumer.is_shared.get_or_insert(false);
         Ok(Box::new(Pulling {
             reader,
-            pull: Pull::new(
-                PullTerms::new(self.consumer.origin.config.batch.as_u32()),
+            pull: PullTracker::new(
+                PullOptions::new(self.consumer.origin.config.batch.as_u32()),
                 Instant::now(),
             ),
             recovery,
@@ -350,7 +363,8 @@ impl<'a> Session<'a> {
         }))
     }
 
-    /// Has the server redeliver the missing messages now. It ignores sequences that are not pending.
+    /// Makes the server redeliver the missing messages now. It ignores sequences that are not
+    /// pending.
     async fn take_over(&mut self, state: &ConsumerState) -> Result<(), Disconnect> {
         let last = state.last_stream_seq;
         let first = state.ack_floor.max(last.saturating_sub(MAX_TAKEOVER)) + 1;
@@ -361,15 +375,15 @@ impl<'a> Session<'a> {
             return Ok(());
         };
         for subject in &subjects {
-            send(&self.line, subject, AckKind::Nak, None).await?;
+            send(&self.client, subject, AckKind::Nak, None).await?;
         }
         // Once the last one is confirmed, a pull request gets these messages before any new one.
-        let (line, nak) = (
-            self.line.clone(),
-            Outgoing::new(last, AckKind::Nak.to_payload()),
+        let (client, nak) = (
+            self.client.clone(),
+            OutgoingMessage::new(last, AckKind::Nak.to_payload()),
         );
         if let Err(error) = self
-            .request(line.request(&nak, line.answer_timeout()))
+            .request(client.request(&nak, client.response_timeout()))
             .await?
         {
             debug!(%error, "redelivery request not confirmed");
@@ -377,7 +391,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Passes received messages to the route, and requests as many as there is room for.
+    /// Passes received messages to the route, and pulls as many as it has capacity for.
     async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
         let mut limit = self.consumer.origin.in_flight;
         if self.consumer.source.is_suspended() {
@@ -391,7 +405,7 @@ impl<'a> Session<'a> {
                 pulling.recovery = None;
                 self.consumer.source.set_state(ConnectionState::Connected);
             } else if recovery.is_slow() && !self.consumer.received.is_empty() {
-                let (Bound { stream, name, .. }, missing) = (&self.bound, recovery.missing);
+                let (BoundConsumer { stream, name, .. }, missing) = (&self.bound, recovery.missing);
                 let reason = format!(
                     "waiting up to ack_wait for {missing} earlier messages of stream {stream} that \
                      consumer {name} has not had acknowledged"
@@ -406,17 +420,17 @@ impl<'a> Session<'a> {
             self.fetch_exhausted(limit.saturating_mul(2)).await?;
         }
         let now = Instant::now();
-        let room = match &mut pulling.recovery {
+        let capacity = match &mut pulling.recovery {
             Some(recovery) if limit > 0 => recovery.pull(&self.consumer.pending, limit, now),
             Some(_) => 0,
             None => {
                 self.consumer.offer_received();
-                self.consumer.pending.room(limit)
+                self.consumer.pending.capacity(limit)
             }
         };
-        while let Some(ask) = pulling.pull.next_ask(room, now) {
-            let sent = self.fetcher.send(&self.line, ask).await;
-            sent.map_err(|_gone| reason::LOST)?;
+        while let Some(request) = pulling.pull.next_request(capacity, now) {
+            let sent = self.fetcher.send(&self.client, request).await;
+            sent.map_err(|_closed| reason::LOST)?;
         }
         Ok(())
     }
@@ -432,18 +446,18 @@ impl<'a> Session<'a> {
             let found = self.request(scan.run(&api, &bound, &filters)).await?;
             self.consumer.exhausted.on_scan(found);
         }
-        while self.consumer.pending.room(limit) > 0
+        while self.consumer.pending.capacity(limit) > 0
             && let Some(seq) = self.consumer.exhausted.first()
         {
             if !self.consumer.pending.contains(seq) && !self.consumer.pending.was_confirmed(seq) {
                 match self
-                    .request(exhausted::fetch(&api, &bound, &filters, seq))
+                    .request(max_deliver::fetch(&api, &bound, &filters, seq))
                     .await?
                 {
                     Ok(Some(message)) => {
-                        self.seat.metrics.max_deliveries.inc();
+                        self.context.metrics.max_deliveries.inc();
                         self.consumer
-                            .receive(message, Instant::now(), &self.seat.metrics);
+                            .receive(message, Instant::now(), &self.context.metrics);
                     }
                     Ok(None) => {}
                     Err(error) => {
@@ -461,16 +475,16 @@ impl<'a> Session<'a> {
     async fn on_message(
         &mut self,
         phase: &mut Phase,
-        message: Option<Result<Incoming, Unreadable>>,
+        message: Option<Result<IncomingMessage, MalformedMessage>>,
     ) -> Result<(), Disconnect> {
-        let (now, metrics) = (Instant::now(), &*self.seat.metrics);
+        let (now, metrics) = (Instant::now(), &*self.context.metrics);
         let Phase::Pulling(pulling) = phase else {
             match message {
-                Some(Ok(Incoming {
+                Some(Ok(IncomingMessage {
                     status: Some(_), ..
                 })) => {}
                 Some(message) => {
-                    // It was sent before the server knew that this client is leaving.
+                    // It was sent before the server saw the unsubscribe.
                     if let Some((address, true)) = self.consumer.receive(message, now, metrics) {
                         self.consumer.received.pop();
                         self.consumer.pending.mark_returned(address.stream_seq);
@@ -478,7 +492,7 @@ impl<'a> Session<'a> {
                 }
                 None => {
                     // A 2.9 server discards the open pull requests only when asked for the state.
-                    if !matches!(timeout(LAST_ACKS, self.state()).await, Ok(Ok(_))) {
+                    if !matches!(timeout(FINAL_ACK_TIMEOUT, self.state()).await, Ok(Ok(_))) {
                         debug!("consumer did not respond after unsubscribing");
                     }
                     *phase = Phase::Idle {
@@ -495,12 +509,12 @@ impl<'a> Session<'a> {
             last_consumer_seq,
         } = &mut **pulling;
         let first = message.ok_or(reason::LOST)?;
-        let more = std::iter::from_fn(|| reader.try_next()).take(ROUND);
+        let more = std::iter::from_fn(|| reader.try_next()).take(BATCH_SIZE);
         for message in std::iter::once(first).chain(more) {
             if let Ok(message) = &message
                 && let Some((code, text)) = &message.status
             {
-                of_status(pull, message, *code, text)?;
+                on_status(pull, message, *code, text)?;
                 continue;
             }
             pull.on_message(now);
@@ -519,24 +533,24 @@ impl<'a> Session<'a> {
     }
 
     async fn send_acks(&mut self, now: Instant) -> Result<(), Disconnect> {
-        let deadline = now + self.line.answer_timeout();
+        let deadline = now + self.client.response_timeout();
         while let Some((seq, subject, kind)) = self.consumer.pending.next_ack(deadline) {
             let reply = Some(format!("{}.{seq}", self.ack_inbox));
-            send(&self.line, &subject, kind, reply).await?;
+            send(&self.client, &subject, kind, reply).await?;
         }
         Ok(())
     }
 
-    fn on_confirmations(&mut self, first: Result<Incoming, Unreadable>) {
+    fn on_confirmations(&mut self, first: Result<IncomingMessage, MalformedMessage>) {
         let mut next = Some(first);
-        for more in (0..ROUND).rev() {
-            let Some(answer) = next else { break };
+        for more in (0..BATCH_SIZE).rev() {
+            let Some(confirmation) = next else { break };
             // A status means that no consumer received the acknowledgement, so it is sent again.
-            if let Ok(Incoming {
+            if let Ok(IncomingMessage {
                 status: None,
                 subject,
                 ..
-            }) = answer
+            }) = confirmation
                 && let Some(Ok(seq)) = subject.rsplit('.').next().map(str::parse)
             {
                 self.confirm(seq);
@@ -547,8 +561,8 @@ impl<'a> Session<'a> {
 
     fn confirm(&mut self, seq: u64) {
         let counter = match self.consumer.pending.confirm(seq) {
-            Some(AckKind::Ack) => &self.seat.metrics.acked,
-            Some(AckKind::Term) => &self.seat.metrics.terminated,
+            Some(AckKind::Ack) => &self.context.metrics.acked,
+            Some(AckKind::Term) => &self.context.metrics.terminated,
             Some(AckKind::Nak | AckKind::Progress) | None => return,
         };
         counter.inc();
@@ -560,7 +574,7 @@ impl<'a> Session<'a> {
         let held = self.consumer.pending.held();
         let subjects: Vec<_> = held.map(|message| message.subject.clone()).collect();
         for subject in &subjects {
-            send(&self.line, subject, AckKind::Progress, None).await?;
+            send(&self.client, subject, AckKind::Progress, None).await?;
         }
         Ok(())
     }
@@ -576,19 +590,21 @@ impl<'a> Session<'a> {
                 self.consumer.exhausted.insert(message.stream_seq);
                 continue;
             }
-            send(&self.line, &message.subject, AckKind::Nak, None).await?;
-            self.seat.metrics.nacked.inc();
+            send(&self.client, &message.subject, AckKind::Nak, None).await?;
+            self.context.metrics.nacked.inc();
         }
         Ok(())
     }
 }
 
 async fn send(
-    line: &Line,
-    to: &Subject,
+    client: &ClientHandle,
+    subject: &Subject,
     kind: AckKind,
     reply: Option<String>,
 ) -> Result<(), Disconnect> {
-    let sent = line.say(to, kind.to_payload(), reply).await;
-    sent.map_err(|_gone| reason::LOST)
+    let sent = client
+        .publish_plain(subject, kind.to_payload(), reply)
+        .await;
+    sent.map_err(|_closed| reason::LOST)
 }

@@ -1,33 +1,33 @@
-//! The groups of one binding, found again by the token of a socket's opening.
+//! Looks up the groups of a binding by token.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 
 use weida_core::LocalPrincipal;
-use weida_protocol::local::Token;
+use weida_protocol::local::GroupToken;
 
-use super::{Group, lock};
+use super::{SocketGroup, lock};
 
 /// The groups of one binding, by token.
 #[derive(Default)]
-pub(crate) struct Groups(Mutex<HashMap<Token, Group>>);
+pub(crate) struct GroupTable(Mutex<HashMap<GroupToken, SocketGroup>>);
 
-impl Groups {
-    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<Token, Group>> {
+impl GroupTable {
+    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<GroupToken, SocketGroup>> {
         lock(&self.0)
     }
 
-    pub(crate) fn insert(&self, group: &Group) {
+    pub(crate) fn insert(&self, group: &SocketGroup) {
         self.lock().insert(group.0.token, group.clone());
     }
 
-    /// The group of `token`, if the kernel says the same of both connections:
-    /// the user always, the process where both name one. `[weida TR-4]`
-    pub(crate) fn find(&self, token: &Token, peer: &LocalPrincipal) -> Option<Group> {
+    /// Returns the group for `token` if the credentials match: the user ID always, and the process
+    /// ID if both are known.
+    pub(crate) fn find(&self, token: &GroupToken, peer: &LocalPrincipal) -> Option<SocketGroup> {
         let group = self.lock().get(token).cloned()?;
         let known = &group.0.peer;
         let same_process = match (known.pid, peer.pid) {
-            (Some(known), Some(here)) => known == here,
+            (Some(known), Some(pid)) => known == pid,
             _ => true,
         };
         (known.uid == peer.uid && same_process).then_some(group)

@@ -1,5 +1,4 @@
-//! A group: the peer behind a control connection, and the sockets that belong
-//! to it.
+//! A socket group: the control socket and all stream sockets between one client and a server.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,181 +11,179 @@ use bytes::Bytes;
 use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use weida_core::LocalPrincipal;
-use weida_protocol::local::Token;
+use weida_protocol::local::GroupToken;
 
-use super::connect::Control;
+use super::connect::ControlSocket;
 use super::recv::UnixRecv;
 use super::send::UnixSend;
-use super::socket::Socket;
-use super::wire::Wire;
-use crate::connection::Gone;
-use crate::shared::Shared;
+use super::socket::LazyUnixSocket;
+use super::stream_socket::StreamSocket;
+use crate::connection::CloseCause;
+use crate::shared::RuntimeShared;
 
 mod groups;
-mod opened;
+mod outbound;
 mod parked;
 
-pub(crate) use groups::Groups;
+pub(crate) use groups::GroupTable;
 
-/// One group; clones are the same.
+/// A cloneable handle to a socket group.
 #[derive(Clone)]
-pub(crate) struct Group(Arc<Inner>);
+pub(crate) struct SocketGroup(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
-    role: Role,
-    token: Token,
-    /// What the kernel said of the other end of the control connection.
+    shared: Arc<RuntimeShared>,
+    role: GroupRole,
+    token: GroupToken,
+    /// The peer's kernel credentials, from the control socket.
     peer: LocalPrincipal,
-    /// Streams this side opens at once. `[weida FC-6]`
-    opens: Arc<Semaphore>,
-    /// Streams of the peer that are being served at once. `[weida INV-9]`
-    serves: Arc<Semaphore>,
+    /// Limits the streams that this side has open.
+    outbound_permits: Arc<Semaphore>,
+    /// Limits the peer's streams that are served concurrently.
+    inbound_permits: Arc<Semaphore>,
     max_streams: u32,
-    gone: watch::Sender<Option<Gone>>,
-    live: Mutex<Live>,
-    inbox: mpsc::Sender<Inbound>,
-    /// Streams of the peer that wait for room in there.
-    queueing: AtomicUsize,
-    /// There was one too many.
-    is_greedy: AtomicBool,
-    arrivals: Mutex<Option<mpsc::Receiver<Inbound>>>,
-    control: Mutex<Option<Control>>,
-    used: AtomicU64,
-    /// Wakes whoever waits for a connection the dialler parks.
-    parks: Notify,
+    close_cause: watch::Sender<Option<CloseCause>>,
+    open: Mutex<OpenSockets>,
+    inbox: mpsc::Sender<GroupEvent>,
+    /// Number of the peer's streams waiting for capacity in `inbox`.
+    waiting: AtomicUsize,
+    /// Whether the warning about too many waiting streams has been logged.
+    warned_overflow: AtomicBool,
+    incoming: Mutex<Option<mpsc::Receiver<GroupEvent>>>,
+    control: Mutex<Option<ControlSocket>>,
+    activity: AtomicU64,
+    /// Notified when the client parks a connection.
+    parked_notify: Notify,
 }
 
-/// Which side of a group this is, and what only that side has.
-pub(crate) enum Role {
-    /// Opens a socket for every stream.
-    Dialler {
+/// The side of a group, with its side-specific state.
+pub(crate) enum GroupRole {
+    /// The client opens a socket for every stream.
+    Client {
         path: PathBuf,
-        /// Sockets of finished one-way streams that the server has not closed:
-        /// it has not taken them yet, so they keep their place.
-        held: Mutex<VecDeque<Arc<Wire>>>,
-        /// A task lets go of held sockets while no stream is opened.
+        /// Sockets of finished one-way streams that the server has not closed yet. They still count
+        /// against the stream limit.
+        unconfirmed: Mutex<VecDeque<Arc<StreamSocket>>>,
+        /// Whether the task that releases those sockets is running.
         reaping: AtomicBool,
-        /// Whoever asks for copies first parks connections for all of them.
+        /// Set once connections have been parked, which all endpoints then share.
         parking: OnceCell<()>,
     },
-    /// Writes on what the dialler parked.
+    /// The server opens streams by using the client's parked connections.
     Server {
-        groups: Arc<Groups>,
-        parked: Mutex<VecDeque<Socket>>,
-        /// Asks the acceptor to take in what is in the kernel's queue.
-        door: mpsc::Sender<Knock>,
+        groups: Arc<GroupTable>,
+        parked: Mutex<VecDeque<LazyUnixSocket>>,
+        /// Asks the accept loop to drain the kernel's backlog.
+        flush_requests: mpsc::Sender<FlushRequest>,
     },
 }
 
-/// A stream of the peer that waits for room in the inbox.
-pub(crate) struct Queueing(Group);
+/// Guard that counts a stream waiting for inbox capacity.
+pub(crate) struct WaitingGuard(SocketGroup);
 
-impl Drop for Queueing {
+impl Drop for WaitingGuard {
     fn drop(&mut self) {
-        self.0.0.queueing.fetch_sub(1, Ordering::AcqRel);
+        self.0.0.waiting.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// Asks for everything that has connected; answered with the sockets whose
-/// opening is being read, each done when it is where it belongs.
-pub(crate) type Knock = oneshot::Sender<Vec<CancellationToken>>;
+/// A request to drain the kernel's backlog. The response has a completion token for each socket
+/// whose opening bytes are still being read.
+pub(crate) type FlushRequest = oneshot::Sender<Vec<CancellationToken>>;
 
-/// Sockets of a group that must hear of its end.
+/// Sockets to shut down when the group closes.
 #[derive(Default)]
-struct Live {
-    wires: Vec<Weak<Wire>>,
-    /// Swept at this length.
+struct OpenSockets {
+    sockets: Vec<Weak<StreamSocket>>,
+    /// Length at which dropped sockets are removed.
     sweep_at: usize,
 }
 
-/// What arrives at a group.
+/// An event for the group's accept loop.
 #[derive(Debug)]
-pub(crate) enum Inbound {
-    /// A stream of the peer, with the bytes that came with its opening.
-    Stream(Socket, Bytes),
-    /// The peer left; everything before this was admitted.
-    Left,
+pub(crate) enum GroupEvent {
+    /// A stream from the peer, with the bytes that followed its opening.
+    Stream(LazyUnixSocket, Bytes),
+    /// The peer disconnected. All its streams precede this event.
+    Disconnected,
 }
 
-impl Group {
+impl SocketGroup {
     pub(crate) fn new(
-        shared: &Arc<Shared>,
-        role: Role,
-        token: Token,
+        shared: &Arc<RuntimeShared>,
+        role: GroupRole,
+        token: GroupToken,
         peer: LocalPrincipal,
-        control: Control,
+        control: ControlSocket,
     ) -> Self {
-        // HELLO needs none, but a limit of nothing would wait for ever.
+        // With a limit of zero, opening a stream would wait forever.
         let max = shared.config.limits.max_local_streams;
         let max = max.clamp(1, u16::MAX.into());
-        let (inbox, arrivals) = mpsc::channel(max);
+        let (inbox, incoming) = mpsc::channel(max);
         Self(Arc::new(Inner {
             shared: Arc::clone(shared),
             role,
             token,
             peer,
-            opens: Arc::new(Semaphore::new(max)),
-            serves: Arc::new(Semaphore::new(max)),
+            outbound_permits: Arc::new(Semaphore::new(max)),
+            inbound_permits: Arc::new(Semaphore::new(max)),
             max_streams: u32::try_from(max).unwrap_or(u32::MAX),
-            gone: watch::Sender::new(None),
-            live: Mutex::default(),
+            close_cause: watch::Sender::new(None),
+            open: Mutex::default(),
             inbox,
-            queueing: AtomicUsize::new(0),
-            is_greedy: AtomicBool::new(false),
-            arrivals: Mutex::new(Some(arrivals)),
+            waiting: AtomicUsize::new(0),
+            warned_overflow: AtomicBool::new(false),
+            incoming: Mutex::new(Some(incoming)),
             control: Mutex::new(Some(control)),
-            used: AtomicU64::new(0),
-            parks: Notify::new(),
+            activity: AtomicU64::new(0),
+            parked_notify: Notify::new(),
         }))
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<RuntimeShared> {
         &self.0.shared
     }
 
     pub(crate) fn is_server(&self) -> bool {
-        matches!(self.0.role, Role::Server { .. })
+        matches!(self.0.role, GroupRole::Server { .. })
     }
 
-    /// What the kernel said of the peer.
+    /// Returns the peer's kernel credentials.
     pub(crate) fn peer(&self) -> LocalPrincipal {
         self.0.peer
     }
 
-    pub(crate) fn token(&self) -> Token {
+    pub(crate) fn token(&self) -> GroupToken {
         self.0.token
     }
 
-    /// The control connection; taken once.
-    pub(crate) fn control(&self) -> Option<Control> {
+    /// Takes the control socket. Returns `None` after the first call.
+    pub(crate) fn take_control(&self) -> Option<ControlSocket> {
         lock(&self.0.control).take()
     }
 
-    /// What the peer opens; taken once.
-    pub(crate) fn arrivals(&self) -> Option<mpsc::Receiver<Inbound>> {
-        lock(&self.0.arrivals).take()
+    /// Takes the receiver for inbound streams. Returns `None` after the first call.
+    pub(crate) fn take_incoming(&self) -> Option<mpsc::Receiver<GroupEvent>> {
+        lock(&self.0.incoming).take()
     }
 
-    /// Where arrivals go.
-    pub(crate) fn inbox(&self) -> &mpsc::Sender<Inbound> {
+    /// Returns the sender for inbound streams.
+    pub(crate) fn inbox(&self) -> &mpsc::Sender<GroupEvent> {
         &self.0.inbox
     }
 
-    // === what the peer opens ===
-
-    /// Counts one more stream that waits for room in the inbox, unless `max` do.
-    pub(crate) fn queue_one(&self, max: usize) -> Option<Queueing> {
-        let one_more = |queueing| (queueing < max).then_some(queueing + 1);
-        let queueing = &self.0.queueing;
-        if queueing
+    /// Counts a stream that waits for inbox capacity. Returns `None` if `max` are already waiting.
+    pub(crate) fn try_count_waiting(&self, max: usize) -> Option<WaitingGuard> {
+        let one_more = |count| (count < max).then_some(count + 1);
+        let waiting = &self.0.waiting;
+        if waiting
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more)
             .is_ok()
         {
-            return Some(Queueing(self.clone()));
+            return Some(WaitingGuard(self.clone()));
         }
-        // Said once: how often is the peer's choice.
-        if !self.0.is_greedy.swap(true, Ordering::Relaxed) {
+        // Warn only once, so that the peer cannot flood the log.
+        if !self.0.warned_overflow.swap(true, Ordering::Relaxed) {
             let uid = self.0.peer.uid;
             tracing::warn!(
                 uid,
@@ -196,78 +193,89 @@ impl Group {
         None
     }
 
-    /// Waits for a place among the streams being served.
-    pub(crate) async fn serving_place(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0.serves).acquire_owned().await.ok()
+    /// Waits for a permit to serve an inbound stream.
+    pub(crate) async fn acquire_inbound_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.inbound_permits)
+            .acquire_owned()
+            .await
+            .ok()
     }
 
-    /// Waits until nothing is being served.
+    /// Waits until no inbound stream is being served.
     pub(crate) async fn all_served(&self) {
-        drop(self.0.serves.acquire_many(self.0.max_streams).await);
+        drop(
+            self.0
+                .inbound_permits
+                .acquire_many(self.0.max_streams)
+                .await,
+        );
     }
 
-    /// The halves of a socket the peer opened.
+    /// Splits a socket that the peer opened into stream halves.
     pub(crate) fn serve(
         &self,
-        socket: Socket,
+        socket: LazyUnixSocket,
         early: Bytes,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> (UnixRecv, Option<UnixSend>) {
-        self.0.used.fetch_add(1, Ordering::Relaxed);
-        let wire = Wire::new(socket, self, Some(place));
-        let answer = self
+        self.0.activity.fetch_add(1, Ordering::Relaxed);
+        let stream = StreamSocket::new(socket, self, Some(permit));
+        let reply = self
             .is_server()
-            .then(|| UnixSend::answering(Arc::clone(&wire)));
-        (UnixRecv::arrived(wire, early), answer)
+            .then(|| UnixSend::accepted(Arc::clone(&stream)));
+        (UnixRecv::accepted(stream, early), reply)
     }
 
-    /// Has the acceptor take in what the kernel holds, so that nothing the peer
-    /// sent before it left is lost; then nothing more of it is admitted.
-    /// `[wire 20.4]`
-    pub(crate) async fn let_the_last_ones_in(&self) {
-        if let Role::Server { groups, door, .. } = &self.0.role {
-            let (asked, answered) = oneshot::channel();
-            if door.send(asked).await.is_ok()
-                // The acceptor may be stopping.
-                && let Ok(opening) = answered.await
+    /// Accepts the sockets that a disconnected peer left in the kernel's backlog, then unregisters
+    /// the group's token.
+    pub(crate) async fn flush_backlog(&self) {
+        if let GroupRole::Server {
+            groups,
+            flush_requests,
+            ..
+        } = &self.0.role
+        {
+            let (request, response) = oneshot::channel();
+            if flush_requests.send(request).await.is_ok()
+                // The accept loop may be stopping.
+                && let Ok(opening) = response.await
             {
-                // Theirs is there already; a stranger's may never be.
+                // This peer's opening bytes have already arrived, but those of other clients may
+                // never come.
                 let all = async {
                     for socket in opening {
                         socket.cancelled().await;
                     }
                 };
-                self.0.shared.exec.timeout(LAST_OPENINGS, all).await;
+                self.0.shared.exec.timeout(FLUSH_TIMEOUT, all).await;
             }
             groups.lock().remove(&self.0.token);
         }
     }
 
-    // === the end ===
-
-    pub(crate) fn gone(&self) -> Option<Gone> {
-        self.0.gone.borrow().clone()
+    pub(crate) fn close_cause(&self) -> Option<CloseCause> {
+        self.0.close_cause.borrow().clone()
     }
 
-    pub(crate) fn is_gone(&self) -> bool {
-        self.0.gone.borrow().is_some()
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.close_cause.borrow().is_some()
     }
 
-    /// Resolves once the group is over, with why.
-    pub(crate) async fn closed(&self) -> Gone {
-        let mut gone = self.0.gone.subscribe();
-        match gone.wait_for(Option::is_some).await {
-            Ok(gone) => gone.clone().unwrap_or(Gone::Local),
-            Err(_) => Gone::Local, // the sender lives as long as this group
+    /// Waits until the group is closed and returns the cause.
+    pub(crate) async fn closed(&self) -> CloseCause {
+        let mut receiver = self.0.close_cause.subscribe();
+        match receiver.wait_for(Option::is_some).await {
+            Ok(cause) => cause.clone().unwrap_or(CloseCause::Local),
+            Err(_) => CloseCause::Local, // the sender lives as long as this group
         }
     }
 
-    /// Ends the group. A local close carries no code: the sockets close.
-    pub(crate) fn end(&self, why: Gone) {
-        let first = self.0.gone.send_if_modified(|gone| {
-            let first = gone.is_none();
+    /// Closes the group and all its sockets. No close code is sent.
+    pub(crate) fn close(&self, reason: CloseCause) {
+        let first = self.0.close_cause.send_if_modified(|cause| {
+            let first = cause.is_none();
             if first {
-                *gone = Some(why);
+                *cause = Some(reason);
             }
             first
         });
@@ -275,36 +283,36 @@ impl Group {
             return;
         }
         match &self.0.role {
-            Role::Dialler { held, .. } => drop(std::mem::take(&mut *lock(held))),
-            Role::Server { groups, parked, .. } => {
+            GroupRole::Client { unconfirmed, .. } => drop(std::mem::take(&mut *lock(unconfirmed))),
+            GroupRole::Server { groups, parked, .. } => {
                 drop(std::mem::take(&mut *lock(parked)));
-                let this = groups.lock().remove(&self.0.token);
-                drop(this);
+                let removed = groups.lock().remove(&self.0.token);
+                drop(removed);
             }
         }
-        let live = std::mem::take(&mut *lock(&self.0.live));
-        let wires = live.wires.iter().filter_map(Weak::upgrade);
-        wires.for_each(|wire| wire.shut_down());
-        // One that is not running any more is closed with what it holds.
-        drop(self.control());
+        let open = std::mem::take(&mut *lock(&self.0.open));
+        let sockets = open.sockets.iter().filter_map(Weak::upgrade);
+        sockets.for_each(|stream| stream.shut_down());
+        // Close the control socket if the control task has not taken it.
+        drop(self.take_control());
     }
 
-    /// Adds a socket that must hear of the end.
-    pub(super) fn adopt(&self, wire: &Arc<Wire>) {
-        let mut live = lock(&self.0.live);
-        if live.wires.len() >= live.sweep_at {
-            live.wires.retain(|wire| wire.strong_count() > 0);
-            live.sweep_at = live.wires.len() * 2 + SWEEP_STEP;
+    /// Registers a socket to be shut down when the group closes.
+    pub(super) fn adopt(&self, stream: &Arc<StreamSocket>) {
+        let mut open = lock(&self.0.open);
+        if open.sockets.len() >= open.sweep_at {
+            open.sockets.retain(|stream| stream.strong_count() > 0);
+            open.sweep_at = open.sockets.len() * 2 + SWEEP_STEP;
         }
-        live.wires.push(Arc::downgrade(wire));
-        drop(live);
-        if self.is_gone() {
-            wire.shut_down();
+        open.sockets.push(Arc::downgrade(stream));
+        drop(open);
+        if self.is_closed() {
+            stream.shut_down();
         }
     }
 
     pub(crate) fn activity(&self) -> u64 {
-        self.0.used.load(Ordering::Relaxed)
+        self.0.activity.load(Ordering::Relaxed)
     }
 }
 
@@ -312,7 +320,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl fmt::Debug for Group {
+impl fmt::Debug for SocketGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Group")
             .field("server", &self.is_server())
@@ -320,7 +328,7 @@ impl fmt::Debug for Group {
     }
 }
 
-/// How long the openings of a peer that left are waited for.
-const LAST_OPENINGS: Duration = Duration::from_secs(1);
-/// Sockets a group may open between two sweeps of its list, at least.
+/// Maximum time to wait for the opening bytes of a disconnected peer's sockets.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum number of sockets opened between sweeps.
 const SWEEP_STEP: usize = 64;

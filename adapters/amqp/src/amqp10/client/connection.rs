@@ -1,0 +1,428 @@
+//! One connection to an AMQP 1.0 broker: the socket and the protocol state machine.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial, with_timeout};
+use zeroize::Zeroizing;
+
+use super::config::{Broker, Mechanism};
+use crate::amqp10::codec::{Attach, Condition, ErrorBody};
+use crate::amqp10::config::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
+use crate::amqp10::io::ReadBuffer;
+use crate::amqp10::state::{
+    ClientLogin, Connection, ConnectionLimits, Event, LinkId, ProtocolViolation,
+};
+use crate::bridge::rabbitmq_queue_address;
+use crate::broker::{tls_failure, vhost};
+
+/// How long to wait for the broker while ending sessions or closing.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest message that is buffered even if its route rejects it, so that it can be
+/// dead-lettered. Larger ones are discarded as they arrive.
+const MAX_MESSAGE_BYTES: usize = 128 << 20;
+
+/// The reason why a connection or a link ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ClientError {
+    /// The socket was closed or failed.
+    Lost,
+    /// The broker did not respond in time.
+    Timeout,
+    /// The broker violated the protocol.
+    Protocol(ProtocolViolation),
+    /// The broker closed the connection.
+    Closed(Option<ErrorBody>),
+    /// The broker detached the link or ended its session.
+    Detached(Option<ErrorBody>),
+}
+
+impl ClientError {
+    /// Returns the error that the broker sent, if any.
+    pub(crate) const fn error(&self) -> Option<&ErrorBody> {
+        match self {
+            Self::Closed(error) | Self::Detached(error) => error.as_ref(),
+            Self::Lost | Self::Timeout | Self::Protocol(_) => None,
+        }
+    }
+
+    /// Returns whether the broker sent an error with this condition.
+    pub(crate) fn is(&self, condition: Condition) -> bool {
+        self.error().is_some_and(|error| error.is(condition))
+    }
+
+    /// Converts the error into the reason for a disconnect.
+    pub(super) fn disconnect(&self) -> Disconnect {
+        let (kind, reason) = match self {
+            Self::Closed(Some(_)) if !self.is(Condition::ConnectionForced) => (
+                DisconnectKind::Refused,
+                "the broker closed the connection with an error",
+            ),
+            Self::Closed(_) => (DisconnectKind::Refused, "the broker closed the connection"),
+            Self::Detached(_) => (DisconnectKind::Refused, "the broker detached the link"),
+            Self::Lost | Self::Timeout | Self::Protocol(_) => (
+                DisconnectKind::Lost,
+                "the connection to the broker was lost",
+            ),
+        };
+        Disconnect::new(kind, reason).with_detail(self)
+    }
+}
+
+impl fmt::Display for ClientError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let message = match self {
+            Self::Lost => "the connection was lost",
+            Self::Timeout => "the broker did not respond in time",
+            Self::Protocol(violation) => return write!(f, "protocol error: {violation}"),
+            Self::Closed(_) => "the broker closed the connection",
+            Self::Detached(_) => "the broker detached the link",
+        };
+        f.write_str(message)?;
+        if let Some(error) = self.error() {
+            write!(f, ": {}", error.condition)?;
+            if let Some(text) = &error.description {
+                write!(f, ": {text}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An open connection.
+pub(crate) struct BrokerConnection {
+    read: ReadHalf<Stream>,
+    write: WriteHalf<Stream>,
+    input: ReadBuffer,
+    machine: Connection,
+    /// Whether the TLS layer may still buffer written bytes.
+    unflushed: bool,
+    /// The TLS error, if one ended the connection.
+    tls_error: Option<Disconnect>,
+    /// The channel of the route's session. Replies use separate sessions.
+    session: u16,
+    attach_timeout: Duration,
+    is_rabbitmq: bool,
+    /// Changes when an operator requests a reconnect.
+    reconnect: watch::Receiver<()>,
+}
+
+impl BrokerConnection {
+    /// Dials, logs in, opens, and begins a session.
+    pub(crate) async fn open(
+        broker: &Broker,
+        url: &BrokerUrl,
+        reconnect: watch::Receiver<()>,
+    ) -> Result<Self, Disconnect> {
+        let opened = async {
+            let login = client_login(broker, url)?;
+            let stream = dial(url, broker.common.tls.as_ref(), &[]).await?;
+            let (read, write) = split(stream);
+            let limits = ConnectionLimits {
+                container_id: broker.container_id().into(),
+                max_frame_bytes: broker.amqp.max_frame_size.as_u32(),
+                idle_timeout: broker.amqp.idle_timeout.get(),
+                // The route's session, and one for each reply address.
+                channel_max: 63,
+                // The only receiving link has its own size limit, which does not close the
+                // connection.
+                max_partial_bytes: usize::MAX,
+                max_unsettled: usize::from(u16::MAX),
+                ..ConnectionLimits::default()
+            };
+            let mut connection = Self {
+                read,
+                write,
+                input: ReadBuffer::new(),
+                machine: Connection::dial(limits, login, Instant::now()),
+                unflushed: false,
+                tls_error: None,
+                session: 0,
+                attach_timeout: broker.amqp.attach_timeout.get(),
+                is_rabbitmq: false,
+                reconnect,
+            };
+            loop {
+                match connection.next().await {
+                    Ok(Event::Opened(open)) => {
+                        connection.is_rabbitmq = open.product.as_deref() == Some("RabbitMQ");
+                        break;
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        return Err(connection
+                            .tls_error
+                            .unwrap_or_else(|| handshake_failure(broker, &error)));
+                    }
+                }
+            }
+            // The first session always gets channel 0, which every broker permits.
+            connection.session = connection.machine.begin().unwrap_or_default();
+            Ok(connection)
+        };
+        with_timeout(broker.connect_timeout(), Box::pin(opened)).await
+    }
+
+    /// Returns the protocol state machine.
+    pub(crate) const fn machine(&mut self) -> &mut Connection {
+        &mut self.machine
+    }
+
+    /// Returns whether the broker identified itself as RabbitMQ.
+    pub(crate) const fn is_rabbitmq(&self) -> bool {
+        self.is_rabbitmq
+    }
+
+    /// Returns the address of a queue at this broker.
+    pub(crate) fn queue_address(&self, queue: &str) -> Box<str> {
+        match self.is_rabbitmq {
+            true => rabbitmq_queue_address(queue).into(),
+            false => queue.into(),
+        }
+    }
+
+    /// Returns whether the output buffer can accept another message.
+    pub(crate) fn has_room(&mut self) -> bool {
+        self.machine.output().len() < MAX_OUTPUT_BYTES
+    }
+
+    /// Attaches a link and waits for the broker's `attach`.
+    pub(crate) async fn attach(
+        &mut self,
+        attach: Attach,
+        credit: u32,
+    ) -> Result<(LinkId, Box<Attach>), ClientError> {
+        let link = self.machine.attach(self.session, attach, credit);
+        let link = link.ok_or(ClientError::Timeout)?;
+        let attach_timeout = self.attach_timeout;
+        let response = async {
+            loop {
+                match self.next().await? {
+                    Event::Attached(id, attach) if id == link => return Ok((link, attach)),
+                    Event::Detached(id) if id == link => return Err(self.detached()),
+                    _ => {}
+                }
+            }
+        };
+        let response = timeout(attach_timeout, response);
+        let attached = response.await.unwrap_or(Err(ClientError::Timeout))?;
+        self.machine.discard_above(link, MAX_MESSAGE_BYTES);
+        Ok(attached)
+    }
+
+    /// Raises the link's discard threshold so that payloads of `payload_bytes` are buffered.
+    pub(crate) fn raise_discard_threshold(&mut self, link: LinkId, payload_bytes: usize) {
+        let bytes = payload_bytes.saturating_add(SECTION_OVERHEAD_BYTES);
+        self.machine
+            .discard_above(link, bytes.max(MAX_MESSAGE_BYTES));
+    }
+
+    /// Returns the error for the link that was detached last.
+    pub(crate) fn detached(&mut self) -> ClientError {
+        ClientError::Detached(self.machine.take_error())
+    }
+
+    /// Waits for the next event from the broker, and writes pending output meanwhile.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Event, ClientError> {
+        loop {
+            match self.receive()? {
+                Some(event) => return Ok(event),
+                None => self.poll_io().await?,
+            }
+        }
+    }
+
+    /// Ends every session and waits briefly for the broker's `end`, so that the broker processes
+    /// earlier dispositions before the connection closes.
+    pub(crate) async fn end_sessions(&mut self) {
+        self.machine.end_sessions();
+        let ended = async {
+            while !self.machine.sessions_ended() {
+                while self.receive()?.is_some() {}
+                if !self.machine.sessions_ended() {
+                    self.poll_io().await?;
+                }
+            }
+            Ok(())
+        };
+        // The sessions are not used again, whether or not the broker responds.
+        let _: Result<Result<(), ClientError>, _> = timeout(CLOSE_TIMEOUT, ended).await;
+    }
+
+    /// Sends `close` and shuts the socket down.
+    pub(crate) async fn close(mut self) {
+        self.machine.close(None);
+        let flush = async {
+            while !self.machine.output().is_empty() {
+                let written = write_or_flush(&mut self.write, self.machine.output()).await;
+                if !matches!(written, Ok(1..)) {
+                    return Err(ClientError::Lost);
+                }
+            }
+            self.write.shutdown().await.map_err(|_| ClientError::Lost)
+        };
+        // The connection is dropped even if the write fails.
+        let _: Result<Result<(), ClientError>, _> = timeout(CLOSE_TIMEOUT, flush).await;
+    }
+
+    /// Returns the next event among the bytes that were already read.
+    pub(crate) fn receive(&mut self) -> Result<Option<Event>, ClientError> {
+        match self.machine.receive(&mut self.input.bytes, Instant::now()) {
+            Ok(Some(Event::Closed(error))) => Err(ClientError::Closed(error)),
+            received => received.map_err(ClientError::Protocol),
+        }
+    }
+
+    /// Performs one write, one read or one timer check.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn poll_io(&mut self) -> Result<(), ClientError> {
+        let pending_bytes = self.machine.output().len();
+        let deadline = self.machine.next_deadline();
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + CLOSE_TIMEOUT);
+        self.input.reserve();
+        tokio::select! {
+            biased;
+            Ok(()) = self.reconnect.changed() => return Err(ClientError::Lost),
+            written = write_or_flush(&mut self.write, self.machine.output()), if pending_bytes > 0 || self.unflushed => {
+                match written {
+                    Ok(1..) => {
+                        self.unflushed = true;
+                        self.machine.wrote(Instant::now());
+                    }
+                    Ok(0) if pending_bytes == 0 => self.unflushed = false,
+                    Ok(0) | Err(_) => return Err(ClientError::Lost),
+                }
+            }
+            read = self.read.read_buf(&mut self.input.bytes) => match read {
+                Ok(count @ 1..) => self.input.record_read(count),
+                Ok(0) => return Err(ClientError::Lost),
+                Err(error) => {
+                    self.tls_error = tls_failure(&error);
+                    return Err(ClientError::Lost);
+                }
+            },
+            () = sleep_until(deadline) => {
+                let checked = self.machine.check_time(Instant::now());
+                checked.map_err(ClientError::Protocol)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes part of `out`, or flushes if `out` is empty.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe.
+async fn write_or_flush<W: AsyncWrite + Unpin>(
+    write: &mut W,
+    out: &mut BytesMut,
+) -> std::io::Result<usize> {
+    match out.is_empty() {
+        true => write.flush().await.map(|()| 0),
+        false => write.write_buf(out).await,
+    }
+}
+
+fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
+    if error.is(Condition::UnauthorizedAccess) {
+        broker.bad_login().with_detail(error)
+    } else if error.is(Condition::NotAllowed) || error.is(Condition::NotFound) {
+        broker.bad_vhost().with_detail(error)
+    } else {
+        error.disconnect()
+    }
+}
+
+/// Returns the SASL response and the host name to open.
+fn client_login(broker: &Broker, url: &BrokerUrl) -> Result<ClientLogin, Disconnect> {
+    let user = broker.common.username.as_deref();
+    let (mechanism, response) = match broker.amqp.mechanism(user.is_some()) {
+        Mechanism::Plain => {
+            let (user, password) = (user.unwrap_or_default(), broker.password()?);
+            let password = password.as_ref().map_or("", |secret| secret.expose());
+            (
+                "PLAIN",
+                [b"\0", user.as_bytes(), b"\0", password.as_bytes()].concat(),
+            )
+        }
+        // Brokers log this trace text.
+        Mechanism::Anonymous => ("ANONYMOUS", b"weida".to_vec()),
+        Mechanism::External => ("EXTERNAL", Vec::new()),
+    };
+    let hostname = match vhost(url) {
+        "/" => url.host.clone(),
+        vhost => format!("vhost:{vhost}").into(),
+    };
+    Ok(ClientLogin {
+        mechanism: mechanism.into(),
+        response: Zeroizing::new(response),
+        hostname: Some(hostname),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::config::Secret;
+
+    use super::*;
+    use crate::URLS;
+
+    #[test]
+    fn each_mechanism_has_its_own_response() {
+        let login_for = |mechanism, url: &str| {
+            let mut broker = Broker::new("hub", URLS.parse(url).unwrap());
+            broker.amqp.mechanism = Some(mechanism);
+            broker.common.username = Some("gw".into());
+            broker.common.password = Some(Secret::new("pw"));
+            let login = client_login(&broker, &broker.urls[0]).unwrap();
+            assert!(!format!("{login:?}").contains("pw"));
+            (login.response.to_vec(), login.hostname.unwrap())
+        };
+        let (response, hostname) = login_for(Mechanism::Plain, "amqp://hub.example");
+        assert_eq!((&*response, &*hostname), (&b"\0gw\0pw"[..], "hub.example"));
+        let (response, hostname) = login_for(Mechanism::External, "amqp://hub.example/eu");
+        assert_eq!((&*response, &*hostname), (&b""[..], "vhost:eu"));
+    }
+
+    #[test]
+    fn rejected_login_is_retried_slowly() {
+        let broker = Broker::new("hub", URLS.parse("amqp://localhost").unwrap());
+        let closed = |condition| ClientError::Closed(Some(ErrorBody::new(condition, "why")));
+        for (error, is_broken) in [
+            (closed(Condition::UnauthorizedAccess), true),
+            (closed(Condition::NotAllowed), true),
+            (closed(Condition::ConnectionForced), false),
+            (closed(Condition::InternalError), false),
+            (ClientError::Lost, false),
+        ] {
+            assert_eq!(
+                handshake_failure(&broker, &error).is_broken,
+                is_broken,
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn error_message_includes_the_brokers_condition() {
+        let error = ErrorBody::new(Condition::NotFound, "no queue 'x'");
+        let error = ClientError::Detached(Some(error));
+        let expected = "the broker detached the link: amqp:not-found: no queue 'x'";
+        assert_eq!(error.to_string(), expected);
+        assert!(error.is(Condition::NotFound) && !error.is(Condition::Stolen));
+        assert_eq!(ClientError::Lost.to_string(), "the connection was lost");
+    }
+}

@@ -1,0 +1,112 @@
+//! Keeps one route connected. Deliveries of a lost connection cannot be settled on the next one.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use weida_bridge::ConnectionState;
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
+
+use super::config::Broker;
+use super::connection::{BrokerConnection, ClientError};
+use crate::bridge::{NodeReader, NodeWriter, ServeEnd};
+
+/// The route end that uses a connection.
+pub(super) enum RouteEndpoint {
+    Source(Box<NodeReader>),
+    Sink(Box<NodeWriter>),
+    /// A broker without routes still gets a connection, so that its status is known.
+    Unused,
+}
+
+impl RouteEndpoint {
+    pub(super) fn set_state(&self, state: ConnectionState) {
+        match self {
+            Self::Source(source) => source.set_state(state),
+            Self::Sink(sink) => sink.set_state(state),
+            Self::Unused => {}
+        }
+    }
+}
+
+/// The connection of one route, which reconnects when it is lost.
+pub(super) struct Dialer {
+    pub(super) broker: Arc<Broker>,
+    pub(super) endpoint: RouteEndpoint,
+    /// How long messages in flight may take to finish on shutdown.
+    pub(super) drain: Duration,
+}
+
+impl weida_net::Connector for Dialer {
+    /// The sender makes the connection fail, so that the route cleans up as after any lost
+    /// connection.
+    type Connection = (BrokerConnection, watch::Sender<()>);
+
+    async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
+        let (interrupt, interrupted) = watch::channel(());
+        Ok((
+            BrokerConnection::open(&self.broker, url, interrupted).await?,
+            interrupt,
+        ))
+    }
+
+    async fn serve(&mut self, opened: Self::Connection, link: OpenConnection<'_>) -> Disconnect {
+        let ((mut connection, interrupt), stop, drain) = (opened, link.shutdown, self.drain);
+        let serve = async {
+            match &mut self.endpoint {
+                RouteEndpoint::Source(source) => source.serve(&mut connection, stop, drain).await,
+                RouteEndpoint::Sink(sink) => sink.serve(&mut connection, stop, drain).await,
+                RouteEndpoint::Unused => loop {
+                    let Some(event) = stop.run_until_cancelled(connection.next()).await else {
+                        break Ok(ServeEnd::Stopped);
+                    };
+                    event?;
+                },
+            }
+        };
+        let mut is_requested = false;
+        let request = async {
+            link.status.reconnect_requested().await;
+            is_requested = true;
+            interrupt.send_replace(());
+            pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = serve => result,
+            never = request => never,
+        };
+        if matches!(result, Ok(ServeEnd::Stopped | ServeEnd::Halted)) {
+            connection.end_sessions().await;
+        }
+        connection.close().await;
+        match result {
+            Ok(ServeEnd::Stopped) => Disconnect::SHUTDOWN,
+            Ok(ServeEnd::Halted) => {
+                let requested = stop
+                    .run_until_cancelled(link.status.reconnect_requested())
+                    .await;
+                requested.map_or(Disconnect::SHUTDOWN, |()| Disconnect::REQUESTED)
+            }
+            Ok(ServeEnd::Interrupted) => {
+                let reason = "the broker ended the session over a message";
+                Disconnect::new(DisconnectKind::Refused, reason)
+                    .with_retry(Retry::Now)
+                    .route_only()
+            }
+            Err(_) if is_requested => Disconnect::REQUESTED,
+            // The broker is reachable, and the route has already reported the link error.
+            Err(error @ ClientError::Detached(_)) => {
+                error.disconnect().with_progress(true).route_only()
+            }
+            Err(error) => error.disconnect().with_progress(true),
+        }
+    }
+
+    fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
+        if !disconnect.is_route_only {
+            self.endpoint.set_state(disconnect.route_state(url));
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Registers an open connection, so that the admin API can list and disconnect it.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use weida_bridge::SessionRef;
+use weida_bridge::clients::{Activity, Client, ClientLoad, ClientRegistration, ClientRegistry};
+
+/// The driver's handle to its registry entry. It is empty until the client has sent `open`.
+#[derive(Default)]
+pub(super) struct Registration(Option<(Arc<ClientEntry>, ClientRegistration)>);
+
+#[derive(Debug)]
+struct ClientEntry {
+    session: SessionRef,
+    activity: Activity,
+    load: Mutex<ClientLoad>,
+    disconnect: Notify,
+}
+
+impl Registration {
+    pub(super) fn new(registry: &ClientRegistry, session: SessionRef) -> Self {
+        let entry = Arc::new(ClientEntry {
+            session,
+            activity: Activity::new(Instant::now()),
+            load: Mutex::default(),
+            disconnect: Notify::new(),
+        });
+        Self(Some((Arc::clone(&entry), registry.register(entry))))
+    }
+
+    pub(super) fn record_activity(&self) {
+        if let Some((entry, _)) = &self.0 {
+            entry.activity.touch(Instant::now());
+        }
+    }
+
+    pub(super) fn set_load(&self, load: ClientLoad) {
+        if let Some((entry, _)) = &self.0 {
+            *entry.load.lock().unwrap_or_else(PoisonError::into_inner) = load;
+        }
+    }
+
+    /// Waits until an operator disconnects the client. Cancel safe.
+    pub(super) async fn disconnect_requested(&self) {
+        match &self.0 {
+            Some((entry, _)) => entry.disconnect.notified().await,
+            None => pending().await,
+        }
+    }
+}
+
+impl Client for ClientEntry {
+    fn session_ref(&self) -> &SessionRef {
+        &self.session
+    }
+
+    fn activity(&self) -> &Activity {
+        &self.activity
+    }
+
+    fn load(&self) -> ClientLoad {
+        *self.load.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn disconnect(&self) {
+        self.disconnect.notify_one();
+    }
+}

@@ -1,0 +1,73 @@
+//! An outgoing message that is not settled yet, and the receiver's disposition of it.
+
+use std::sync::Arc;
+
+use weida_bridge::{DeliveryId, Envelope};
+
+use super::requests::PendingRequests;
+use crate::amqp10::codec::DeliveryState;
+use crate::amqp10::termini::{MessageRow, StoredRow};
+
+/// A message that was taken from its route or the store, and that no receiver has settled.
+#[derive(Debug)]
+pub(crate) struct UnsettledDelivery {
+    pub(crate) envelope: Arc<Envelope>,
+    pub(super) subject: String,
+    pub(super) owner: DeliveryOwner,
+    /// The value of the `delivery-count` header.
+    pub(super) failed: u32,
+    /// How often receivers have returned it from the store.
+    pub(super) returns: u32,
+    /// The clients that settled it as `undeliverable-here`.
+    pub(super) declined_by: Vec<u64>,
+    /// The table and correlation ID of a request that was sent.
+    pub(super) request: Option<(Arc<PendingRequests>, Box<str>)>,
+}
+
+/// The party that redelivers a message if its receiver does not accept it.
+#[derive(Debug)]
+pub(super) enum DeliveryOwner {
+    /// The route, which waits for the outcome.
+    Route { id: DeliveryId, key: u64 },
+    /// The store of durable links. The route has released the message.
+    Store(StoredRow),
+}
+
+/// The result of sending a message to a receiver.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum DeliveryResult {
+    /// The receiver settled it, with this outcome or none.
+    Settled(Option<DeliveryState>),
+    /// It was never sent.
+    Unsent,
+    /// The link or connection was closed in an orderly way before it was settled.
+    Detached,
+    /// The connection failed before it was settled.
+    Lost,
+}
+
+impl UnsettledDelivery {
+    pub(crate) fn bytes(&self) -> usize {
+        self.envelope.payload.len()
+    }
+
+    /// Returns whether the message is in the store.
+    pub(crate) const fn is_stored(&self) -> bool {
+        matches!(self.owner, DeliveryOwner::Store(_))
+    }
+
+    /// Returns the payload size if the message is in the store, and otherwise 0.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        if self.is_stored() { self.bytes() } else { 0 }
+    }
+
+    /// Builds the row to store. `place` is the listener and the address.
+    pub(crate) fn row(&self, location: (&str, &str)) -> MessageRow {
+        MessageRow::new(
+            &self.envelope,
+            &self.subject,
+            location,
+            (self.failed, self.returns),
+        )
+    }
+}

@@ -1,0 +1,52 @@
+//! Interprets the error with which a publishing channel ended.
+//!
+//! `channel.close` does not identify the publish that caused it, but RabbitMQ's reply text usually
+//! does.
+
+use weida_bridge::{DropCause, Outcome, Refusal};
+
+use crate::amqp091::ClientError;
+
+/// The cause of a channel's end.
+#[derive(Debug, PartialEq)]
+pub(super) enum CloseCause {
+    /// The broker rejected one message, with this outcome, and discarded the later ones.
+    Message(Outcome),
+    /// The exchange is missing, or the login may not publish to it.
+    Exchange,
+    /// The connection ended, or the cause is unknown.
+    Connection,
+}
+
+impl CloseCause {
+    pub(super) fn from_error(error: &ClientError) -> Self {
+        let ClientError::Exception { code, text } = error else {
+            return Self::Connection;
+        };
+        Self::Message(match code {
+            403 if text.contains("access to topic '") => Outcome::Dropped(DropCause::NotAuthorized),
+            403..=405 => return Self::Exchange,
+            311 => Outcome::Refused(Refusal::TooLarge),
+            406 if text.contains("message size ") => Outcome::Refused(Refusal::TooLarge),
+            406 => Outcome::Refused(Refusal::Rejected),
+            _ => return Self::Connection,
+        })
+    }
+}
+
+/// Returns whether the error denies access to `routing_key`.
+pub(super) fn denies_key(error: &ClientError, routing_key: &str) -> bool {
+    text_contains(
+        error,
+        &format!("access to topic '{routing_key}' in exchange '"),
+    )
+}
+
+/// Returns whether the error rejects a payload of `size` bytes as too large.
+pub(super) fn rejects_size(error: &ClientError, size: usize) -> bool {
+    text_contains(error, &format!("message size {size} is larger"))
+}
+
+fn text_contains(error: &ClientError, phrase: &str) -> bool {
+    matches!(error, ClientError::Exception { text, .. } if text.contains(phrase))
+}

@@ -1,0 +1,66 @@
+//! The interface through which an adapter reaches the gateway.
+
+use std::any::Any;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+
+use weida_core::Filter;
+
+use crate::outcome::Refusal;
+use crate::rejection::Rejection;
+use crate::route::RouteId;
+use crate::sink::SinkHandle;
+use crate::source::SourceHandle;
+
+/// A boxed future.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The routes of one configuration. Adapters reach them through
+/// [`ComponentContext`](crate::ComponentContext).
+pub trait RouteTable: Any + Send + Sync + fmt::Debug {
+    /// Returns a handle that feeds messages into a route.
+    ///
+    /// # Errors
+    /// Fails if the route does not exist.
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, RouteTableError>;
+
+    /// Returns the handle that receives a route's messages.
+    ///
+    /// # Errors
+    /// Fails if the route does not exist, or if its sink was already taken.
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, RouteTableError>;
+
+    /// Records a rejected client operation so that it appears in the admin API.
+    fn record_rejection(&self, rejection: &Rejection) {
+        let _: &Rejection = rejection;
+    }
+
+    /// Returns false if the route publishes to weida and has no subscribers. A source that
+    /// subscribes on demand uses this.
+    fn has_demand(&self, route: &RouteId) -> bool {
+        let _: &RouteId = route;
+        true
+    }
+
+    /// Sets the topics that the sink has subscribers for, on a route from a weida publisher. Until
+    /// the first call, the route subscribes to its whole filter.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::LimitExceeded`] if the publisher accepts no more subscriptions.
+    fn subscribe_on_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
+        let _: (&RouteId, &[Filter]) = (route, filters);
+        Ok(())
+    }
+}
+
+/// The error for a route end that is not available.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RouteTableError {
+    /// The route does not exist.
+    #[error("no such route")]
+    UnknownRoute,
+    /// Another adapter holds the route's sink.
+    #[error("the route already has a destination")]
+    SinkTaken,
+}

@@ -1,0 +1,160 @@
+//! Reasons for which a broker connection ends or a connection attempt fails.
+
+use tracing::warn;
+use weida_net::DisconnectKind;
+
+use crate::codec::{Disconnect, ReasonCode, Utf8Bytes, Violation};
+
+/// The reason for which a broker connection ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CloseReason {
+    pub(super) kind: DisconnectKind,
+    /// Reason code of the DISCONNECT to send, or `None` if the broker closed first.
+    pub(super) send_code: Option<ReasonCode>,
+    /// Description for logs and status.
+    pub(super) description: &'static str,
+    /// Reason code sent by the broker.
+    pub(super) code: Option<ReasonCode>,
+    /// The broker's Reason String or the I/O error.
+    pub(super) detail: Option<String>,
+    /// The broker's Server Reference.
+    pub(super) server_reference: Option<Utf8Bytes>,
+}
+
+impl CloseReason {
+    pub(super) const fn new(kind: DisconnectKind, description: &'static str) -> Self {
+        Self {
+            kind,
+            send_code: None,
+            description,
+            code: None,
+            detail: None,
+            server_reference: None,
+        }
+    }
+
+    pub(super) const fn with_send_code(mut self, reason: ReasonCode) -> Self {
+        self.send_code = Some(reason);
+        self
+    }
+
+    pub(super) fn with_detail(mut self, detail: &dyn std::fmt::Display) -> Self {
+        self.detail = Some(detail.to_string());
+        self
+    }
+
+    /// Returns whether a message that we sent can have ended the connection.
+    pub(super) const fn may_be_caused_by_message(&self) -> bool {
+        match self.kind {
+            DisconnectKind::Lost | DisconnectKind::Stalled | DisconnectKind::ProtocolError => true,
+            DisconnectKind::Refused => !matches!(
+                self.code,
+                Some(
+                    ReasonCode::ServerBusy
+                        | ReasonCode::ServerShuttingDown
+                        | ReasonCode::KeepAliveTimeout
+                        | ReasonCode::MessageRateTooHigh
+                        | ReasonCode::QuotaExceeded
+                        | ReasonCode::AdministrativeAction
+                        | ReasonCode::ConnectionRateExceeded
+                        | ReasonCode::MaximumConnectTime
+                )
+            ),
+            DisconnectKind::Unreachable
+            | DisconnectKind::Tls
+            | DisconnectKind::Handshake
+            | DisconnectKind::PingTimeout
+            | DisconnectKind::TakenOver
+            | DisconnectKind::Redirected
+            | DisconnectKind::Requested
+            | DisconnectKind::LameDuck
+            | DisconnectKind::Unsupported
+            | DisconnectKind::Shutdown => false,
+        }
+    }
+
+    /// Returns whether the broker rejected our credentials.
+    pub(super) const fn is_login_rejected(&self) -> bool {
+        matches!(
+            self.code,
+            Some(
+                ReasonCode::BadUserNameOrPassword | ReasonCode::NotAuthorized | ReasonCode::Banned
+            )
+        )
+    }
+
+    /// Converts this reason for the reconnect loop, with the default delay.
+    pub(super) fn disconnect(&self) -> weida_net::Disconnect {
+        let is_broken = self.is_login_rejected()
+            || matches!(
+                self.kind,
+                DisconnectKind::TakenOver | DisconnectKind::Redirected
+            )
+            || matches!(
+                self.code,
+                Some(
+                    ReasonCode::ClientIdentifierNotValid
+                        | ReasonCode::BadAuthenticationMethod
+                        | ReasonCode::UnsupportedProtocolVersion
+                )
+            );
+        weida_net::Disconnect {
+            detail: self.detail.clone(),
+            is_broken,
+            ..weida_net::Disconnect::new(self.kind, self.description)
+        }
+    }
+
+    /// Creates the reason for a close that the gateway initiates with a normal DISCONNECT.
+    pub(super) const fn planned(reason: &weida_net::Disconnect) -> Self {
+        Self::new(reason.kind, reason.reason).with_send_code(ReasonCode::Success)
+    }
+
+    pub(super) const LOST: Self =
+        Self::new(DisconnectKind::Lost, "the broker closed the connection");
+
+    pub(super) fn violation(violation: Violation) -> Self {
+        warn!(rule = violation.rule(), %violation, "broker violated the MQTT protocol");
+        Self::new(
+            DisconnectKind::ProtocolError,
+            "the broker violated the MQTT protocol",
+        )
+        .with_detail(&violation)
+        .with_send_code(violation.reason_code())
+    }
+
+    pub(super) fn from_disconnect(disconnect: Disconnect) -> Self {
+        let (kind, description) = match disconnect.reason {
+            ReasonCode::SessionTakenOver => (
+                DisconnectKind::TakenOver,
+                "another client connected with the same client ID; set a unique mqtt.client_id",
+            ),
+            ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
+                DisconnectKind::Redirected,
+                "the broker redirected the connection to another server",
+            ),
+            _ => (DisconnectKind::Refused, "the broker sent DISCONNECT"),
+        };
+        Self {
+            code: Some(disconnect.reason),
+            detail: Some(describe(
+                disconnect.reason,
+                disconnect.properties.reason_string.as_ref(),
+            )),
+            server_reference: disconnect.properties.server_reference,
+            ..Self::new(kind, description)
+        }
+    }
+}
+
+/// Formats a reason code and the broker's Reason String.
+pub(super) fn describe(code: ReasonCode, reason_string: Option<&Utf8Bytes>) -> String {
+    let code = format!("{code:?} (0x{:02x})", code.code());
+    match reason_string {
+        Some(reason_string) => format!(
+            "{code}, \"{:.256}\"",
+            reason_string.as_str().escape_debug().to_string()
+        ),
+        None => code,
+    }
+}

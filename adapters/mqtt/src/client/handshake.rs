@@ -1,0 +1,194 @@
+//! The client side of the CONNECT/CONNACK handshake.
+
+use std::future::poll_fn;
+use std::num::{NonZeroU16, NonZeroU32};
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, timeout};
+
+use super::close_reason::{CloseReason, describe};
+use super::config::Broker;
+use super::driver::AcceptedConnection;
+use crate::codec::{
+    ClientId, Connack, Connect, ConnectProperties, Packet, Password, QoS, ReasonCode, UserName,
+    Version, Violation, Will, WillProperties,
+};
+use crate::io::ReadBuffer;
+use crate::state::{ClientConnection, ClientLimits, HeartbeatAction, ServerEvent};
+use weida_net::DisconnectKind;
+
+/// Topic Alias Maximum in each direction.
+const TOPIC_ALIAS_MAXIMUM: u16 = 16;
+
+/// Payloads up to this size are read even if they exceed `max_message_bytes`, so that their dead
+/// letters are complete. Larger ones are skipped as they arrive.
+const DEAD_LETTER_BYTES: usize = 8 << 20;
+/// Allowance for the topic and the properties of a PUBLISH.
+const HEADER_BYTES: usize = 512 << 10;
+
+/// Returns the size of the largest packet that is read whole.
+///
+/// CONNECT does not announce it, because a broker silently discards what exceeds a client's
+/// Maximum Packet Size [MQTT-3.1.2-25].
+fn max_packet(max_message_bytes: usize) -> NonZeroU32 {
+    let bytes = max_message_bytes.max(DEAD_LETTER_BYTES) + HEADER_BYTES;
+    let bytes = u32::try_from(bytes).ok().and_then(NonZeroU32::new);
+    bytes.unwrap_or(NonZeroU32::MAX)
+}
+
+/// Returns the version as the status shows it.
+pub(super) const fn version_name(version: Version) -> &'static str {
+    if version.is_v5() { "5" } else { "3.1.1" }
+}
+
+/// Builds the CONNECT packet.
+pub(super) fn connect_packet(
+    broker: &Broker,
+    client_id: &ClientId,
+    version: Version,
+    persistent: bool,
+) -> Connect {
+    let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
+    let (user_name, password) = (
+        broker.common.username.as_deref(),
+        broker.common.password.as_ref(),
+    );
+    Connect {
+        clean_start: !persistent,
+        keep_alive_secs: u16::try_from(broker.options.mqtt.keep_alive.get().as_secs())
+            .unwrap_or(u16::MAX),
+        user_name: user_name.and_then(|name| UserName::parse(name).ok()),
+        password: password.map(|secret| Password::new(secret.expose().to_owned().into())),
+        will: broker.availability().map(|topic| Will {
+            topic,
+            payload: bytes::Bytes::from_static(b"offline"),
+            qos: QoS::AtMostOnce,
+            retain: true,
+            properties: WillProperties::default(),
+        }),
+        properties: match version {
+            Version::V311 => ConnectProperties::default(),
+            Version::V5 => ConnectProperties {
+                session_expiry_secs: persistent
+                    .then(|| secs(broker.options.mqtt.session_expiry.get())),
+                receive_maximum: NonZeroU16::new(broker.options.mqtt.receive_maximum.as_u16()),
+                topic_alias_maximum: Some(TOPIC_ALIAS_MAXIMUM),
+                ..ConnectProperties::default()
+            },
+        },
+        ..Connect::new(version, client_id.clone())
+    }
+}
+
+/// Sends CONNECT and waits for the CONNACK.
+pub(super) async fn handshake<S>(
+    mut stream: S,
+    broker: &Broker,
+    connect: Connect,
+    max_message_bytes: usize,
+) -> Result<AcceptedConnection<S>, CloseReason>
+where
+    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
+{
+    let limits = ClientLimits {
+        max_packet_bytes: max_packet(max_message_bytes),
+        max_inflight: broker.max_inflight,
+        topic_aliases: TOPIC_ALIAS_MAXIMUM,
+    };
+    let mut connection = ClientConnection::new(&connect, limits, Instant::now().into_std());
+    let (connect, mut read) = (Packet::Connect(Box::new(connect)), ReadBuffer::new());
+    let timed_out = CloseReason::new(DisconnectKind::Handshake, "timed out waiting for CONNACK");
+    let deadline = match connection.poll_keep_alive(Instant::now().into_std()) {
+        HeartbeatAction::WaitUntil(Some(at)) => {
+            Instant::from_std(at).saturating_duration_since(Instant::now())
+        }
+        _ => Duration::ZERO,
+    };
+    let mut out = bytes::BytesMut::new();
+    if connection.write(&connect, &mut out).is_err() {
+        return Err(CloseReason::new(
+            DisconnectKind::Refused,
+            "the client ID or credentials cannot be encoded in this MQTT version",
+        ));
+    }
+    let exchange = async {
+        stream.write_all(&out).await.ok()?;
+        stream.flush().await.ok()?;
+        loop {
+            match connection.receive(&mut read.bytes, Instant::now().into_std()) {
+                Ok(None) => {}
+                Ok(Some(event)) => return Some(Ok(event)),
+                Err(violation) => return Some(Err(violation)),
+            }
+            let result = poll_fn(|cx| read.poll_fill(&mut stream, cx)).await;
+            result.ok().filter(|count| *count > 0)?;
+        }
+    };
+    match timeout(deadline, exchange).await {
+        Err(_elapsed) => Err(timed_out),
+        Ok(None) => Err(CloseReason::new(
+            DisconnectKind::Handshake,
+            "the broker closed the connection before sending CONNACK",
+        )),
+        Ok(Some(Ok(ServerEvent::Accepted(granted)))) => Ok(AcceptedConnection {
+            stream,
+            read,
+            connection,
+            granted,
+        }),
+        Ok(Some(Ok(ServerEvent::Refused(connack)))) => Err(connack_error(*connack)),
+        // A 3.1.1 broker rejects a 5.0 client with a 3.1.1 CONNACK, which is malformed in MQTT 5.
+        Ok(Some(Err(Violation::AckCode { .. } | Violation::Truncated { .. }))) => {
+            Err(CloseReason {
+                code: Some(ReasonCode::UnsupportedProtocolVersion),
+                ..CloseReason::new(
+                    DisconnectKind::Refused,
+                    "the broker does not support this MQTT version",
+                )
+            })
+        }
+        Ok(Some(Ok(_) | Err(_))) => Err(CloseReason::new(
+            DisconnectKind::ProtocolError,
+            "the server did not send a valid CONNACK; check that the URL points to an MQTT broker",
+        )),
+    }
+}
+
+fn connack_error(connack: Connack) -> CloseReason {
+    let (kind, description) = match connack.reason {
+        ReasonCode::UnsupportedProtocolVersion => (
+            DisconnectKind::Refused,
+            "the broker does not support this MQTT version",
+        ),
+        ReasonCode::ClientIdentifierNotValid => {
+            (DisconnectKind::Refused, "the broker rejected the client ID")
+        }
+        ReasonCode::BadUserNameOrPassword => (
+            DisconnectKind::Refused,
+            "the broker rejected the login: bad user name or password",
+        ),
+        ReasonCode::NotAuthorized => (
+            DisconnectKind::Refused,
+            "the broker rejected the login: not authorized",
+        ),
+        ReasonCode::Banned => (DisconnectKind::Refused, "the broker has banned this client"),
+        ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
+            DisconnectKind::Redirected,
+            "the broker redirected the connection to another server",
+        ),
+        _ => (
+            DisconnectKind::Refused,
+            "the broker rejected the connection",
+        ),
+    };
+    CloseReason {
+        code: Some(connack.reason),
+        detail: Some(describe(
+            connack.reason,
+            connack.properties.reason_string.as_ref(),
+        )),
+        server_reference: connack.properties.server_reference,
+        ..CloseReason::new(kind, description)
+    }
+}

@@ -1,0 +1,350 @@
+//! Client session state that survives reconnects and, with a store, restarts.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+use weida_bridge::{MessageId, Outcome, Reason, RouteId};
+use weida_net::DisconnectKind;
+
+use super::close_reason::CloseReason;
+use super::config::Broker;
+use super::echo::EchoWindow;
+use super::filters::SessionFilters;
+use super::inbox::Inbox;
+use super::metrics::BrokerMetrics;
+use super::record::{OutboxItem, OutboxStore, StoredOutgoing};
+use super::retained::RetainedTracker;
+use super::subscriptions::Subscriptions;
+use crate::bridge::{BrokerEndpoints, PendingDelivery};
+use crate::codec::{Publish, QoS, TopicFilter, TopicName};
+use crate::router::Message;
+use crate::session::BacklogEntry;
+use crate::state::{NegotiatedParams, Outbox, Resend};
+use crate::store::{BrokerRows, StoredSession};
+
+/// How long after a reconnect an interrupted QoS 2 exchange waits for its route to resend it.
+const QOS2_RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of connections that a message without a route may end before it is dropped.
+const MAX_LOSSES: u8 = 4;
+
+/// The session state of one broker link.
+pub(super) struct ClientSession {
+    pub(super) broker: Arc<Broker>,
+    pub(super) metrics: Arc<BrokerMetrics>,
+    pub(super) subscriptions: Arc<Subscriptions>,
+    pub(super) endpoints: BrokerEndpoints,
+    pub(super) record: OutboxStore,
+    pub(super) filters: SessionFilters,
+    /// Outgoing QoS 1 and 2 messages.
+    pub(super) outbox: Outbox<OutboxItem>,
+    /// Messages that the broker rejected temporarily and that no source would redeliver. They stay
+    /// in the store until they are retried.
+    pub(super) retry_queue: Vec<StoredOutgoing>,
+    pub(super) inbox: Inbox,
+    /// Whether the broker's session was started by an earlier process, which may have left QoS 2
+    /// exchanges unfinished. `None` before the first connection.
+    pub(super) inherited: Option<bool>,
+    pub(super) retained: RetainedTracker,
+    pub(super) echo: EchoWindow,
+    /// Interrupted QoS 2 exchanges. A resent message continues its exchange, so that the broker
+    /// does not get it twice.
+    interrupted_qos2: HashMap<(RouteId, MessageId), u64>,
+    pub(super) release_interrupted_at: Option<Instant>,
+    /// Whether the broker has ever left a message unacknowledged while acknowledging a later one.
+    pub(super) skips_publishes: bool,
+    /// On MQTT 3.1.1, the filters that the resumed session already had.
+    resubscribed: Vec<TopicFilter>,
+}
+
+impl ClientSession {
+    pub(super) fn new(
+        broker: Arc<Broker>,
+        metrics: Arc<BrokerMetrics>,
+        subscriptions: Arc<Subscriptions>,
+        endpoints: BrokerEndpoints,
+    ) -> Self {
+        Self {
+            broker,
+            metrics,
+            subscriptions,
+            endpoints,
+            record: OutboxStore::default(),
+            filters: SessionFilters::default(),
+            outbox: Outbox::default(),
+            retry_queue: Vec::new(),
+            inbox: Inbox::default(),
+            inherited: None,
+            retained: RetainedTracker::default(),
+            echo: EchoWindow::default(),
+            interrupted_qos2: HashMap::new(),
+            release_interrupted_at: None,
+            skips_publishes: false,
+            resubscribed: Vec::new(),
+        }
+    }
+
+    /// Restores the session from the store and persists all later changes.
+    pub(super) fn restore(&mut self, rows: BrokerRows, stored: Option<StoredSession>) {
+        let keeper = rows.persister();
+        self.record = OutboxStore::new(rows.persister());
+        let filters = stored.as_ref().map_or(&[][..], |stored| &stored.filters);
+        self.filters = SessionFilters::restore(rows, filters);
+        let Some(stored) = stored else {
+            self.inbox.restore(keeper, Vec::new());
+            return;
+        };
+        let (received, unfinished) = (stored.received.len(), stored.copies.len());
+        if received + unfinished > 0 {
+            info!(
+                received,
+                unfinished, "restored in-flight messages from the store"
+            );
+        }
+        self.inbox.restore(keeper, stored.received);
+        for (entry, released) in stored.copies {
+            // A client session is never paged out, so all of its entries are in memory.
+            let BacklogEntry::InMemory(copy) = entry else {
+                continue;
+            };
+            let publish = Publish {
+                qos: copy.qos,
+                ..copy.message.publish().clone()
+            };
+            let (seq, expires_at) = (copy.seq, copy.message.expires_at());
+            let stored_copy = StoredOutgoing::restored(copy, !released);
+            let sent = OutboxItem {
+                pending: None,
+                losses: 0,
+                expires_at,
+                stored: Some(stored_copy),
+            };
+            if !self.outbox.restore(seq, publish, released, sent) {
+                warn!(seq, "failed to restore in-flight message from the store");
+            }
+        }
+    }
+
+    /// Takes over the unfinished messages of a stored session whose client ID is no longer in use.
+    pub(super) fn adopt(&mut self, old_session: StoredSession) {
+        let journal = Arc::clone(self.record.keeper().journal());
+        for (entry, released) in &old_session.copies {
+            if let BacklogEntry::InMemory(copy) = entry
+                && !released
+            {
+                self.enqueue_stored(&copy.message);
+            }
+        }
+        // Delete after writing the new rows, so that a crash in between duplicates messages instead
+        // of losing them.
+        old_session.delete(&*journal);
+    }
+
+    /// Queues and persists a message that no source would redeliver.
+    fn enqueue_stored(&mut self, message: &Message) {
+        let publish = message.publish().clone();
+        let (seq, expires_at) = (self.outbox.next_seq(), message.expires_at());
+        let sent = OutboxItem {
+            pending: None,
+            losses: 0,
+            expires_at,
+            stored: self
+                .record
+                .store(&publish, seq, true, expires_at, Instant::now()),
+        };
+        self.outbox.push(publish, sent);
+    }
+
+    /// Puts a message of QoS 1 or 2 into the outbox.
+    pub(super) fn push(
+        &mut self,
+        publish: Publish,
+        expires_at: Option<Instant>,
+        pending: Option<PendingDelivery>,
+        now: Instant,
+    ) {
+        debug_assert!(
+            publish.qos != QoS::AtMostOnce,
+            "QoS 0 messages are never acknowledged"
+        );
+        if !self.interrupted_qos2.is_empty()
+            && let Some(delivery) = &pending
+            && let Some(seq) = self.interrupted_qos2.remove(&self.key_of(delivery))
+            && let Some(sent) = self.outbox.unhold(seq)
+        {
+            sent.pending = pending;
+            return;
+        }
+        let is_only_copy = pending.as_ref().is_some_and(PendingDelivery::is_only_copy);
+        let seq = self.outbox.next_seq();
+        let stored_copy = self
+            .record
+            .store(&publish, seq, is_only_copy, expires_at, now);
+        let sent = OutboxItem {
+            pending,
+            losses: 0,
+            expires_at,
+            stored: stored_copy,
+        };
+        self.outbox.push(publish, sent);
+    }
+
+    fn key_of(&self, pending: &PendingDelivery) -> (RouteId, MessageId) {
+        (
+            self.endpoints.sinks.route(pending).clone(),
+            pending.message_id(),
+        )
+    }
+
+    /// Ends the interrupted QoS 2 exchanges that no route has resent, to free the broker's window.
+    pub(super) fn release_interrupted(&mut self) {
+        self.release_interrupted_at = None;
+        for (_, seq) in self.interrupted_qos2.drain() {
+            self.outbox.release(seq);
+        }
+    }
+
+    /// Returns the unsent messages that must not overtake `first` to their route.
+    pub(super) fn return_unsent(&mut self, first: &PendingDelivery) {
+        let follows = |sent: &OutboxItem| {
+            sent.pending
+                .as_ref()
+                .is_some_and(|next| next.has_key_of(first))
+        };
+        for sent in self.outbox.discard_unsent(follows) {
+            if let Some(stored_copy) = &sent.stored {
+                self.record.delete(stored_copy);
+            }
+            if let Some(pending) = &sent.pending {
+                self.endpoints.complete(pending, Outcome::Unavailable, None);
+            }
+        }
+        self.endpoints.sinks.return_unsent(Some(first));
+        self.endpoints.sinks.flush();
+    }
+
+    /// Returns all unfinished deliveries to their routes, which decide what is resent.
+    ///
+    /// `is_removed` means that the routes continue with another broker.
+    pub(super) fn disconnected(
+        &mut self,
+        end: &CloseReason,
+        reason: &Reason,
+        made_progress: bool,
+        is_removed: bool,
+    ) {
+        let mut is_suspect = end.may_be_caused_by_message();
+        // A broker that stays overloaded must not make its oldest messages look like poison.
+        let counts_as_attempt = is_suspect || made_progress || end.kind == DisconnectKind::Shutdown;
+        let (endpoints, interrupted_qos2) = (&mut self.endpoints, &mut self.interrupted_qos2);
+        endpoints.sinks.flush();
+        let mut poison = None;
+        let removed = self.outbox.interrupt(|message| {
+            let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
+            let Some(pending) = message.item.pending.take() else {
+                message.item.losses += u8::from(is_oldest_suspect);
+                if message.item.losses >= MAX_LOSSES {
+                    warn!(%reason, "dropped a stored message that keeps ending the connection");
+                    poison = message.item.stored.take();
+                    return Resend::Never;
+                }
+                return Resend::Unchanged;
+            };
+            let outcome = match message.is_on_wire && (counts_as_attempt || !pending.is_reliable) {
+                true => Outcome::Indeterminate,
+                false => Outcome::Unavailable,
+            };
+            endpoints.complete(&pending, outcome, Some(reason.clone()));
+            if !message.is_open_qos2 || is_removed {
+                return Resend::Never;
+            }
+            let route = endpoints.sinks.route(&pending).clone();
+            interrupted_qos2.insert((route, pending.message_id()), message.seq);
+            Resend::Hold
+        });
+        endpoints.sinks.return_unsent(None);
+        // The next run sends the stored messages that their sources will not send again.
+        let keeps_rows = end.kind == DisconnectKind::Shutdown && !is_removed;
+        let rows = removed.into_iter().filter_map(|sent| sent.stored);
+        for stored_copy in rows.filter(|_| !keeps_rows).chain(poison) {
+            self.record.delete(&stored_copy);
+        }
+    }
+
+    /// Returns whether a retained message on `topic` is part of the set that an MQTT 3.1.1 broker
+    /// sends again for a subscription that the session already had.
+    pub(super) fn is_resubscription(&self, topic: &TopicName) -> bool {
+        let mut filters = self.resubscribed.iter();
+        self.retained.is_receiving_set() && filters.any(|filter| filter.matches(topic))
+    }
+
+    /// Resumes the unfinished exchanges on a new connection.
+    pub(super) fn connect(&mut self, granted: &NegotiatedParams, now: Instant) {
+        let session_present = granted.session_present;
+        self.inbox.connect(session_present);
+        self.echo.extend(now);
+        self.resubscribed = match session_present
+            && !granted.version.is_v5()
+            && !self.broker.options.mqtt.retain_sync
+        {
+            true => self.filters.current().cloned().collect(),
+            false => Vec::new(),
+        };
+        if !session_present {
+            self.interrupted_qos2.clear();
+            // The broker has lost these exchanges, and only their packet identifiers were stored,
+            // so they cannot be resent.
+            let unknown = self.outbox.discard(OutboxItem::is_id_only);
+            for stored_copy in unknown.into_iter().filter_map(|sent| sent.stored) {
+                self.record.delete(&stored_copy);
+            }
+        }
+        self.release_interrupted_at =
+            (!self.interrupted_qos2.is_empty()).then(|| now + QOS2_RESUME_TIMEOUT);
+        self.outbox.resume(session_present, granted.send_window);
+        for (seq, sent) in self.outbox.iter_with_seq() {
+            if let Some(stored_copy) = &mut sent.stored {
+                self.record.renumber(stored_copy, seq);
+            }
+        }
+        self.inherited.get_or_insert(session_present);
+        if !session_present {
+            self.inherited = Some(false);
+        }
+        if !session_present || self.broker.options.mqtt.retain_sync || !granted.version.is_v5() {
+            self.retained.begin(now);
+        }
+        self.metrics
+            .status
+            .set_send_window(granted.send_window.into());
+        let configured: Vec<_> = self.subscriptions.filters().collect();
+        self.filters.update(
+            &configured,
+            self.broker.options.mqtt.no_local,
+            session_present,
+        );
+        self.update_filter_history();
+    }
+
+    /// Passes the generations of the filters to the routes.
+    pub(super) fn update_filter_history(&mut self) {
+        self.endpoints.sources.set_history(|filter| {
+            (
+                self.filters.generation(filter),
+                self.filters.outlived(filter),
+            )
+        });
+    }
+
+    /// Requeues the messages that the broker rejected temporarily.
+    pub(super) fn retry_rejected(&mut self) {
+        for stored_copy in std::mem::take(&mut self.retry_queue) {
+            if let Some(message) = stored_copy.message() {
+                self.enqueue_stored(&Arc::clone(message));
+            }
+            self.record.delete(&stored_copy);
+        }
+    }
+}

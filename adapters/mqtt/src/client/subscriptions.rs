@@ -1,0 +1,527 @@
+//! Builds the SUBSCRIBE and UNSUBSCRIBE packets of a connection and tracks the status of each
+//! filter.
+//!
+//! Each filter has its own Subscription Identifier, so that a message names the filters that it
+//! matched, whether the broker sends one copy for overlapping filters or one for each. Without
+//! identifiers, a filter that a wider one covers is not subscribed separately.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::warn;
+use weida_bridge::store::key_hash;
+
+use crate::codec::{
+    Packet, PacketId, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeFilters,
+    SubscribeOptions, SubscribeProperties, SubscriptionId, TopicFilter, TopicName, Unsubscribe,
+    UnsubscribeFilters, UserProperties,
+};
+use crate::state::{NegotiatedParams, request_id};
+
+/// Maximum number of filters in one packet.
+const MAX_FILTERS_PER_PACKET: usize = 32;
+/// Maximum number of unacknowledged requests.
+const MAX_PENDING_REQUESTS: usize = 64;
+/// Delay before retrying a filter that the broker rejected.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+const LOWER_QOS: &str =
+    "the broker does not grant the route's QoS; lower from.qos or set mqtt.qos_cap = \"lower\"";
+
+/// The filter and QoS that a source subscribes with.
+#[derive(Debug, Clone)]
+pub(crate) struct SubscriptionSpec {
+    pub(crate) filter: TopicFilter,
+    pub(crate) qos: QoS,
+}
+
+/// The filters of one connection, each with the sources that use it.
+#[derive(Debug, Default)]
+pub(crate) struct Subscriptions {
+    entries: Vec<SubscriptionEntry>,
+}
+
+#[derive(Debug)]
+struct SubscriptionEntry {
+    spec: SubscriptionSpec,
+    id: SubscriptionId,
+    sources: Vec<usize>,
+}
+
+/// The status of a source's subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SubscriptionStatus {
+    /// No SUBACK has arrived yet.
+    Pending,
+    /// The broker granted the subscription.
+    Granted,
+    /// The subscription failed for the given reason.
+    Refused(&'static str),
+}
+
+impl Subscriptions {
+    /// Merges equal filters into one subscription at their highest QoS.
+    pub(crate) fn new(specs: impl IntoIterator<Item = SubscriptionSpec>) -> Self {
+        let mut entries: Vec<SubscriptionEntry> = Vec::new();
+        for (source, spec) in specs.into_iter().enumerate() {
+            let mut existing = entries.iter_mut();
+            match existing.find(|entry| entry.spec.filter == spec.filter) {
+                Some(entry) => {
+                    entry.spec.qos = entry.spec.qos.max(spec.qos);
+                    entry.sources.push(source);
+                }
+                None => entries.push(SubscriptionEntry {
+                    id: subscription_id(&spec.filter),
+                    spec,
+                    sources: vec![source],
+                }),
+            }
+        }
+        Self { entries }
+    }
+
+    /// Returns the distinct filters.
+    pub(super) fn filters(&self) -> impl Iterator<Item = &TopicFilter> {
+        self.entries.iter().map(|entry| &entry.spec.filter)
+    }
+}
+
+/// Returns the Subscription Identifier of a filter.
+///
+/// The broker keeps identifiers with the messages that it queues. An identifier therefore depends
+/// only on its filter, and keeps its meaning when other routes change. Bit 27 separates it from
+/// the small identifiers that version 0.2 counted up.
+pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
+    let hash = key_hash(&[b"mqtt-subscription", filter.as_bytes()]);
+    let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+    SubscriptionId::new(hash >> 5 | 1 << 27).expect("28 bits with one set are a valid identifier")
+}
+
+/// Configured options that apply to every subscription.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SubscriberOptions {
+    pub(super) no_local: bool,
+    pub(super) retain_as_published: bool,
+    /// Whether to request all retained messages on every connect.
+    pub(super) retain_sync: bool,
+    /// Whether to accept a lower QoS than requested.
+    pub(super) lower_qos: bool,
+}
+
+/// The subscription state of one connection.
+#[derive(Debug)]
+pub(super) struct BrokerSubscriber {
+    subscriptions: Arc<Subscriptions>,
+    options: SubscriberOptions,
+    granted: NegotiatedParams,
+    /// For each entry, the index of the entry whose subscription covers it. This is its own index
+    /// unless a wider filter contains it.
+    covered_by: Vec<usize>,
+    statuses: Vec<SubscriptionStatus>,
+    backlog: VecDeque<Request>,
+    requests: Vec<(PacketId, Request)>,
+    request_count: u32,
+    retry_at: Option<Instant>,
+}
+
+/// The content of one SUBSCRIBE or UNSUBSCRIBE packet.
+#[derive(Debug)]
+enum Request {
+    /// Subscribes to these entries.
+    Subscribe(Vec<usize>),
+    /// Unsubscribes from these filters.
+    Unsubscribe(Vec<TopicFilter>),
+    /// Creates the temporary subscription for this entry. See [`Replacement`].
+    SubscribeTemporary(usize, TopicFilter),
+    /// Subscribes to this entry again, without its retained messages.
+    Resubscribe(usize),
+}
+
+/// A subscription to unsubscribe and subscribe again.
+///
+/// Meanwhile a shared subscription with the same identifier receives its messages, so that the
+/// change can duplicate a few of them but loses none.
+#[derive(Debug)]
+pub(super) struct Replacement {
+    pub(super) filter: TopicFilter,
+    pub(super) temporary: TopicFilter,
+}
+
+/// A SUBACK that matches no pending SUBSCRIBE, or has the wrong number of reason codes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("SUBACK does not match a pending SUBSCRIBE")]
+pub(super) struct UnexpectedSuback;
+
+impl BrokerSubscriber {
+    pub(super) fn new(
+        subscriptions: Arc<Subscriptions>,
+        options: SubscriberOptions,
+        granted: NegotiatedParams,
+    ) -> Self {
+        let count = subscriptions.entries.len();
+        let covered_by = (0..count)
+            .map(|index| match granted.subscription_ids {
+                true => index,
+                false => widest_cover(&subscriptions.entries, index, |_| true),
+            })
+            .collect();
+        Self {
+            subscriptions,
+            options,
+            granted,
+            covered_by,
+            statuses: vec![SubscriptionStatus::Pending; count],
+            backlog: VecDeque::new(),
+            requests: Vec::new(),
+            request_count: 0,
+            retry_at: None,
+        }
+    }
+
+    /// Queues SUBSCRIBE for all entries, and UNSUBSCRIBE for the `stale` filters of the broker's
+    /// session.
+    pub(super) fn subscribe_all(&mut self, stale: &[TopicFilter]) {
+        let mut to_subscribe = Vec::new();
+        for index in 0..self.covered_by.len() {
+            if self.covered_by[index] != index {
+                continue;
+            }
+            match self.unsupported_reason(index) {
+                Some(reason) => self.statuses[index] = SubscriptionStatus::Refused(reason),
+                None => to_subscribe.push(index),
+            }
+        }
+        self.queue_subscribe(&to_subscribe);
+        // Unsubscribing last leaves no gap for the topics that an edited filter still matches.
+        let stale = stale.chunks(MAX_FILTERS_PER_PACKET);
+        self.backlog
+            .extend(stale.map(|filters| Request::Unsubscribe(filters.to_vec())));
+    }
+
+    /// Replaces subscriptions, after the requests of [`subscribe_all`](Self::subscribe_all).
+    pub(super) fn replace(&mut self, replacements: Vec<Replacement>) {
+        for Replacement { filter, temporary } in replacements {
+            let mut filters = self.subscriptions.filters();
+            let index = filters.position(|candidate| *candidate == filter);
+            if let Some(index) = index.filter(|index| self.unsupported_reason(*index).is_none()) {
+                self.backlog
+                    .push_back(Request::SubscribeTemporary(index, temporary));
+            }
+        }
+    }
+
+    /// Returns why the broker's CONNACK rules out this subscription, if it does.
+    fn unsupported_reason(&self, index: usize) -> Option<&'static str> {
+        let SubscriptionSpec { filter, .. } = &self.subscriptions.entries[index].spec;
+        let granted = &self.granted;
+        if self.qos(index) > granted.max_qos && !self.options.lower_qos {
+            Some(LOWER_QOS)
+        } else if filter.is_shared() && !granted.shared {
+            Some("the broker does not support shared subscriptions")
+        } else if filter.has_wildcard() && !granted.wildcards {
+            Some("the broker does not support wildcard subscriptions")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the highest QoS of an entry and of the entries that it covers.
+    fn qos(&self, index: usize) -> QoS {
+        let served = self.covered_by.iter().zip(&self.subscriptions.entries);
+        served
+            .filter(|(cover, _)| **cover == index)
+            .map(|(_, entry)| entry.spec.qos)
+            .max()
+            .unwrap_or_default()
+    }
+
+    fn queue_subscribe(&mut self, entries: &[usize]) {
+        // A SUBSCRIBE has one identifier for all of its filters.
+        let packets = entries.chunks(match self.granted.subscription_ids {
+            true => 1,
+            false => MAX_FILTERS_PER_PACKET,
+        });
+        self.backlog
+            .extend(packets.map(|entries| Request::Subscribe(entries.to_vec())));
+    }
+
+    /// Returns the next packet to send, unless too many requests are unacknowledged.
+    pub(super) fn next_packet(&mut self) -> Option<Packet> {
+        if self.requests.len() >= MAX_PENDING_REQUESTS {
+            return None;
+        }
+        let request = self.backlog.pop_front()?;
+        let packet_id = request_id(self.request_count);
+        self.request_count = self.request_count.wrapping_add(1);
+        let packet = match &request {
+            Request::Subscribe(entries) => {
+                let filters = entries.iter().map(|index| {
+                    let filter = self.filter(*index).clone();
+                    (filter, self.subscribe_options(*index))
+                });
+                self.subscribe(packet_id, entries[0], filters.collect())
+            }
+            Request::SubscribeTemporary(index, temporary) => {
+                self.resubscribe(packet_id, *index, temporary)
+            }
+            Request::Resubscribe(index) => self.resubscribe(packet_id, *index, self.filter(*index)),
+            Request::Unsubscribe(filters) => Packet::Unsubscribe(Unsubscribe {
+                packet_id,
+                user_properties: UserProperties::default(),
+                filters: UnsubscribeFilters::from_iter(filters.iter().cloned()),
+            }),
+        };
+        self.requests.push((packet_id, request));
+        Some(packet)
+    }
+
+    fn filter(&self, index: usize) -> &TopicFilter {
+        &self.subscriptions.entries[index].spec.filter
+    }
+
+    fn subscribe(&self, packet_id: PacketId, index: usize, filters: SubscribeFilters) -> Packet {
+        let id = self.subscriptions.entries[index].id;
+        Packet::Subscribe(Subscribe {
+            packet_id,
+            properties: SubscribeProperties {
+                subscription_id: self.granted.subscription_ids.then_some(id),
+                ..SubscribeProperties::default()
+            },
+            filters,
+        })
+    }
+
+    fn resubscribe(&self, packet_id: PacketId, index: usize, filter: &TopicFilter) -> Packet {
+        let options = SubscribeOptions {
+            retain_handling: RetainHandling::DoNotSend,
+            ..self.subscribe_options(index)
+        };
+        let filters = SubscribeFilters::from_iter([(filter.clone(), options)]);
+        self.subscribe(packet_id, index, filters)
+    }
+
+    fn subscribe_options(&self, index: usize) -> SubscribeOptions {
+        let shared = self.subscriptions.entries[index].spec.filter.is_shared();
+        let has_retained = self.granted.session_present && !self.options.retain_sync;
+        SubscribeOptions {
+            max_qos: self.qos(index).min(self.granted.max_qos),
+            // No Local on a shared subscription is a protocol error. [MQTT-3.8.3-4]
+            no_local: self.options.no_local && !shared,
+            retain_as_published: self.options.retain_as_published,
+            retain_handling: match has_retained {
+                true => RetainHandling::SendIfNew,
+                false => RetainHandling::Send,
+            },
+        }
+    }
+
+    /// Handles a SUBACK and updates the status of each of its filters.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`UnexpectedSuback`] if it does not match a pending SUBSCRIBE.
+    pub(super) fn on_suback(
+        &mut self,
+        suback: &Suback,
+        now: Instant,
+    ) -> Result<(), UnexpectedSuback> {
+        let mut requests = self.requests.iter();
+        let index = requests.position(|(packet_id, _)| *packet_id == suback.packet_id);
+        let entries = match self.requests.swap_remove(index.ok_or(UnexpectedSuback)?).1 {
+            Request::Subscribe(entries) => entries,
+            Request::Resubscribe(index) => vec![index],
+            Request::SubscribeTemporary(index, temporary) => {
+                self.on_temporary_suback(index, temporary, suback);
+                return Ok(());
+            }
+            Request::Unsubscribe(_) => return Err(UnexpectedSuback),
+        };
+        if entries.len() != suback.codes.len() {
+            return Err(UnexpectedSuback);
+        }
+        let mut too_low = Vec::new();
+        for (index, code) in entries.iter().zip(&suback.codes) {
+            let granted_qos = QoS::from_bits(code.code());
+            self.statuses[*index] = match granted_qos {
+                Some(granted_qos) if granted_qos < self.qos(*index) && !self.options.lower_qos => {
+                    too_low.push(self.subscriptions.entries[*index].spec.filter.clone());
+                    SubscriptionStatus::Refused(LOWER_QOS)
+                }
+                Some(_) => SubscriptionStatus::Granted,
+                None => SubscriptionStatus::Refused(rejection_reason(*code)),
+            };
+            if matches!(self.statuses[*index], SubscriptionStatus::Refused(_)) {
+                self.retry_at.get_or_insert(now + RETRY_DELAY);
+            }
+        }
+        if !too_low.is_empty() {
+            self.backlog.push_back(Request::Unsubscribe(too_low));
+        }
+        if !self.granted.subscription_ids {
+            self.update_coverage();
+        }
+        Ok(())
+    }
+
+    fn on_temporary_suback(&mut self, index: usize, temporary: TopicFilter, suback: &Suback) {
+        let filter = self.filter(index).clone();
+        let code = suback.codes.first();
+        let granted = code.and_then(|code| QoS::from_bits(code.code()));
+        if granted >= Some(self.subscribe_options(index).max_qos) {
+            let requests = [
+                Request::Unsubscribe(vec![filter]),
+                Request::Resubscribe(index),
+            ];
+            self.backlog.extend(requests);
+        } else {
+            warn!(
+                filter = filter.as_str(),
+                "subscription may still have No Local; change mqtt.client_id if its route must \
+                 receive what other routes publish"
+            );
+        }
+        self.backlog
+            .push_back(Request::Unsubscribe(vec![temporary]));
+    }
+
+    /// Recomputes which subscription covers each filter, for brokers without Subscription
+    /// Identifiers. A filter gets its own subscription if the broker rejected the wider one.
+    fn update_coverage(&mut self) {
+        let entries = &self.subscriptions.entries;
+        let refused = |index: usize| matches!(self.statuses[index], SubscriptionStatus::Refused(_));
+        let covered_by: Vec<_> = (0..entries.len())
+            .map(|index| widest_cover(entries, index, |cover| !refused(cover)))
+            .collect();
+        let (mut to_subscribe, mut to_unsubscribe) = (Vec::new(), Vec::new());
+        for (index, cover) in covered_by.iter().enumerate() {
+            if self.covered_by[index] == *cover {
+                continue;
+            }
+            if *cover == index {
+                to_subscribe.push(index);
+            } else if self.covered_by[index] == index {
+                to_unsubscribe.push(entries[index].spec.filter.clone());
+            }
+        }
+        self.covered_by = covered_by;
+        for index in &to_subscribe {
+            self.statuses[*index] = SubscriptionStatus::Pending;
+        }
+        to_subscribe.retain(|index| self.unsupported_reason(*index).is_none());
+        self.queue_subscribe(&to_subscribe);
+        if !to_unsubscribe.is_empty() {
+            self.backlog.push_back(Request::Unsubscribe(to_unsubscribe));
+        }
+    }
+
+    /// Handles an UNSUBACK and returns its filters, regardless of the reason codes.
+    pub(super) fn on_unsuback(&mut self, packet_id: PacketId) -> Vec<TopicFilter> {
+        let mut requests = self.requests.iter();
+        let is_unsubscribe = |(id, request): &(PacketId, Request)| {
+            *id == packet_id && matches!(request, Request::Unsubscribe(_))
+        };
+        let index = requests.position(is_unsubscribe);
+        match index.map(|index| self.requests.swap_remove(index)) {
+            Some((_, Request::Unsubscribe(filters))) => filters,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns when to retry the rejected filters.
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Queues SUBSCRIBE for the rejected filters.
+    pub(super) fn retry_rejected(&mut self) {
+        self.retry_at = None;
+        let refused: Vec<_> = (0..self.statuses.len())
+            .filter(|index| self.covered_by[*index] == *index)
+            .filter(|index| matches!(self.statuses[*index], SubscriptionStatus::Refused(_)))
+            .filter(|index| self.unsupported_reason(*index).is_none())
+            .collect();
+        self.queue_subscribe(&refused);
+    }
+
+    /// Returns whether a request is unacknowledged.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Returns whether a granted subscription matches `topic` and, if given, has the identifier
+    /// `id`.
+    pub(super) fn is_subscribed(&self, id: Option<SubscriptionId>, topic: &TopicName) -> bool {
+        let entries = self.subscriptions.entries.iter().zip(&self.covered_by);
+        entries
+            .filter(|(_, cover)| self.statuses[**cover] == SubscriptionStatus::Granted)
+            .any(|(entry, _)| {
+                id.is_none_or(|id| id == entry.id) && entry.spec.filter.matches(topic)
+            })
+    }
+
+    /// Returns whether all requests have been sent and acknowledged.
+    pub(super) fn is_idle(&self) -> bool {
+        self.requests.is_empty() && self.backlog.is_empty()
+    }
+
+    /// Returns the status of each source.
+    pub(super) fn statuses(&self) -> impl Iterator<Item = (usize, SubscriptionStatus)> + '_ {
+        let entries = self.subscriptions.entries.iter().zip(&self.covered_by);
+        entries.flat_map(move |(entry, cover)| {
+            let status = self.statuses[*cover];
+            entry.sources.iter().map(move |source| (*source, status))
+        })
+    }
+
+    /// Returns the filters that the broker has refused.
+    pub(super) fn refused(&self) -> impl Iterator<Item = &TopicFilter> {
+        let entries = self.subscriptions.filters().zip(&self.statuses);
+        entries.filter_map(|(filter, status)| {
+            matches!(status, SubscriptionStatus::Refused(_)).then_some(filter)
+        })
+    }
+}
+
+/// Returns the index of the widest eligible, non-shared filter that contains the given one, or else
+/// the given index.
+fn widest_cover(
+    entries: &[SubscriptionEntry],
+    index: usize,
+    is_eligible: impl Fn(usize) -> bool,
+) -> usize {
+    let own = &entries[index].spec.filter;
+    if own.is_shared() {
+        return index;
+    }
+    let mut best = index;
+    for (other, entry) in entries.iter().enumerate() {
+        let filter = &entry.spec.filter;
+        if is_eligible(other) && !filter.is_shared() && filter.contains(&entries[best].spec.filter)
+        {
+            best = other;
+        }
+    }
+    best
+}
+
+fn rejection_reason(code: ReasonCode) -> &'static str {
+    match code {
+        ReasonCode::NotAuthorized => "the broker rejected the subscription: not authorized",
+        ReasonCode::TopicFilterInvalid => {
+            "the broker rejected the subscription: invalid topic filter"
+        }
+        ReasonCode::QuotaExceeded => "the broker rejected the subscription: quota exceeded",
+        ReasonCode::SharedSubscriptionsNotSupported => {
+            "the broker does not support shared subscriptions"
+        }
+        ReasonCode::WildcardSubscriptionsNotSupported => {
+            "the broker does not support wildcard subscriptions"
+        }
+        _ => "the broker rejected the subscription",
+    }
+}
+
+#[cfg(test)]
+mod tests;

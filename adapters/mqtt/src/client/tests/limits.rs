@@ -1,0 +1,144 @@
+//! Tests that the client obeys the limits in the broker's CONNACK.
+
+use std::num::NonZeroU16;
+
+use weida_bridge::Outcome;
+
+use super::peer::id;
+use super::*;
+use crate::codec::{Ack, Packet, QoS, ReasonCode};
+use crate::config::QosCap;
+
+#[tokio::test(start_paused = true)]
+async fn the_brokers_receive_maximum_is_obeyed() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 64);
+    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (_, mut peer) = fixture.next_dial().await;
+    peer.accept_with(|connack| connack.properties.receive_maximum = NonZeroU16::new(10))
+        .await;
+    let mut outcomes = Vec::new();
+    for n in 0..30 {
+        let message = envelope("a", &n.to_string());
+        outcomes.push(out.push(message));
+    }
+    let mut open = std::collections::VecDeque::new();
+    for _ in 0..10 {
+        open.push_back(peer.expect_publish().await.packet_id.unwrap());
+    }
+    for _ in 0..20 {
+        peer.expect_idle().await;
+        peer.puback(open.pop_front().unwrap(), ReasonCode::Success)
+            .await;
+        open.push_back(peer.expect_publish().await.packet_id.unwrap());
+    }
+    for packet_id in open {
+        peer.puback(packet_id, ReasonCode::Success).await;
+    }
+    for outcome in outcomes {
+        assert_eq!(outcome.await, Outcome::Receipt);
+    }
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_above_the_maximum_qos_fails_or_is_lowered() {
+    for (cap, state) in [
+        (
+            QosCap::Refuse,
+            ConnectionState::Failed("the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"".into()),
+        ),
+        (QosCap::Lower, ConnectionState::Connected),
+    ] {
+        let route_table = MemoryRouteTable::new();
+        let out = route_table.add_egress("out", 8);
+        let mut broker = broker();
+        broker.options.mqtt.qos_cap = cap;
+        let mut fixture = Fixture::start(broker, route_table, Vec::new(), vec![sink("out", 2)]);
+        let (_, mut peer) = fixture.next_dial().await;
+        peer.accept_with(|connack| connack.properties.maximum_qos = Some(QoS::AtLeastOnce))
+            .await;
+        peer.expect_idle().await;
+        assert_eq!(fixture.route_table.state_of("out"), Some(state));
+        let _outcome = out.push(envelope("a", "1"));
+        if cap == QosCap::Lower {
+            assert_eq!(peer.expect_publish().await.qos, QoS::AtLeastOnce);
+        } else {
+            peer.expect_idle().await;
+        }
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retaining_route_needs_retain_available() {
+    for available in [true, false] {
+        let route_table = MemoryRouteTable::new();
+        let out = route_table.add_egress("out", 8);
+        let mut retaining = sink("out", 1);
+        retaining.to.retain = true;
+        let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![retaining]);
+        let (_, mut peer) = fixture.next_dial().await;
+        peer.accept_with(|connack| connack.properties.retain_available = Some(available))
+            .await;
+        let _outcome = out.push(envelope("a", "1"));
+        if available {
+            assert!(peer.expect_publish().await.retain);
+        } else {
+            peer.expect_idle().await;
+            let reason = "the broker does not support retained messages; remove to.retain";
+            assert_eq!(
+                fixture.route_table.state_of("out"),
+                Some(ConnectionState::Failed(reason.into()))
+            );
+        }
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_keep_alive_and_topic_alias_maximum_apply() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 0)]);
+    let (_, mut peer) = fixture.next_dial().await;
+    peer.accept_with(|connack| {
+        connack.properties.server_keep_alive_secs = Some(12);
+        connack.properties.topic_alias_maximum = Some(1);
+    })
+    .await;
+    for has_alias in [false, true] {
+        drop(out.push(envelope("a", "1")).await);
+        let publish = peer.expect_publish().await;
+        assert!(publish.properties.topic_alias.is_some());
+        assert_eq!(publish.topic.is_empty(), has_alias);
+    }
+    let start = Instant::now();
+    // The broker stays silent: 12 s until the ping, and 6 s of timeout.
+    fixture.next_dial().await;
+    let waited = start.elapsed().as_secs();
+    assert!((17..=18).contains(&waited), "{waited}");
+    fixture.stop().await;
+}
+
+/// Mosquitto 2.0.11 does this under load. Disconnecting would only make it resend the same excess.
+#[tokio::test(start_paused = true)]
+async fn broker_that_exceeds_our_receive_maximum_is_tolerated() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    probe.hold();
+    let mut broker = broker();
+    broker.options.mqtt.receive_maximum = Count::new(2);
+    let mut fixture = Fixture::start(broker, route_table, vec![source("in", "#", 1)], Vec::new());
+    let mut peer = fixture.connected(false).await;
+    for packet_id in 1..=5 {
+        peer.publish("a", "x", QoS::AtLeastOnce, packet_id).await;
+    }
+    peer.expect_idle().await;
+    probe.release_all();
+    for packet_id in 1..=5 {
+        let puback = Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success));
+        assert_eq!(peer.next().await, Some(puback));
+    }
+    fixture.stop().await;
+}

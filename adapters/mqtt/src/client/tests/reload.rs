@@ -1,0 +1,140 @@
+//! Reloads of a running client.
+
+use weida_bridge::Outcome;
+
+use super::peer::id;
+use super::*;
+use crate::codec::{Ack, Packet, QoS, ReasonCode};
+
+/// The session is kept. Removed filters are unsubscribed, new ones are subscribed, and redelivered
+/// messages go to the new route of the same name.
+#[tokio::test(start_paused = true)]
+async fn reload_changes_routes_and_keeps_the_session() {
+    let route_table = MemoryRouteTable::new();
+    let first = route_table.add_ingress("one", Outcome::Receipt);
+    first.stall();
+    route_table.add_ingress("gone", Outcome::Receipt);
+    let down = route_table.add_egress("down", 8);
+    let sources = vec![source("one", "a/#", 1), source("gone", "x/#", 1)];
+    let mut fixture = Fixture::start(
+        broker(),
+        route_table.clone(),
+        sources,
+        vec![sink("down", 1)],
+    );
+    let mut peer = fixture.connected(false).await;
+    peer.expect_idle().await;
+    // This message is queued for the stalled route.
+    peer.publish("a/1", "waits", QoS::AtLeastOnce, 7).await;
+    peer.expect_idle().await;
+    let unfinished = down.push(envelope("v.1", "open"));
+    let open = peer.expect_publish().await;
+
+    let second = route_table.add_ingress("one", Outcome::Receipt);
+    let third = route_table.add_ingress("two", Outcome::Receipt);
+    let more = route_table.add_egress("more", 8);
+    fixture.reload(
+        vec![source("two", "b/#", 1), source("one", "a/#", 1)],
+        vec![sink("down", 1), sink("more", 1)],
+        &["down"],
+    );
+    // The connection waits for what is in flight, so that nothing is sent twice.
+    peer.expect_idle().await;
+    peer.acknowledge(&open).await;
+    assert_eq!(unfinished.await, Outcome::Receipt);
+    assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+    let mut peer = fixture.connected(true).await;
+    let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
+        panic!("expected UNSUBSCRIBE for the removed filter");
+    };
+    let filters: Vec<_> = unsubscribe.filters.iter().collect();
+    assert_eq!(filters.len(), 1);
+    assert_eq!(peer.subscribes.len(), 2, "subscribing comes first");
+    // The broker redelivers the unacknowledged message.
+    peer.publish("a/1", "waits", QoS::AtLeastOnce, 7).await;
+    peer.publish("b/1", "new", QoS::AtLeastOnce, 8).await;
+    assert_eq!(second.next().await.payload, "waits");
+    assert_eq!(third.next().await.payload, "new");
+    for packet_id in [7, 8] {
+        let puback = Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success));
+        assert_eq!(peer.next().await, Some(puback));
+    }
+    assert_eq!(first.seen(), 0);
+    for probe in [&down, &more] {
+        let outcome = probe.push(envelope("v.2", "shut"));
+        let publish = peer.expect_publish().await;
+        peer.puback(publish.packet_id.unwrap(), ReasonCode::Success)
+            .await;
+        assert_eq!(outcome.await, Outcome::Receipt);
+    }
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn changing_the_client_id_needs_a_restart() {
+    let route_table = MemoryRouteTable::new();
+    let mut fixture = Fixture::start(broker(), route_table.clone(), Vec::new(), Vec::new());
+    let mut peer = fixture.connected(false).await;
+    let mut next = config(broker(), Vec::new(), Vec::new());
+    next.broker.options.mqtt.client_id = Some("other".into());
+    let prepared = fixture
+        .client
+        .prepare(&next, &route_table.context(), Vec::new());
+    let error = prepared.err().unwrap();
+    assert!(error.needs_restart);
+    assert_eq!(error.key.as_deref(), Some("broker.b.mqtt.client_id"));
+    peer.expect_idle().await;
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_route_of_a_broker_starts_a_stored_session() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let route_table = MemoryRouteTable::new();
+    let mut fixture = Fixture::start_with_store(
+        &store,
+        broker(),
+        route_table.clone(),
+        Vec::new(),
+        Vec::new(),
+    )
+    .await;
+    let mut peer = fixture.connected(false).await;
+    peer.expect_idle().await;
+    assert!(peer.connect.as_ref().unwrap().clean_start);
+
+    route_table.add_ingress("in", Outcome::Receipt);
+    fixture.reload(vec![source("in", "a/#", 1)], Vec::new(), &[]);
+    assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+    let mut peer = fixture.connected(false).await;
+    peer.expect_subscribe().await;
+    assert!(!peer.connect.unwrap().clean_start);
+    fixture.kill().await;
+    assert!(
+        stored(&store)
+            .await
+            .has_filter("gw", &TopicFilter::parse("a/#").unwrap())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn re_added_broker_restores_its_stored_session() {
+    let (store, route_table) = (
+        Arc::new(MemoryStore::new(1 << 16, 1 << 24)),
+        MemoryRouteTable::new(),
+    );
+    let (cx, name) = (context(&route_table, Some(&store)), "b".into());
+    let (mut first, lease) = lease_broker(&cx, &name).await.unwrap().unwrap();
+    first.session("b", "gw").0.save_session("b", "gw");
+    let error = lease_broker(&cx, &name).await.unwrap_err();
+    assert!(error.message.contains("still shutting down"), "{error}");
+
+    let stop = CancellationToken::new();
+    stop.cancel();
+    lease
+        .write(&first.writer, BodyRefCounts::default(), stop)
+        .await
+        .unwrap();
+    let (second, _) = lease_broker(&cx, &name).await.unwrap().unwrap();
+    assert!(second.client_ids().eq(["gw"]));
+}

@@ -1,0 +1,316 @@
+//! State shared by all connections of one listener.
+
+use std::net::Ipv4Addr;
+use std::num::{NonZeroU16, NonZeroU32};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use weida_bridge::handshake::HandshakeLimiter;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::{ComponentContext, Principal, SessionKey, SessionRef};
+
+use super::handler::{PublishHandler, PublishHandlerFactory};
+use super::limiter::ConnectionLimiter;
+use super::listener_state::ListenerState;
+use crate::acl::{AccessDenied, Permissions, ResponseTopics};
+use crate::auth::{ClientAddr, ClientIdentity, PasswordVerifier};
+use crate::codec::{Connect, QoS, Version};
+use crate::config::{
+    ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ParsedAclRule, QueueFull,
+    QueueLimits, SessionExpiry, TransientDedup,
+};
+use crate::metrics::ListenerMetrics;
+use crate::router::Router;
+use crate::session::{
+    ConnectionHandle, ConnectionInfo, NEVER_EXPIRES, SessionSettings, SessionTable, TableKey,
+    WillPublisher,
+};
+use crate::state::{ServerLimits, ZeroKeepAlive};
+
+/// Maximum number of publishes that may wait for their routes after their clients have
+/// disconnected.
+const MAX_FINISHING: usize = 65_536;
+
+/// One listener under one configuration. A reload replaces the whole value.
+pub(crate) struct ServerContext<I> {
+    pub(crate) config: Listener,
+    pub(crate) limits: Limits,
+    pub(crate) protocol_limits: ServerLimits,
+    pub(crate) queue: QueueLimits,
+    pub(crate) name: Arc<str>,
+    pub(crate) group: Arc<str>,
+    pub(crate) metrics: Arc<ListenerMetrics>,
+    /// Keeps the listener's series in the registry.
+    pub(crate) scope: Arc<MetricsScope>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) sessions: Arc<SessionTable>,
+    pub(crate) limiter: Arc<ConnectionLimiter>,
+    pub(crate) acl: Arc<[ParsedAclRule]>,
+    pub(crate) passwords: Option<Arc<PasswordVerifier>>,
+    pub(crate) tls: Option<TlsAcceptor>,
+    pub(crate) handshakes: Arc<HandshakeLimiter>,
+    /// Slots for connections that only get a negative CONNACK.
+    pub(crate) rejection_slots: Arc<Semaphore>,
+    /// Whether a store is configured.
+    pub(crate) durable: bool,
+    /// Whether any message can reach a subscriber of this listener.
+    pub(crate) can_deliver: bool,
+    pub(crate) finisher: Arc<PublishFinisher>,
+    pub(crate) cx: ComponentContext,
+    pub(crate) handlers: Arc<I>,
+    /// The holder of the listener's current context.
+    pub(crate) state: Weak<ListenerState<I>>,
+    /// Whether a reload has replaced this context.
+    pub(crate) replaced: AtomicBool,
+}
+
+impl<I> ServerContext<I> {
+    /// Returns the listener's current context if a reload has replaced this one.
+    pub(crate) fn successor(&self) -> Option<Arc<Self>> {
+        match self.replaced.load(Ordering::Acquire) {
+            true => self.state.upgrade().map(|state| state.current()),
+            false => None,
+        }
+    }
+
+    /// Returns the permissions of a connected client under this configuration.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no ACL rule admits the client.
+    pub(crate) fn access_of(
+        &self,
+        attachment: &ConnectionHandle,
+    ) -> Result<Permissions, AccessDenied> {
+        let key = attachment.session().key();
+        let tenant = self.config.tenant();
+        let login = attachment.login();
+        let access = Permissions::resolve(&self.acl, &self.name, tenant, login, &key.client_id)?;
+        let has_response_info = self.config.options.mqtt.response_information;
+        Ok(
+            access
+                .with_response_topics(has_response_info.then(|| ResponseTopics::for_session(key))),
+        )
+    }
+
+    /// Returns whether the session limit is reached, counting offline sessions too.
+    pub(crate) fn is_full(&self) -> bool {
+        let metrics = &self.metrics;
+        let count = metrics.sessions.get() + metrics.sessions_offline.get();
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        count >= self.config.max_sessions() || self.sessions.len() >= self.limits.max_sessions.get()
+    }
+
+    /// Returns the Session Expiry Interval that a CONNECT requests, in seconds. MQTT 3.1.1 has
+    /// none, so the listener's setting applies.
+    pub(crate) fn requested_expiry(&self, connect: &Connect) -> u32 {
+        match connect.version {
+            Version::V5 => connect.properties.session_expiry_secs.unwrap_or_default(),
+            Version::V311 if connect.clean_start => 0,
+            Version::V311 => seconds(
+                self.config
+                    .options
+                    .mqtt
+                    .v3_session_expiry
+                    .or(self.config.options.session_expiry_max),
+            ),
+        }
+    }
+
+    /// Returns the granted expiry in seconds for a client that requested `requested`.
+    pub(crate) fn session_expiry(&self, requested: u32, principal: &Principal) -> u32 {
+        if principal.is_anonymous() && !self.config.options.anonymous_sessions {
+            return 0;
+        }
+        requested.min(seconds(self.config.options.session_expiry_max))
+    }
+
+    /// Returns whether sessions are written to the store.
+    pub(super) fn persists_sessions(&self) -> bool {
+        self.durable && self.config.options.mqtt.durable_sessions != DurableSessions::Process
+    }
+
+    /// Returns whether QoS 2 identifiers of non-persistent sessions are stored, to detect
+    /// duplicates across restarts.
+    pub(crate) fn persists_qos2_ids(&self) -> bool {
+        self.durable && self.config.options.mqtt.qos2_transient_dedup == TransientDedup::Durable
+    }
+
+    /// Returns the settings for a new session of `principal`.
+    pub(crate) fn session_settings(&self, principal: &Principal) -> SessionSettings {
+        SessionSettings {
+            queue: self.queue_for(principal),
+            metrics: Arc::clone(&self.metrics),
+            router: Arc::downgrade(&self.router),
+            durable: self.persists_sessions(),
+            transient_dedup: self.persists_qos2_ids(),
+        }
+    }
+
+    /// Returns the queue limits for `principal`. Only principals in `queue_block_for` may block
+    /// publishers.
+    fn queue_for(&self, principal: &Principal) -> QueueLimits {
+        let mut queue = self.queue;
+        let mut may_block = self.config.options.mqtt.queue_block_for.iter();
+        if queue.full == QueueFull::Block
+            && !may_block.any(|pattern| pattern.matches(principal.as_str()))
+        {
+            queue.full = QueueFull::DropNewest;
+        }
+        queue
+    }
+}
+
+impl<I: PublishHandlerFactory> ServerContext<I> {
+    /// Returns the key that identifies a session within this listener's group.
+    pub(crate) fn table_key(&self, principal: &Principal, client_id: &Arc<str>) -> TableKey {
+        let principal = match self.config.options.client_id_scope {
+            ClientIdScope::Global => None,
+            ClientIdScope::Principal => Some(principal.clone()),
+        };
+        TableKey::new(Arc::clone(&self.group), principal, Arc::clone(client_id))
+    }
+
+    /// Describes a connection for its session. `remote` is `None` for a session restored from the
+    /// store.
+    pub(crate) fn connection_info(
+        self: &Arc<Self>,
+        login: ClientIdentity,
+        access: Permissions,
+        client_id: &Arc<str>,
+        remote: Option<ClientAddr>,
+    ) -> ConnectionInfo {
+        let response_prefix = self.config.options.mqtt.response_information.then(|| {
+            let principal = login.principal.clone();
+            ResponseTopics::for_session(&SessionKey::new(
+                Arc::clone(&self.group),
+                principal,
+                Arc::clone(client_id),
+            ))
+        });
+        let session_ref = SessionRef {
+            adapter: "mqtt",
+            listener: Arc::clone(&self.name),
+            principal: Some(login.principal.clone()),
+            client_id: Arc::clone(client_id),
+            address: remote.map(ClientAddr::to_text),
+        };
+        ConnectionInfo {
+            login: Arc::new(login),
+            access: Arc::new(access.with_response_topics(response_prefix)),
+            session_ref: Arc::new(session_ref),
+            peer_addr: remote.unwrap_or_else(|| ClientAddr::Net((Ipv4Addr::UNSPECIFIED, 0).into())),
+            will_publisher: Weak::clone(&self.state) as Weak<dyn WillPublisher>,
+        }
+    }
+}
+
+/// Converts an expiry to a Session Expiry Interval.
+fn seconds(expiry: Option<SessionExpiry>) -> u32 {
+    match expiry.unwrap_or(SessionExpiry::ZERO) {
+        SessionExpiry::Never => NEVER_EXPIRES,
+        SessionExpiry::After(time) => u32::try_from(time.as_secs())
+            .unwrap_or(NEVER_EXPIRES)
+            .min(NEVER_EXPIRES - 1),
+    }
+}
+
+impl<I> std::fmt::Debug for ServerContext<I> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ServerContext")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Waits for the routes' results of publishes whose client has disconnected.
+///
+/// # Limits
+///
+/// It holds at most [`MAX_FINISHING`] publishes and a configured total size. Beyond that, publishes
+/// that no route has accepted are dropped. For the others, the connection's own task waits, which
+/// keeps its connection slot occupied.
+#[derive(Debug)]
+pub(crate) struct PublishFinisher {
+    pub(crate) tasks: TaskTracker,
+    publishes: Arc<Semaphore>,
+    kib: Arc<Semaphore>,
+    /// Cancelled when the drain times out.
+    pub(crate) abort: CancellationToken,
+}
+
+impl PublishFinisher {
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self {
+            tasks: TaskTracker::new(),
+            publishes: semaphore(MAX_FINISHING),
+            kib: semaphore(max_bytes >> 10),
+            abort: CancellationToken::new(),
+        }
+    }
+
+    /// Reserves capacity for the publishes that `intake` has in flight.
+    pub(crate) fn try_reserve(
+        &self,
+        handler: &impl PublishHandler,
+    ) -> Option<[OwnedSemaphorePermit; 2]> {
+        let kib = u32::try_from(handler.parked_bytes().div_ceil(1 << 10)).ok()?;
+        let publishes = Arc::clone(&self.publishes).try_acquire_many_owned(handler.in_flight());
+        let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib);
+        Some([publishes.ok()?, kib.ok()?])
+    }
+}
+
+fn semaphore(count: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)))
+}
+
+/// Returns the limits that a listener announces in CONNACK and enforces.
+pub(crate) fn server_limits(config: &Listener, limits: &Limits) -> ServerLimits {
+    let packet = u32::try_from(config.max_packet_bytes()).unwrap_or(u32::MAX);
+    ServerLimits {
+        receive_maximum: NonZeroU16::new(config.options.mqtt.receive_maximum.as_u16())
+            .unwrap_or(NonZeroU16::MIN),
+        max_packet_bytes: NonZeroU32::new(packet).unwrap_or(NonZeroU32::MIN),
+        max_connect_bytes: 64 << 10,
+        topic_alias_maximum: config.options.mqtt.topic_alias_max.as_u16(),
+        max_qos: QoS::from_bits(config.options.mqtt.max_qos.as_u8()).unwrap_or_default(),
+        retain_available: config.options.mqtt.retain,
+        wildcard_subscriptions: true,
+        subscription_ids: true,
+        shared_subscriptions: true,
+        keep_alive_max_secs: u16::try_from(config.options.keep_alive_max.get().as_secs())
+            .unwrap_or(u16::MAX),
+        keep_alive_zero: match config.options.mqtt.keep_alive_zero {
+            KeepAliveZero::Allow => ZeroKeepAlive::Allow,
+            KeepAliveZero::Replace => ZeroKeepAlive::Replace,
+        },
+        idle_max: config.options.mqtt.idle_max.get(),
+        max_topic_bytes: config.options.mqtt.max_topic_bytes.get(),
+        max_topic_levels: config.options.mqtt.max_levels.get(),
+        max_user_property_bytes: limits.max_meta_bytes.get(),
+        max_inflight_out: config
+            .options
+            .mqtt
+            .max_inflight_out
+            .map_or(64, |count| count.as_u16()),
+        max_inflight_out_v311: config
+            .options
+            .mqtt
+            .max_inflight_out
+            .map_or(20, |count| count.as_u16()),
+        strict_utf8: config.options.mqtt.strict_utf8,
+        #[cfg(feature = "scram")]
+        auth_method: config
+            .common
+            .auth
+            .contains(&crate::config::AuthMethod::Scram)
+            .then_some(crate::auth::scram::METHOD),
+        #[cfg(not(feature = "scram"))]
+        auth_method: None,
+    }
+}

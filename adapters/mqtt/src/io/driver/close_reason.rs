@@ -1,0 +1,102 @@
+//! Reasons for which a client connection ends, and their effect on the will and the session.
+
+use tracing::{debug, info};
+
+use crate::codec::{Disconnect, ReasonCode, Violation};
+use crate::metrics::{CloseCause, ListenerMetrics};
+use crate::session::DisconnectRequest;
+
+/// The reason for which a client connection ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CloseReason {
+    pub(crate) closed: CloseCause,
+    /// Reason code of the DISCONNECT to send to an MQTT 5 client, if any.
+    pub(crate) reason: Option<ReasonCode>,
+    /// Whether the will is published, immediately or after its delay.
+    pub(crate) publish_will: bool,
+    /// The Session Expiry Interval in the client's DISCONNECT.
+    pub(crate) expiry_secs: Option<u32>,
+}
+
+impl CloseReason {
+    pub(crate) const LOST: Self = Self::silent(CloseCause::Lost);
+
+    pub(crate) const fn silent(closed: CloseCause) -> Self {
+        Self {
+            closed,
+            reason: None,
+            publish_will: true,
+            expiry_secs: None,
+        }
+    }
+
+    pub(crate) const fn with_code(closed: CloseCause, reason: ReasonCode) -> Self {
+        Self {
+            reason: Some(reason),
+            ..Self::silent(closed)
+        }
+    }
+
+    pub(crate) fn violation(violation: Violation, metrics: &ListenerMetrics) -> Self {
+        metrics.malformed(violation.rule());
+        let reason = violation.reason_code();
+        // An MQTT 3.1.1 client gets no reason code, so the log is the only record.
+        match reason {
+            ReasonCode::QosNotSupported | ReasonCode::RetainNotSupported => {
+                info!(rule = violation.rule(), %violation, "closing connection: unsupported QoS or retain flag");
+            }
+            // Clients that vanish are common.
+            ReasonCode::KeepAliveTimeout => {
+                debug!(%violation, "closing connection: keep-alive timeout")
+            }
+            _ => {
+                info!(rule = violation.rule(), %violation, "closing connection: protocol violation")
+            }
+        }
+        let closed = match reason {
+            ReasonCode::KeepAliveTimeout => CloseCause::KeepAlive,
+            ReasonCode::PacketTooLarge => CloseCause::TooLarge,
+            ReasonCode::ReceiveMaximumExceeded => CloseCause::ReceiveMaximum,
+            ReasonCode::TopicAliasInvalid => CloseCause::Alias,
+            ReasonCode::QosNotSupported | ReasonCode::RetainNotSupported => CloseCause::Unsupported,
+            ReasonCode::MalformedPacket => CloseCause::Malformed,
+            _ => CloseCause::ProtocolError,
+        };
+        Self::with_code(closed, reason)
+    }
+}
+
+impl From<&Disconnect> for CloseReason {
+    fn from(disconnect: &Disconnect) -> Self {
+        let is_normal = disconnect.reason == ReasonCode::Success;
+        Self {
+            publish_will: !is_normal,
+            expiry_secs: disconnect.properties.session_expiry_secs,
+            ..Self::silent(if is_normal {
+                CloseCause::Client
+            } else {
+                CloseCause::ClientWithWill
+            })
+        }
+    }
+}
+
+impl From<DisconnectRequest> for CloseReason {
+    fn from(ending: DisconnectRequest) -> Self {
+        match ending {
+            DisconnectRequest::TakenOver => {
+                Self::with_code(CloseCause::TakenOver, ReasonCode::SessionTakenOver)
+            }
+            DisconnectRequest::QueueFull => {
+                Self::with_code(CloseCause::QueueFull, ReasonCode::QuotaExceeded)
+            }
+            DisconnectRequest::Killed { purged } => Self {
+                expiry_secs: purged.then_some(0),
+                ..Self::with_code(CloseCause::Admin, ReasonCode::AdministrativeAction)
+            },
+            DisconnectRequest::Shutdown => {
+                Self::with_code(CloseCause::Shutdown, ReasonCode::ServerShuttingDown)
+            }
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Takes an accepted connection through the transport handshake and CONNECT to a session.
+//!
+//! The checks run in this order: decoding, version, shutdown and limits, rate, authentication,
+//! client ID authorization, will, takeover. A rejected client therefore never disturbs an existing
+//! session.
+
+mod authorize;
+#[cfg(feature = "scram")]
+mod scram;
+mod teardown;
+mod transport;
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, debug, info_span};
+
+use self::authorize::Admitted;
+use self::teardown::{AdmittedClient, SessionGaugeGuard, run};
+use self::transport::{HandshakeSlot, Transport};
+use super::close::close;
+use super::context::ServerContext;
+use super::driver::ConnectionDriver;
+use super::handler::PublishHandlerFactory;
+use super::limiter::ConnectionPermit;
+use super::read::ReadBuffer;
+use super::rejection::{ConnectRejection, LoggedProperties};
+use super::stream::Stream;
+use super::write::WriteBuffer;
+use crate::auth::ClientAddr;
+use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
+use crate::metrics::{CloseCause, Operation, RejectionCause};
+use crate::session::DisconnectRequest;
+use crate::state::{AcceptParams, Connection};
+
+/// Serves one accepted connection until it ends.
+pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    stream: Stream,
+    remote: ClientAddr,
+    stop: CancellationToken,
+) {
+    let deadline = Instant::now() + server.config.handshake_timeout();
+    // Boxed, because the handshake needs more memory than an idle session should hold.
+    let handshake = Box::pin(Handshake::new(&server, deadline).run(stream, remote, &stop));
+    let Some((driver, connected)) = handshake.await else {
+        server.metrics.count_closed(CloseCause::Handshake);
+        return;
+    };
+    let session = connected.claim.attached.session();
+    let claimed_id = &session.key().client_id;
+    let span = info_span!("session", session = session.number(), ?claimed_id);
+    Box::pin(run(server, connected, driver, stop))
+        .instrument(span)
+        .await;
+}
+
+/// A connection whose handshake is in progress.
+struct Handshake<'a, I> {
+    server: &'a Arc<ServerContext<I>>,
+    started_at: Instant,
+    deadline: Instant,
+    read: ReadBuffer,
+    connection: Connection,
+    /// The SCRAM server-final message, to be sent in CONNACK.
+    server_proof: Option<bytes::Bytes>,
+    /// The client's address, once any PROXY header has been read.
+    remote: Option<ClientAddr>,
+}
+
+impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
+    fn new(server: &'a Arc<ServerContext<I>>, deadline: Instant) -> Self {
+        let connection = Connection::new(server.protocol_limits, deadline.into_std());
+        Self {
+            server,
+            started_at: deadline - server.config.handshake_timeout(),
+            deadline,
+            read: ReadBuffer::new(),
+            connection,
+            server_proof: None,
+            remote: None,
+        }
+    }
+
+    async fn run(
+        mut self,
+        stream: Stream,
+        remote: ClientAddr,
+        stop: &CancellationToken,
+    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+        let transport = timeout_at(self.deadline, self.open(stream, remote)).await;
+        let Ok(transport) = transport else {
+            self.server
+                .metrics
+                .refused(Operation::Connect, RejectionCause::Malformed)
+                .add(1);
+            return None;
+        };
+        let Transport {
+            mut stream,
+            remote,
+            permit,
+            mut slot,
+        } = transport?;
+        self.remote = Some(remote);
+        let connect = tokio::select! {
+            biased;
+            () = stop.cancelled() => {
+                // A client that is still in its handshake at shutdown gets no response.
+                self.server.metrics.refused(Operation::Connect, RejectionCause::Draining).add(1);
+                return None;
+            }
+            () = slot.evicted() => return self.count_eviction(),
+            read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
+                Ok(Ok(connect)) => connect,
+                Ok(Err(rejection)) => {
+                    if let (Ok(permit), Some(RejectionCause::Malformed)) = (&permit, rejection.map(|rejection| rejection.cause)) {
+                        permit.record_violation();
+                    }
+                    Box::pin(self.refuse(stream, rejection, None, slot)).await;
+                    return None;
+                }
+                Err(_) => {
+                    self.server.metrics.refused(Operation::Connect, RejectionCause::Malformed).add(1);
+                    return None;
+                }
+            },
+        };
+        let admitted = match permit {
+            Ok(permit) => self
+                .admit(&mut stream, remote, &connect, stop, &mut slot)
+                .await
+                .map(|admitted| (admitted, permit)),
+            Err(error) => Err(Some(error.into())),
+        };
+        match admitted {
+            Ok((admitted, permit)) => self.start_session(stream, &connect, admitted, permit),
+            Err(rejection) => {
+                Box::pin(self.refuse(stream, rejection, Some(&connect), slot)).await;
+                None
+            }
+        }
+    }
+
+    fn start_session(
+        mut self,
+        stream: Stream,
+        connect: &Connect,
+        admitted: Admitted,
+        permit: ConnectionPermit,
+    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+        let Admitted { claim, assigned } = admitted;
+        let access = claim.attached.access();
+        let response_prefix = access.response_topics();
+        let admission = AcceptParams {
+            session_present: claim.resumed,
+            session_expiry_secs: claim.on_disconnect.expiry_secs,
+            assigned_client_id: assigned.and_then(|id| ClientId::parse(&id).ok()),
+            authentication_data: self.server_proof.take(),
+            ordered: access.is_ordered(),
+            response_information: response_prefix
+                .filter(|_| connect.properties.request_response_information == Some(true))
+                .and_then(|prefix| Utf8Bytes::parse(prefix.as_str()).ok()),
+        };
+        let connack = self.connection.accept(admission, Instant::now().into_std());
+        self.server.metrics.packets_in(PacketType::Connect).add(1);
+        self.server.metrics.connected(connect.version).add(1);
+        debug!(
+            claimed_id = ?claim.attached.session().key().client_id,
+            version = ?connect.version,
+            labels = ?LoggedProperties(&connect.properties.user_properties),
+            "client connected"
+        );
+        let gauge = SessionGaugeGuard::new(&self.server.metrics);
+        self.server
+            .metrics
+            .handshakes
+            .observe(self.started_at.elapsed().as_secs_f64());
+        // Boxed, because a future stores its arguments twice.
+        let mut driver = Box::new(ConnectionDriver::new(
+            Arc::clone(self.server),
+            stream,
+            self.read,
+            self.connection,
+            Arc::clone(&claim.attached),
+        ));
+        let connected = AdmittedClient {
+            claim,
+            gauge,
+            permit,
+        };
+        if driver.send_connack(&connack).is_err() {
+            // The CONNACK exceeds the client's Maximum Packet Size, so the connection is unusable.
+            connected.claim.attached.close(DisconnectRequest::Shutdown);
+        }
+        Some((driver, connected))
+    }
+
+    /// Sends a negative CONNACK if the version has one, and closes. Closes immediately if a new
+    /// connection evicts this one.
+    async fn refuse(
+        mut self,
+        stream: Stream,
+        rejection: impl Into<Option<ConnectRejection>>,
+        connect: Option<&Connect>,
+        mut slot: HandshakeSlot,
+    ) {
+        let Some(rejection) = rejection.into() else {
+            return;
+        };
+        self.server
+            .metrics
+            .refused(Operation::Connect, rejection.cause)
+            .add(1);
+        rejection.log(connect, stream.certificate().as_ref());
+        self.server
+            .record_connect_rejection(rejection, connect, self.remote);
+        let mut write = WriteBuffer::default();
+        if let Some(connack) = self.connection.close(rejection.reason) {
+            // An encoding error leaves the client without a CONNACK.
+            let _: Result<usize, _> = self.connection.write(&connack, write.control());
+        }
+        tokio::select! {
+            biased;
+            () = close(stream, write) => {}
+            () = slot.evicted() => {}
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Authenticates and authorizes a CONNECT, and claims its session.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use rand::Rng;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::SessionKey;
+
+use super::super::handler::PublishHandlerFactory;
+use super::super::rejection::ConnectRejection;
+use super::super::stream::Stream;
+use super::Handshake;
+use super::transport::HandshakeSlot;
+use crate::acl::{AccessDenied, Permissions};
+use crate::auth::{self, AuthError, ClientAddr, ClientIdentity, Credentials};
+use crate::codec::{Connect, ReasonCode, Will};
+use crate::metrics::RejectionCause;
+use crate::session::{
+    AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, SessionGuard, SessionRequest,
+    StoreHealth,
+};
+
+/// A session that is claimed but not served yet.
+pub(super) struct Admitted {
+    pub(super) claim: SessionGuard,
+    pub(super) assigned: Option<String>,
+}
+
+impl<I: PublishHandlerFactory> Handshake<'_, I> {
+    /// Decides whether a CONNECT gets a session. The order of the checks reveals as little as
+    /// possible to unauthenticated clients.
+    pub(super) async fn admit(
+        &mut self,
+        stream: &mut Stream,
+        remote: ClientAddr,
+        connect: &Connect,
+        stop: &CancellationToken,
+        slot: &mut HandshakeSlot,
+    ) -> Result<Admitted, Option<ConnectRejection>> {
+        let server = self.server;
+        let reject = |reason, cause| Some(ConnectRejection { reason, cause });
+        if stop.is_cancelled() {
+            return Err(reject(
+                ReasonCode::ServerUnavailable,
+                RejectionCause::Draining,
+            ));
+        }
+        let user = connect.user_name.as_ref().map(|name| name.as_str());
+        if user.is_some_and(|user| user.len() > 128)
+            || connect
+                .password
+                .as_ref()
+                .is_some_and(|password| password.expose().len() > 512)
+        {
+            return Err(reject(
+                ReasonCode::BadUserNameOrPassword,
+                RejectionCause::NotAuthenticated,
+            ));
+        }
+        let requested_id = connect.client_id.as_str();
+        let now = Instant::now();
+        if !server.limiter.may_log_in(remote.ip(), user, now)
+            || server.limiter.is_key_banned(remote.ip(), requested_id, now)
+        {
+            return Err(reject(ReasonCode::Banned, RejectionCause::Banned));
+        }
+        let accepted = self
+            .authenticate(stream, remote, connect, user, slot)
+            .await?;
+        if requested_id.len() > server.config.options.mqtt.max_client_id_bytes.get() {
+            return Err(reject(
+                ReasonCode::ClientIdentifierNotValid,
+                RejectionCause::NameTooLong,
+            ));
+        }
+        let assigned = requested_id.is_empty().then(assigned_client_id);
+        let client_id: Arc<str> = assigned.as_deref().unwrap_or(requested_id).into();
+        let tenant = server.config.tenant();
+        let access = Permissions::resolve(&server.acl, &server.name, tenant, &accepted, &client_id)
+            .map_err(|denied| match denied {
+                AccessDenied::NoRule => {
+                    reject(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+                }
+                AccessDenied::ClientId => reject(
+                    ReasonCode::ClientIdentifierNotValid,
+                    RejectionCause::NotAuthorized,
+                ),
+            })?;
+        if let Some(will) = &connect.will
+            && (will.topic.is_reserved()
+                || !access.may_set_will(&will.topic)
+                || (will.retain && !access.may_retain(&will.topic)))
+        {
+            return Err(reject(
+                ReasonCode::NotAuthorized,
+                RejectionCause::NotAuthorized,
+            ));
+        }
+        let key = server.table_key(&accepted.principal, &client_id);
+        if !server.sessions.contains(&key) && server.is_full() {
+            return Err(reject(ReasonCode::QuotaExceeded, RejectionCause::Limit));
+        }
+        let expiry_secs =
+            server.session_expiry(server.requested_expiry(connect), &accepted.principal);
+        if expiry_secs > 0 && server.persists_sessions() {
+            // Do not start a session that cannot be persisted. With a full store, existing sessions
+            // may still resume and drain their messages.
+            match server.sessions.journal().health() {
+                StoreHealth::Failing => {
+                    return Err(reject(
+                        ReasonCode::ServerUnavailable,
+                        RejectionCause::Internal,
+                    ));
+                }
+                StoreHealth::Full if !server.sessions.contains(&key) => {
+                    return Err(reject(ReasonCode::QuotaExceeded, RejectionCause::Limit));
+                }
+                StoreHealth::Full | StoreHealth::Healthy => {}
+            }
+        }
+        let request = SessionRequest {
+            clean_start: connect.clean_start,
+            persistent: expiry_secs > 0,
+            settings: server.session_settings(&accepted.principal),
+            key: SessionKey::new(
+                Arc::clone(&server.group),
+                accepted.principal.clone(),
+                client_id,
+            ),
+            info: server.connection_info(accepted, access, &key.client_id, Some(remote)),
+            table_key: key,
+        };
+        let claim = server.sessions.acquire(&request).await;
+        let mut claim =
+            claim.map_err(|refused| Some(self.claim_rejection(refused, remote, requested_id)))?;
+        if claim.took_over {
+            server.metrics.takeovers_same.add(1);
+        }
+        let token = claim.persist(DisconnectPolicy {
+            expiry_secs,
+            will: connect.will.as_ref().map(detached).map(Box::new),
+            keep_will_stored: false,
+        });
+        let mut waiter = CommitWaiter::new(server.sessions.journal());
+        let committed = poll_fn(|cx| waiter.poll(token, cx));
+        if token != JournalToken::COMMITTED && timeout_at(self.deadline, committed).await.is_err() {
+            // The client is rejected, so dropping the claim undoes this attempt.
+            return Err(reject(
+                ReasonCode::ServerUnavailable,
+                RejectionCause::Internal,
+            ));
+        }
+        claim.confirm();
+        Ok(Admitted { claim, assigned })
+    }
+
+    #[cfg_attr(
+        not(feature = "scram"),
+        expect(
+            clippy::needless_pass_by_ref_mut,
+            unused_variables,
+            reason = "only SCRAM exchanges further packets"
+        )
+    )]
+    async fn authenticate(
+        &mut self,
+        stream: &mut Stream,
+        remote: ClientAddr,
+        connect: &Connect,
+        user: Option<&str>,
+        slot: &mut HandshakeSlot,
+    ) -> Result<ClientIdentity, Option<ConnectRejection>> {
+        #[cfg(feature = "scram")]
+        if connect.properties.authentication_method.is_some() {
+            return Box::pin(self.authenticate_scram(stream, remote, connect, slot)).await;
+        }
+        let certificate = stream.certificate();
+        let login = Credentials {
+            user_name: user,
+            password: connect.password.as_ref().map(|password| password.expose()),
+            certificate: certificate.as_ref(),
+            from: remote,
+        };
+        let check = auth::authenticate(
+            &self.server.config.common.auth,
+            login,
+            self.server.passwords.as_ref(),
+        );
+        let started_at = Instant::now();
+        let accepted = check.await;
+        self.server
+            .metrics
+            .logins
+            .observe(started_at.elapsed().as_secs_f64());
+        accepted.map_err(|denied| match denied {
+            AuthError::Busy => Some(ConnectRejection {
+                reason: ReasonCode::ServerBusy,
+                cause: RejectionCause::RateLimited,
+            }),
+            AuthError::NotAuthenticated => {
+                self.server
+                    .limiter
+                    .login_failed(remote.ip(), user, Instant::now());
+                Some(ConnectRejection {
+                    reason: ReasonCode::BadUserNameOrPassword,
+                    cause: RejectionCause::NotAuthenticated,
+                })
+            }
+        })
+    }
+
+    fn claim_rejection(
+        &self,
+        refused: AcquireError,
+        remote: ClientAddr,
+        requested_id: &str,
+    ) -> ConnectRejection {
+        match refused {
+            AcquireError::OtherPrincipal => {
+                self.server.metrics.takeovers_other.add(1);
+                ConnectRejection {
+                    reason: ReasonCode::ClientIdentifierNotValid,
+                    cause: RejectionCause::ClientIdInUse,
+                }
+            }
+            AcquireError::Flapping => {
+                self.server
+                    .limiter
+                    .ban_key(remote.ip(), requested_id, Instant::now());
+                ConnectRejection {
+                    reason: ReasonCode::Banned,
+                    cause: RejectionCause::Banned,
+                }
+            }
+            AcquireError::Busy => ConnectRejection {
+                reason: ReasonCode::ServerBusy,
+                cause: RejectionCause::Internal,
+            },
+            AcquireError::Limit => ConnectRejection {
+                reason: ReasonCode::QuotaExceeded,
+                cause: RejectionCause::Limit,
+            },
+        }
+    }
+}
+
+/// Copies a will, so that it does not keep the CONNECT packet's buffer alive.
+fn detached(will: &Will) -> Will {
+    let mut will = will.clone();
+    will.topic = will.topic.detached();
+    will.payload = bytes::Bytes::copy_from_slice(&will.payload);
+    will
+}
+
+/// Generates a client ID: `auto-` followed by 128 random bits in base 62.
+fn assigned_client_id() -> String {
+    const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let mut number: u128 = rand::rng().random();
+    let mut id = String::from("auto-");
+    for _ in 0..22 {
+        id.push(char::from(BASE62[(number % 62) as usize]));
+        number /= 62;
+    }
+    id
+}

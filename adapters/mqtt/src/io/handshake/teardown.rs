@@ -1,0 +1,182 @@
+//! Runs a session and cleans up after it. Its resources are released before waiting for the client
+//! to close.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::super::close::close;
+use super::super::context::{PublishFinisher, ServerContext};
+use super::super::driver::{CloseReason, ConnectionDriver, ReleasedConnection, UnackedPublishes};
+use super::super::handler::{PublishHandler, PublishHandlerFactory};
+use super::super::limiter::ConnectionPermit;
+use super::super::stream::Stream;
+use super::super::write::WriteBuffer;
+use crate::config::WillOnShutdown;
+use crate::metrics::{CloseCause, ListenerMetrics};
+use crate::session::{DisconnectRequest, SessionGuard};
+use crate::state::Connection;
+
+/// An admitted client whose session is about to be served.
+pub(super) struct AdmittedClient {
+    pub(super) claim: SessionGuard,
+    pub(super) gauge: SessionGaugeGuard,
+    pub(super) permit: ConnectionPermit,
+}
+
+/// Counts one session in the connected gauge. If it is dropped without a close reason, its task has
+/// panicked, and an internal error is counted.
+pub(super) struct SessionGaugeGuard {
+    metrics: Arc<ListenerMetrics>,
+    has_ended: bool,
+}
+
+impl SessionGaugeGuard {
+    pub(super) fn new(metrics: &Arc<ListenerMetrics>) -> Self {
+        metrics.session_connected();
+        Self {
+            metrics: Arc::clone(metrics),
+            has_ended: false,
+        }
+    }
+
+    fn record_close(&mut self, closed: CloseCause) {
+        self.has_ended = true;
+        self.metrics.count_closed(closed);
+    }
+}
+
+impl Drop for SessionGaugeGuard {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.metrics.count_closed(CloseCause::Internal);
+        }
+        self.metrics.session_disconnected();
+    }
+}
+
+/// Serves the session, releases its resources and closes the connection.
+pub(super) async fn run<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    // Dropped last on a panic, so that the client ID is freed only after the driver has returned
+    // its messages.
+    connected: AdmittedClient,
+    mut driver: Box<ConnectionDriver<I>>,
+    stop: CancellationToken,
+) {
+    if stop.is_cancelled() {
+        // The shutdown may have been broadcast before this session was registered.
+        connected.claim.attached.close(DisconnectRequest::Shutdown);
+    }
+    let end = driver.serve().await;
+    // Boxed, because the cleanup needs more memory than an idle session should hold.
+    Box::pin(clean_up(server, connected, driver, stop, end)).await;
+}
+
+async fn clean_up<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    mut connected: AdmittedClient,
+    driver: Box<ConnectionDriver<I>>,
+    stop: CancellationToken,
+    end: CloseReason,
+) {
+    connected.gauge.record_close(end.closed);
+    if matches!(
+        end.closed,
+        CloseCause::Malformed | CloseCause::ProtocolError
+    ) {
+        connected.permit.record_violation();
+    }
+    debug!(reason = end.closed.as_str(), "connection ended");
+    let session = Arc::clone(connected.claim.attached.session());
+    let pending_will = &mut connected.claim.on_disconnect;
+    if !end.publish_will {
+        pending_will.will = None;
+    }
+    if let Some(secs) = end.expiry_secs {
+        pending_will.expiry_secs = server.session_expiry(secs, &session.key().principal);
+    }
+    if end.closed == CloseCause::QueueFull {
+        pending_will.expiry_secs = 0;
+    }
+    pending_will.keep_will_stored = stop.is_cancelled()
+        && end.closed == CloseCause::Shutdown
+        && pending_will.expiry_secs > 0
+        && session.persister().is_durable()
+        && server.config.options.mqtt.will_on_shutdown == WillOnShutdown::Keep;
+    let will = pending_will.take_immediate_will();
+    let ReleasedConnection {
+        stream,
+        write,
+        connection,
+        mut handler,
+        mut acks,
+    } = driver.release(will);
+    handler.flush(|serial, verdict| acks.settle(serial, verdict));
+    // With no route results outstanding, record the state of the exchanges now, for a client that
+    // has already reconnected.
+    let acks = (!handler.is_idle()).then_some(acks);
+    drop((connected.claim, connected.gauge));
+    if let Some(acks) = acks {
+        Box::pin(finish(&server.finisher, handler, acks)).await;
+    }
+    send_disconnect(stream, write, connection, end).await;
+}
+
+/// Passes publishes that are still in their routes to the finisher, or waits for them here if it is
+/// full.
+async fn finish<N: PublishHandler>(
+    finisher: &PublishFinisher,
+    mut handler: N,
+    mut acks: UnackedPublishes,
+) {
+    let mut permit = finisher.try_reserve(&handler);
+    if permit.is_none() {
+        // Clients that keep reconnecting while a route is full must not exhaust memory or
+        // connection slots.
+        handler.abandon();
+        handler.flush(|serial, verdict| acks.settle(serial, verdict));
+        permit = finisher.try_reserve(&handler);
+    }
+    if handler.is_idle() {
+        return;
+    }
+    let abort = finisher.abort.clone();
+    match permit {
+        Some(permit) => {
+            finisher.tasks.spawn(async move {
+                let _permit = permit;
+                tokio::select! {
+                    () = abort.cancelled() => {}
+                    () = handler.finish(|serial, verdict| acks.settle(serial, verdict)) => {}
+                }
+            });
+        }
+        None => tokio::select! {
+            () = abort.cancelled() => {}
+            () = handler.finish(|serial, verdict| acks.settle(serial, verdict)) => {}
+        },
+    }
+}
+
+async fn send_disconnect(
+    stream: Stream,
+    mut write: WriteBuffer,
+    mut connection: Connection,
+    end: CloseReason,
+) {
+    if end.closed == CloseCause::Lost {
+        return;
+    }
+    if let Some(disconnect) = end.reason.and_then(|reason| connection.close(reason)) {
+        // A DISCONNECT that exceeds the client's Maximum Packet Size is omitted.
+        let _: Result<usize, _> = connection.write(&disconnect, write.control());
+    }
+    let client_disconnected = matches!(end.closed, CloseCause::Client | CloseCause::ClientWithWill);
+    if client_disconnected && write.pending_bytes() == 0 && stream.is_raw_socket() {
+        // The client has disconnected and nothing is left to write, so lingering is unnecessary.
+        return;
+    }
+    Box::pin(close(stream, write)).await;
+}

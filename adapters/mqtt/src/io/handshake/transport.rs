@@ -1,0 +1,241 @@
+//! The steps before CONNECT is decoded: PROXY header, connection limits, TLS and WebSocket upgrade.
+
+use std::future::{pending, poll_fn};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use tokio_rustls::TlsAcceptor;
+use tracing::info;
+use weida_bridge::handshake::HandshakePermit;
+
+use super::super::handler::PublishHandlerFactory;
+use super::super::limiter::{ConnectionPermit, LimitError};
+use super::super::proxy;
+use super::super::rejection::ConnectRejection;
+use super::super::stream::{PrefixedStream, Stream};
+use super::super::upgrade::upgrade;
+use super::Handshake;
+use crate::auth::ClientAddr;
+use crate::codec::{Connect, ReasonCode};
+use crate::metrics::{Operation, RejectionCause};
+use crate::state::Event;
+
+/// An established transport that is waiting for CONNECT.
+pub(super) struct Transport {
+    pub(super) stream: Stream,
+    pub(super) remote: ClientAddr,
+    pub(super) permit: Result<ConnectionPermit, LimitError>,
+    pub(super) slot: HandshakeSlot,
+}
+
+/// The slot that a connection occupies during its handshake.
+pub(super) enum HandshakeSlot {
+    Admitted(HandshakePermit),
+    /// One of the few slots for connections that only get a negative CONNACK.
+    Rejected {
+        _permit: OwnedSemaphorePermit,
+    },
+}
+
+impl HandshakeSlot {
+    /// Waits until a newer connection evicts this one.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub(super) async fn evicted(&mut self) {
+        match self {
+            Self::Admitted(permit) => permit.evicted().await,
+            Self::Rejected { .. } => pending().await,
+        }
+    }
+}
+
+impl<I: PublishHandlerFactory> Handshake<'_, I> {
+    /// Reads the PROXY header, applies the connection limits, and performs the TLS and WebSocket
+    /// handshakes, as configured.
+    pub(super) async fn open(
+        &mut self,
+        mut stream: Stream,
+        mut remote: ClientAddr,
+    ) -> Option<Transport> {
+        let server = self.server;
+        if let ClientAddr::Net(balancer) = remote
+            && server
+                .config
+                .options
+                .proxy_protocol
+                .0
+                .contains(&balancer.ip().to_canonical())
+        {
+            stream.enable_quickack();
+            remote = ClientAddr::Net(self.read_proxy_header(&mut stream, balancer).await?);
+        }
+        let permit = server.limiter.admit(remote.ip(), Instant::now());
+        let mut slot = match &permit {
+            Ok(_) => HandshakeSlot::Admitted(server.handshakes.acquire().await?),
+            Err(error) => {
+                // A few rejected connections get a reason code. The rest of a flood is just closed.
+                let rejection_slot = Arc::clone(&server.rejection_slots).try_acquire_owned();
+                match rejection_slot {
+                    Ok(_permit) if server.tls.is_none() => HandshakeSlot::Rejected { _permit },
+                    _ => {
+                        server
+                            .metrics
+                            .refused(Operation::Connect, ConnectRejection::from(*error).cause)
+                            .add(1);
+                        return None;
+                    }
+                }
+            }
+        };
+        if server.tls.is_some() || server.config.options.mqtt.websocket.is_some() {
+            stream.enable_quickack();
+            stream = tokio::select! {
+                biased;
+                // Boxed, because these handshakes need more memory than all other steps.
+                stream = Box::pin(self.upgrade_transport(stream)) => stream?,
+                () = slot.evicted() => return self.count_eviction(),
+            };
+        }
+        Some(Transport {
+            stream,
+            remote,
+            permit,
+            slot,
+        })
+    }
+
+    /// Counts a connection that was evicted because its handshake was the oldest.
+    pub(super) fn count_eviction<T>(&self) -> Option<T> {
+        let metrics = &self.server.metrics;
+        metrics
+            .refused(Operation::Connect, RejectionCause::RateLimited)
+            .add(1);
+        None
+    }
+
+    /// Performs the TLS and WebSocket handshakes, if configured.
+    async fn upgrade_transport(&mut self, mut stream: Stream) -> Option<Stream> {
+        let server = self.server;
+        if let Some(tls) = &server.tls {
+            stream = self.accept_tls(tls, stream).await?;
+        }
+        if let Some(rules) = &server.config.options.mqtt.websocket {
+            let max = server.config.max_packet_bytes();
+            match upgrade(stream, &mut self.read, rules, max).await {
+                Ok(upgraded) => stream = upgraded,
+                Err(cause) => {
+                    server.metrics.refused(Operation::Connect, cause).add(1);
+                    return None;
+                }
+            }
+        }
+        Some(stream)
+    }
+
+    async fn read_proxy_header(
+        &mut self,
+        stream: &mut Stream,
+        remote: SocketAddr,
+    ) -> Option<SocketAddr> {
+        loop {
+            match proxy::parse(&mut self.read.bytes) {
+                proxy::ProxyHeader::Client(client) => return Some(client),
+                proxy::ProxyHeader::Local => return Some(remote),
+                proxy::ProxyHeader::Malformed => {
+                    self.server
+                        .metrics
+                        .refused(Operation::Connect, RejectionCause::Malformed)
+                        .add(1);
+                    return None;
+                }
+                proxy::ProxyHeader::NeedMore(_) => {
+                    let result = poll_fn(|cx| self.read.poll_fill(stream, cx)).await;
+                    if !matches!(result, Ok(1..)) {
+                        return None;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn accept_tls(&mut self, tls: &TlsAcceptor, stream: Stream) -> Option<Stream> {
+        let Stream::Plain(socket) = stream else {
+            return None;
+        };
+        // Buffered bytes after the PROXY header are the start of the TLS handshake.
+        let early = self.read.bytes.split().freeze();
+        match tls.accept(PrefixedStream::new(early, socket)).await {
+            Ok(tls) => Some(Stream::Tls(Box::new(tls))),
+            Err(error) => {
+                info!(%error, "TLS handshake failed");
+                self.server
+                    .metrics
+                    .refused(Operation::Connect, RejectionCause::NotAuthenticated)
+                    .add(1);
+                None
+            }
+        }
+    }
+
+    /// Reads CONNECT, buffering at most 64 KiB.
+    pub(super) async fn read_connect(
+        &mut self,
+        stream: &mut Stream,
+    ) -> Result<Box<Connect>, Option<ConnectRejection>> {
+        match self.next_event(stream).await? {
+            Event::Connect(connect) => Ok(connect),
+            // The state machine allows no other first packet.
+            _ => Err(None),
+        }
+    }
+
+    /// Reads one complete packet.
+    pub(super) async fn next_event(
+        &mut self,
+        stream: &mut Stream,
+    ) -> Result<Event, Option<ConnectRejection>> {
+        let mut has_read = false;
+        loop {
+            let now = Instant::now().into_std();
+            match self.connection.receive(&mut self.read.bytes, now) {
+                Ok(Some(event)) => return Ok(event),
+                Ok(None) if has_read => stream.enable_quickack(),
+                Ok(None) => has_read = true,
+                Err(violation) => {
+                    self.server.metrics.malformed(violation.rule());
+                    let reason = violation.reason_code();
+                    let cause = match reason {
+                        ReasonCode::UnsupportedProtocolVersion
+                        | ReasonCode::BadAuthenticationMethod
+                        | ReasonCode::QosNotSupported
+                        | ReasonCode::RetainNotSupported => RejectionCause::Unsupported,
+                        ReasonCode::PacketTooLarge => RejectionCause::TooLarge,
+                        ReasonCode::ClientIdentifierNotValid => RejectionCause::BadName,
+                        _ => RejectionCause::Malformed,
+                    };
+                    return Err(Some(ConnectRejection { reason, cause }));
+                }
+            }
+            match poll_fn(|cx| self.read.poll_fill(stream, cx)).await {
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                    return Err(Some(ConnectRejection {
+                        reason: ReasonCode::MalformedPacket,
+                        cause: RejectionCause::Malformed,
+                    }));
+                }
+                Ok(0) | Err(_) => {
+                    self.server
+                        .metrics
+                        .refused(Operation::Connect, RejectionCause::Malformed)
+                        .add(1);
+                    return Err(None);
+                }
+                Ok(_) => {}
+            }
+        }
+    }
+}

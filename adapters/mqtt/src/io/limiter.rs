@@ -1,0 +1,495 @@
+//! Connection admission: rate limits, connections per address, failed logins and bans.
+//!
+//! All tables are keyed by address and bounded. A takeover ban applies to one address and one
+//! client ID, so an attacker cannot lock other hosts out of a client ID.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::time::Instant;
+
+use crate::config::Limits;
+
+/// Maximum number of tracked addresses. Beyond it, new addresses are rejected.
+const MAX_ADDRESSES: usize = 65_536;
+/// Maximum number of tracked (address, name) pairs.
+const MAX_PAIRS: usize = 16_384;
+/// An address is banned for a minute after this many protocol violations within a minute.
+const MAX_VIOLATIONS: u32 = 20;
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Admission control shared by all MQTT listeners.
+#[derive(Debug)]
+pub(crate) struct ConnectionLimiter {
+    limits: ArcSwap<Limits>,
+    exempts_loopback: bool,
+    state: Mutex<LimiterState>,
+}
+
+#[derive(Debug, Default)]
+struct LimiterState {
+    rate_bucket: Option<TokenBucket>,
+    addresses: HashMap<IpAddr, AddressState>,
+    /// Failed logins per user and address.
+    users: HashMap<(IpAddr, Box<str>), FailureCounter>,
+    /// Takeover bans per address and client ID.
+    banned_keys: HashMap<(IpAddr, Box<str>), Instant>,
+}
+
+#[derive(Debug)]
+struct AddressState {
+    connections: usize,
+    rate_bucket: TokenBucket,
+    login_failures: FailureCounter,
+    violations: FailureCounter,
+}
+
+/// The failures within a minute, and the resulting ban.
+#[derive(Debug, Default)]
+struct FailureCounter {
+    since: Option<Instant>,
+    count: u32,
+    banned_until: Option<Instant>,
+}
+
+/// The reason for rejecting a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LimitError {
+    /// Too many new connections: 0x9F.
+    Rate,
+    /// Too many connections of this address: 0x97.
+    PerAddress,
+    /// Banned: 0x8A.
+    Banned,
+}
+
+/// Counts one connection against its address until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
+    ip: Option<IpAddr>,
+}
+
+impl ConnectionLimiter {
+    pub(crate) fn new(limits: Limits, exempts_loopback: bool) -> Arc<Self> {
+        Arc::new(Self {
+            limits: ArcSwap::from_pointee(limits),
+            exempts_loopback,
+            state: Mutex::default(),
+        })
+    }
+
+    /// Replaces the limits for future connections. Existing bans remain.
+    pub(crate) fn set_limits(&self, limits: Limits) {
+        let rate = limits.new_connections_per_second_per_ip.as_u32();
+        let (before, now) = (self.limits.swap(Arc::new(limits)), Instant::now());
+        let mut state = self.lock();
+        state.rate_bucket = None;
+        if before.new_connections_per_second_per_ip.as_u32() != rate {
+            for address in state.addresses.values_mut() {
+                address.rate_bucket = TokenBucket::full(rate, now);
+            }
+        }
+    }
+
+    /// Returns how long the accept loop should leave new connections in the kernel's backlog. Only
+    /// admitted connections count, so a host that is rejected repeatedly cannot block others.
+    pub(crate) fn accept_delay(&self, now: Instant) -> Option<Duration> {
+        let rate = self.limits.load().new_connections_per_second.as_u32();
+        let mut state = self.lock();
+        state
+            .rate_bucket
+            .get_or_insert_with(|| TokenBucket::full(rate, now))
+            .wait(now)
+    }
+
+    /// Admits and counts a connection from `ip`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is banned or a limit is reached.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        ip: IpAddr,
+        now: Instant,
+    ) -> Result<ConnectionPermit, LimitError> {
+        let permit = |ip| ConnectionPermit {
+            limiter: Arc::clone(self),
+            ip,
+        };
+        let global_bucket =
+            || TokenBucket::full(self.limits.load().new_connections_per_second.as_u32(), now);
+        let rate = self
+            .limits
+            .load()
+            .new_connections_per_second_per_ip
+            .as_u32();
+        let mut state = self.lock();
+        let state = &mut *state;
+        let Some(ip) = self.limit_key(ip) else {
+            state
+                .rate_bucket
+                .get_or_insert_with(global_bucket)
+                .charge(now);
+            return Ok(permit(None));
+        };
+        if state.addresses.len() >= MAX_ADDRESSES && !state.addresses.contains_key(&ip) {
+            state.addresses.retain(|_, address| !address.is_idle(now));
+            if state.addresses.len() >= MAX_ADDRESSES {
+                return Err(LimitError::Rate);
+            }
+        }
+        let address = state.addresses.entry(ip).or_insert_with(|| AddressState {
+            connections: 0,
+            rate_bucket: TokenBucket::full(rate, now),
+            login_failures: FailureCounter::default(),
+            violations: FailureCounter::default(),
+        });
+        if address.login_failures.is_banned(now) || address.violations.is_banned(now) {
+            return Err(LimitError::Banned);
+        }
+        if !address.rate_bucket.take(now) {
+            return Err(LimitError::Rate);
+        }
+        if address.connections >= self.limits.load().max_connections_per_ip.get() {
+            return Err(LimitError::PerAddress);
+        }
+        address.connections += 1;
+        state
+            .rate_bucket
+            .get_or_insert_with(global_bucket)
+            .charge(now);
+        Ok(permit(Some(ip)))
+    }
+
+    /// Returns whether neither the address nor the user is banned.
+    pub(crate) fn may_log_in(&self, ip: IpAddr, user: Option<&str>, now: Instant) -> bool {
+        let Some(ip) = self.limit_key(ip) else {
+            return true;
+        };
+        let state = self.lock();
+        let banned = |failures: &FailureCounter| failures.is_banned(now);
+        let user = user.and_then(|user| state.users.get(&(ip, user.into())));
+        !(state
+            .addresses
+            .get(&ip)
+            .is_some_and(|address| banned(&address.login_failures))
+            || user.is_some_and(banned))
+    }
+
+    pub(crate) fn login_failed(&self, ip: IpAddr, user: Option<&str>, now: Instant) {
+        let Some(ip) = self.limit_key(ip) else { return };
+        let ban = self.limits.load().login_ban.get();
+        let mut state = self.lock();
+        if let Some(address) = state.addresses.get_mut(&ip) {
+            address.login_failures.record(
+                self.limits.load().login_failures_per_ip.as_u32(),
+                ban,
+                now,
+            );
+        }
+        if let Some(user) = user {
+            if state.users.len() >= MAX_PAIRS {
+                state.users.retain(|_, failures| !failures.is_idle(now));
+            }
+            if state.users.len() < MAX_PAIRS {
+                let failures = state.users.entry((ip, user.into())).or_default();
+                failures.record(
+                    self.limits.load().login_failures_per_user.as_u32(),
+                    ban,
+                    now,
+                );
+            }
+        }
+    }
+
+    /// Temporarily bans `ip` from using the client ID `key`. Other addresses are not affected.
+    pub(crate) fn ban_key(&self, ip: IpAddr, key: &str, now: Instant) {
+        let Some(ip) = self.limit_key(ip) else { return };
+        let mut state = self.lock();
+        if state.banned_keys.len() >= MAX_PAIRS {
+            state.banned_keys.retain(|_, until| *until > now);
+        }
+        if state.banned_keys.len() < MAX_PAIRS {
+            state.banned_keys.insert(
+                (ip, key.into()),
+                now + self.limits.load().takeover_ban.get(),
+            );
+        }
+    }
+
+    pub(crate) fn is_key_banned(&self, ip: IpAddr, key: &str, now: Instant) -> bool {
+        let Some(ip) = self.limit_key(ip) else {
+            return false;
+        };
+        let until = self.lock().banned_keys.get(&(ip, key.into())).copied();
+        until.is_some_and(|until| until > now)
+    }
+
+    /// Returns the address that limits apply to, or `None` if it is exempt. IPv6 addresses are
+    /// grouped by /64.
+    fn limit_key(&self, ip: IpAddr) -> Option<IpAddr> {
+        let ip = ip.to_canonical();
+        if ip.is_loopback() {
+            return (!self.exempts_loopback).then_some(ip);
+        }
+        Some(match ip {
+            IpAddr::V4(_) => ip,
+            IpAddr::V6(v6) => {
+                let [a, b, c, d, ..] = v6.segments();
+                IpAddr::from([a, b, c, d, 0, 0, 0, 0])
+            }
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LimiterState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ConnectionPermit {
+    /// Records that the client violated the protocol.
+    pub(crate) fn record_violation(&self) {
+        if let Some(ip) = self.ip
+            && let Some(address) = self.limiter.lock().addresses.get_mut(&ip)
+        {
+            address
+                .violations
+                .record(MAX_VIOLATIONS, MINUTE, Instant::now());
+        }
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        if let Some(ip) = self.ip
+            && let Some(address) = self.limiter.lock().addresses.get_mut(&ip)
+        {
+            address.connections -= 1;
+        }
+    }
+}
+
+impl AddressState {
+    fn is_idle(&self, now: Instant) -> bool {
+        self.connections == 0
+            && self.login_failures.is_idle(now)
+            && self.violations.is_idle(now)
+            && self.rate_bucket.is_full(now)
+    }
+}
+
+impl FailureCounter {
+    fn is_banned(&self, now: Instant) -> bool {
+        self.banned_until.is_some_and(|until| until > now)
+    }
+
+    fn is_idle(&self, now: Instant) -> bool {
+        let stale = |at: Instant| now.saturating_duration_since(at) >= MINUTE;
+        !self.is_banned(now) && self.since.is_none_or(stale)
+    }
+
+    fn record(&mut self, max: u32, ban: Duration, now: Instant) {
+        if self.is_idle(now) {
+            *self = Self {
+                since: Some(now),
+                count: 0,
+                banned_until: None,
+            };
+        }
+        self.count += 1;
+        if self.count >= max {
+            self.banned_until = Some(now + ban);
+        }
+    }
+}
+
+/// A token bucket that holds two seconds' worth of tokens.
+#[derive(Debug)]
+struct TokenBucket {
+    per_second: f64,
+    tokens: f64,
+    refilled_at: Instant,
+}
+
+impl TokenBucket {
+    fn full(per_second: u32, now: Instant) -> Self {
+        let per_second = f64::from(per_second.max(1));
+        Self {
+            per_second,
+            tokens: per_second * 2.0,
+            refilled_at: now,
+        }
+    }
+
+    /// Takes one token if available.
+    fn take(&mut self, now: Instant) -> bool {
+        let is_available = self.wait(now).is_none();
+        if is_available {
+            self.tokens -= 1.0;
+        }
+        is_available
+    }
+
+    /// Takes one token, going into debt if necessary.
+    fn charge(&mut self, now: Instant) {
+        self.refill(now);
+        self.tokens -= 1.0;
+    }
+
+    /// Returns the time until a token is available, or `None` if one is available now.
+    fn wait(&mut self, now: Instant) -> Option<Duration> {
+        self.refill(now);
+        let missing = (self.tokens < 1.0).then_some(1.0 - self.tokens)?;
+        Some(Duration::from_secs_f64(missing / self.per_second))
+    }
+
+    fn refill(&mut self, now: Instant) {
+        let refilled = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64()
+            * self.per_second;
+        self.tokens = (self.tokens + refilled).min(self.per_second * 2.0);
+        self.refilled_at = now;
+    }
+
+    fn is_full(&self, now: Instant) -> bool {
+        let refilled = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64()
+            * self.per_second;
+        self.tokens + refilled >= self.per_second * 2.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::config::Count;
+
+    use super::*;
+
+    const REMOTE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7));
+
+    fn limiter(change: impl FnOnce(&mut Limits)) -> Arc<ConnectionLimiter> {
+        let mut limits = Limits::default();
+        change(&mut limits);
+        ConnectionLimiter::new(limits, false)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_per_address_are_limited() {
+        let limiter = limiter(|limits| limits.max_connections_per_ip = Count::new(2));
+        let now = Instant::now();
+        let first = limiter.admit(REMOTE, now).unwrap();
+        let _second = limiter.admit(REMOTE, now).unwrap();
+        assert_eq!(
+            limiter.admit(REMOTE, now).unwrap_err(),
+            LimitError::PerAddress
+        );
+        drop(first);
+        assert!(limiter.admit(REMOTE, now).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_rate_per_address_is_limited() {
+        let limiter = limiter(|limits| limits.new_connections_per_second_per_ip = Count::new(20));
+        let now = Instant::now();
+        let passed = (0..100)
+            .filter(|_| limiter.admit(REMOTE, now).is_ok())
+            .count();
+        assert_eq!(passed, 40, "a burst of two seconds");
+        assert!(
+            limiter
+                .admit(REMOTE, now + Duration::from_millis(60))
+                .is_ok()
+        );
+        let other = IpAddr::from([192, 0, 2, 8]);
+        assert!(
+            limiter.admit(other, now).is_ok(),
+            "other addresses are not affected"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_address_cannot_use_up_the_common_rate() {
+        let limiter = limiter(|limits| limits.new_connections_per_second = Count::new(100));
+        let now = Instant::now();
+        for _ in 0..10_000 {
+            assert_eq!(limiter.accept_delay(now), None);
+            let _result: Result<ConnectionPermit, LimitError> = limiter.admit(REMOTE, now);
+        }
+        let others = (0..).map(|n: u32| IpAddr::from((n + (10 << 24)).to_be_bytes()));
+        let admitted = others.take_while(|other| {
+            limiter.accept_delay(now).is_none() && limiter.admit(*other, now).is_ok()
+        });
+        assert_eq!(admitted.count(), 160, "a burst of 200, of which one had 40");
+        let delay = limiter.accept_delay(now).unwrap();
+        assert!(delay <= Duration::from_millis(10));
+        assert_eq!(limiter.accept_delay(now + delay), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_logins_ban_the_user_then_the_address() {
+        let limiter = limiter(|_| {});
+        let now = Instant::now();
+        let _permit = limiter.admit(REMOTE, now).unwrap();
+        for _ in 0..5 {
+            assert!(limiter.may_log_in(REMOTE, Some("ann"), now));
+            limiter.login_failed(REMOTE, Some("ann"), now);
+        }
+        assert!(!limiter.may_log_in(REMOTE, Some("ann"), now));
+        assert!(limiter.may_log_in(REMOTE, Some("bob"), now));
+        for _ in 0..5 {
+            limiter.login_failed(REMOTE, Some("bob"), now);
+        }
+        assert!(!limiter.may_log_in(REMOTE, Some("cid"), now));
+        assert_eq!(limiter.admit(REMOTE, now).unwrap_err(), LimitError::Banned);
+        let later = now + Duration::from_secs(61);
+        assert!(limiter.may_log_in(REMOTE, Some("ann"), later));
+        assert!(limiter.admit(REMOTE, later).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn takeover_ban_applies_to_one_client_id_and_address() {
+        let limiter = limiter(|_| {});
+        let now = Instant::now();
+        limiter.ban_key(REMOTE, "sensor-7", now);
+        assert!(limiter.is_key_banned(REMOTE, "sensor-7", now));
+        assert!(!limiter.is_key_banned(REMOTE, "sensor-8", now));
+        assert!(!limiter.is_key_banned(IpAddr::from([192, 0, 2, 8]), "sensor-7", now));
+        assert!(!limiter.is_key_banned(REMOTE, "sensor-7", now + Duration::from_secs(31)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn loopback_is_exempt_only_if_configured() {
+        let local = IpAddr::from([127, 0, 0, 1]);
+        let now = Instant::now();
+        let strict = limiter(|limits| limits.max_connections_per_ip = Count::new(1));
+        let _one = strict.admit(local, now).unwrap();
+        assert!(strict.admit(local, now).is_err());
+        let exempt = ConnectionLimiter::new(Limits::clone(&strict.limits.load()), true);
+        let permits: Vec<_> = (0..100)
+            .map(|_| exempt.admit(local, now).unwrap())
+            .collect();
+        assert_eq!(permits.len(), 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_table_of_addresses_is_bounded() {
+        let limiter = limiter(|_| {});
+        let now = Instant::now();
+        for index in 0..MAX_ADDRESSES as u32 + 10 {
+            let _result: Result<ConnectionPermit, LimitError> =
+                limiter.admit(IpAddr::from(index.to_be_bytes()), now);
+        }
+        assert!(limiter.lock().addresses.len() <= MAX_ADDRESSES);
+        let later = now + Duration::from_secs(5);
+        assert!(
+            limiter.admit(IpAddr::from([9, 9, 9, 9]), later).is_ok(),
+            "idle addresses are evicted"
+        );
+    }
+}

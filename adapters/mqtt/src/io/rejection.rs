@@ -1,0 +1,143 @@
+//! Logs and records rejected connections and operations.
+
+use std::fmt;
+
+use tracing::info;
+use weida_bridge::metrics::RefusedOp;
+use weida_bridge::{Rejection as Told, Untrusted};
+
+use super::context::ServerContext;
+use super::limiter::LimitError;
+use crate::auth::{ClientAddr, ClientCertificate};
+use crate::codec::{Connect, ReasonCode, UserProperties};
+use crate::metrics::RejectionCause;
+use crate::session::ConnectionHandle;
+
+/// The reason for rejecting a CONNECT.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConnectRejection {
+    pub(super) reason: ReasonCode,
+    pub(super) cause: RejectionCause,
+}
+
+impl ConnectRejection {
+    pub(super) const fn new(reason: ReasonCode, cause: RejectionCause) -> Self {
+        Self { reason, cause }
+    }
+
+    /// Logs the rejection, marking the values that the client merely claims. The connection's span
+    /// has the address.
+    pub(super) fn log(self, connect: Option<&Connect>, certificate: Option<&ClientCertificate>) {
+        let user = connect.and_then(|connect| connect.user_name.as_ref());
+        let user = user.map(|name| Untrusted(name.as_str()));
+        let id = connect.map(|connect| Untrusted(connect.client_id.as_str()));
+        let key = certificate.map(|certificate| Hex(certificate.spki_sha256()));
+        let subject = certificate
+            .and_then(ClientCertificate::subject)
+            .map(Untrusted);
+        info!(
+            cause = self.cause.as_str(),
+            code = %HexCode(self.reason),
+            claimed_user = user.as_ref().map(tracing::field::debug),
+            claimed_id = id.as_ref().map(tracing::field::debug),
+            certificate_key = key.as_ref().map(tracing::field::display),
+            certificate_subject = subject.as_ref().map(tracing::field::debug),
+            "connect refused"
+        );
+    }
+}
+
+impl<I> ServerContext<I> {
+    /// Records a rejected CONNECT for the admin API.
+    pub(super) fn record_connect_rejection(
+        &self,
+        rejection: ConnectRejection,
+        connect: Option<&Connect>,
+        remote: Option<ClientAddr>,
+    ) {
+        self.cx.record_rejection(&Told {
+            client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
+            address: remote.map(|remote| remote.to_string()),
+            response: Some(HexCode(rejection.reason).to_string()),
+            ..Told::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
+        });
+    }
+
+    /// Records a rejected operation of a connected client for the admin API.
+    pub(super) fn record_rejection(
+        &self,
+        client: &ConnectionHandle,
+        op: RefusedOp,
+        rejection: ConnectRejection,
+        name: Option<&str>,
+    ) {
+        let key = client.session().key();
+        self.cx.record_rejection(&Told {
+            principal: Some(key.principal.to_string()),
+            client_id: Some(key.client_id.to_string()),
+            address: client.session_ref().address.clone(),
+            name: name.map(str::to_owned),
+            response: Some(HexCode(rejection.reason).to_string()),
+            ..Told::new(&self.name, op, rejection.cause.as_str())
+        });
+    }
+}
+
+impl From<LimitError> for ConnectRejection {
+    fn from(error: LimitError) -> Self {
+        match error {
+            LimitError::Rate => Self::new(
+                ReasonCode::ConnectionRateExceeded,
+                RejectionCause::RateLimited,
+            ),
+            LimitError::PerAddress => Self::new(ReasonCode::QuotaExceeded, RejectionCause::Limit),
+            LimitError::Banned => Self::new(ReasonCode::Banned, RejectionCause::Banned),
+        }
+    }
+}
+
+/// Formats a reason code as in the specification: `0x87`.
+pub(super) struct HexCode(pub(super) ReasonCode);
+
+impl fmt::Display for HexCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:#04x}", self.0.code())
+    }
+}
+
+/// Formats the first User Properties of a CONNECT as untrusted strings.
+pub(super) struct LoggedProperties<'a>(pub(super) &'a UserProperties);
+
+/// Maximum number of logged User Properties.
+const MAX_LOGGED_PROPERTIES: usize = 8;
+
+impl fmt::Debug for LoggedProperties<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs = self.0.iter().take(MAX_LOGGED_PROPERTIES);
+        let entries = pairs.map(|(name, value)| (Untrusted(name), Untrusted(value)));
+        f.debug_map().entries(entries).finish()
+    }
+}
+
+struct Hex<T>(T);
+
+impl<T: AsRef<[u8]>> fmt::Display for Hex<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("sha256:")?;
+        self.0
+            .as_ref()
+            .iter()
+            .try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_and_key_hashes_are_formatted_as_hex() {
+        assert_eq!(HexCode(ReasonCode::NotAuthorized).to_string(), "0x87");
+        assert_eq!(Hex([0xab, 1]).to_string(), "sha256:ab01");
+    }
+}

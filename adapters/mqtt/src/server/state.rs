@@ -1,0 +1,437 @@
+//! Builds the state of each listener and route from a configuration. The state that sessions share
+//! is built once and outlasts reloads.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, mpsc};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::metrics::label;
+use weida_bridge::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
+
+use super::ListenerTask;
+use crate::auth::{PasswordFile, PasswordVerifier};
+use crate::bridge::{
+    Egress, EgressShared, IngressRoutes, PendingReplies, RouteSource, route_error,
+};
+use crate::config::{
+    AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
+    ShareStrategy,
+};
+use crate::io::{
+    self, BoundSocket, ConnectionLimiter, HandshakeLimiter, ListenerState, PublishFinisher,
+    ServerContext, server_limits,
+};
+use crate::metrics::ListenerMetrics;
+use crate::router::{RetainedMessages, RetainedQuota, Router, ShareSettings};
+use crate::session::{Journal, MemoryBudget, SessionTable};
+use crate::sys::SysTopics;
+
+/// How long a verified password is cached. Changing the password file clears the cache.
+const AUTH_CACHE_TTL: Duration = Duration::from_secs(600);
+/// Capacity of the channel that passes reloads to the server task.
+const RELOAD_CHANNEL_CAPACITY: usize = 8;
+
+/// The state that all listeners share and that outlasts reloads.
+#[derive(Debug)]
+pub(super) struct ServerState {
+    gateway: GatewayId,
+    pub(super) sessions: Arc<SessionTable>,
+    pub(super) finisher: Arc<PublishFinisher>,
+    pub(super) gate: Arc<ConnectionLimiter>,
+    pub(super) retained: Arc<RetainedQuota>,
+    /// Whether there is a store.
+    durable: bool,
+    groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
+    /// The active listeners, in configuration order.
+    listeners: Mutex<Vec<ListenerHandle>>,
+    pub(super) changes: mpsc::Sender<ReloadTasks>,
+}
+
+/// A handle to an active listener.
+#[derive(Debug)]
+pub(super) struct ListenerHandle {
+    pub(super) site: Arc<ListenerState<IngressRoutes>>,
+    pub(super) address: Bind,
+    /// Closes the listening socket.
+    pub(super) closing: CancellationToken,
+}
+
+impl ListenerHandle {
+    /// Pairs a listener with its socket. It accepts connections once the second value runs.
+    pub(super) fn new(
+        site: Arc<ListenerState<IngressRoutes>>,
+        socket: BoundSocket,
+    ) -> (Self, ListenerTask) {
+        let (closing, address) = (CancellationToken::new(), socket.addr.clone());
+        let task = ListenerTask {
+            listener: io::AcceptLoop::new(Arc::clone(&site), socket, closing.clone()),
+            closing: closing.clone(),
+        };
+        (
+            Self {
+                site,
+                address,
+                closing,
+            },
+            task,
+        )
+    }
+}
+
+/// The listeners and routes that a reload adds to the running server.
+#[derive(Debug, Default)]
+pub(super) struct ReloadTasks {
+    pub(super) listeners: Vec<ListenerTask>,
+    pub(super) egress: Vec<Egress>,
+}
+
+/// Name and tenant.
+type GroupKey = (String, Option<String>);
+
+/// The state shared by the listeners of one group and tenant.
+#[derive(Debug, Clone)]
+struct ListenerGroup {
+    name: Arc<str>,
+    router: Arc<Router>,
+    replies: Arc<PendingReplies>,
+    /// The metrics of the group's first listener.
+    metrics: Arc<ListenerMetrics>,
+    /// The shared subscription settings of the group's first listener.
+    share_settings: (ShareStrategy, Reassign),
+}
+
+impl ServerState {
+    pub(super) fn new(
+        config: &Config,
+        cx: &ComponentContext,
+        journal: Arc<dyn Journal>,
+    ) -> (Arc<Self>, mpsc::Receiver<ReloadTasks>) {
+        let limits = &config.limits;
+        let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
+        let core = Self {
+            gateway: cx.process.gateway_id,
+            sessions: Arc::new(SessionTable::new(limits, journal).with_pressure(cx.pressure())),
+            finisher: Arc::new(PublishFinisher::new(config.fixed.max_finishing_bytes)),
+            gate: ConnectionLimiter::new(limits.clone(), config.fixed.exempt_loopback),
+            retained: RetainedQuota::new(
+                limits.max_retained.get(),
+                limits.max_retained_bytes.get(),
+            ),
+            durable: cx.process.store.is_some(),
+            groups: Mutex::default(),
+            listeners: Mutex::default(),
+            changes,
+        };
+        (Arc::new(core), receiver)
+    }
+
+    pub(super) fn listeners(&self) -> MutexGuard<'_, Vec<ListenerHandle>> {
+        self.listeners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn current_hosts(&self) -> Vec<Arc<ServerContext<IngressRoutes>>> {
+        self.listeners()
+            .iter()
+            .map(|handle| handle.site.current())
+            .collect()
+    }
+
+    /// Returns a `$SYS` publisher for each listener group that enables one.
+    pub(super) fn sys_topics(&self) -> Vec<SysTopics> {
+        let hosts = self.current_hosts();
+        let mut groups: Vec<SysTopics> = Vec::new();
+        for host in hosts
+            .iter()
+            .filter(|host| host.config.options.mqtt.sys_topics)
+        {
+            let is_same_group = |group: &SysTopics| Arc::ptr_eq(&group.router, &host.router);
+            if groups.iter().any(is_same_group) {
+                continue;
+            }
+            let members = hosts
+                .iter()
+                .filter(|other| Arc::ptr_eq(&other.router, &host.router));
+            groups.push(SysTopics {
+                router: Arc::clone(&host.router),
+                listeners: members.map(|host| Arc::clone(&host.metrics)).collect(),
+            });
+        }
+        groups
+    }
+
+    /// Builds the state of each listener. An existing listener keeps its metrics and limiters.
+    pub(super) fn hosts(
+        &self,
+        config: &Config,
+        cx: &ComponentContext,
+    ) -> Result<Vec<ServerContext<IngressRoutes>>, ComponentError> {
+        let rules: Arc<[ParsedAclRule]> = config.acl.clone().into();
+        let mut hosts = Vec::new();
+        for listener in &config.listeners {
+            let previous = self.active_listener(&listener.name);
+            let previous = previous.as_deref();
+            let (scope, metrics) = match previous {
+                Some(previous) => (Arc::clone(&previous.scope), Arc::clone(&previous.metrics)),
+                None => {
+                    let scope = cx
+                        .metrics
+                        .child()
+                        .with_label(label::LISTENER, &*listener.name);
+                    let scope = Arc::new(scope);
+                    let metrics = Arc::new(ListenerMetrics::new(&scope));
+                    (scope, metrics)
+                }
+            };
+            let queue = QueueLimits::new(&listener.options.mqtt, &config.fixed);
+            let group = self.group(listener, queue, &metrics);
+            if let Some(key) =
+                previous.and_then(|previous| unreloadable_change(previous, listener, &group))
+            {
+                let key = format!("listener.{}.{key}", listener.name);
+                return Err(ComponentError::needs_restart(
+                    key,
+                    "existing sessions depend on it",
+                ));
+            }
+            let routes = IngressRoutes::new(
+                sources(config, listener, cx)?,
+                Arc::clone(&group.replies),
+                Arc::clone(&group.router),
+                Arc::clone(&metrics),
+                listener.options.mqtt.qos0_block.get(),
+            );
+            let same_group = |route: &EgressRoute| {
+                config
+                    .listener(&route.listener)
+                    .is_some_and(|other| group_key(other) == group_key(listener))
+            };
+            let max_handshakes = config.limits.max_handshakes;
+            let same_limit =
+                previous.filter(|previous| previous.limits.max_handshakes == max_handshakes);
+            hosts.push(ServerContext {
+                protocol_limits: server_limits(listener, &config.limits),
+                queue,
+                name: Arc::clone(&listener.name),
+                group: Arc::clone(&group.name),
+                metrics,
+                scope,
+                router: Arc::clone(&group.router),
+                sessions: Arc::clone(&self.sessions),
+                limiter: Arc::clone(&self.gate),
+                acl: Arc::clone(&rules),
+                passwords: passwords(config, listener, previous)?,
+                tls: tls(listener)?,
+                handshakes: same_limit.map_or_else(
+                    || HandshakeLimiter::new(max_handshakes.get()),
+                    |previous| Arc::clone(&previous.handshakes),
+                ),
+                rejection_slots: previous.map_or_else(
+                    || Arc::new(Semaphore::new(64)),
+                    |previous| Arc::clone(&previous.rejection_slots),
+                ),
+                finisher: Arc::clone(&self.finisher),
+                cx: cx.clone(),
+                handlers: Arc::new(routes),
+                durable: self.durable,
+                can_deliver: !listener.options.mqtt.routes_only
+                    || config.egress.iter().any(same_group),
+                limits: config.limits.clone(),
+                config: listener.clone(),
+                state: Weak::new(),
+                replaced: AtomicBool::new(false),
+            });
+        }
+        Ok(hosts)
+    }
+
+    fn active_listener(&self, name: &str) -> Option<Arc<ServerContext<IngressRoutes>>> {
+        let listeners = self.listeners();
+        let mut hosts = listeners.iter().map(|handle| handle.site.current());
+        hosts.find(|host| *host.name == *name)
+    }
+
+    /// Returns the listener's group, creating it with `metrics` if it is new.
+    fn group(
+        &self,
+        listener: &Listener,
+        queue: QueueLimits,
+        metrics: &Arc<ListenerMetrics>,
+    ) -> ListenerGroup {
+        let mut groups = self.groups();
+        let group = groups
+            .entry(group_key(listener))
+            .or_insert_with_key(|(group, tenant)| {
+                // Groups of different tenants are separate even if they have the same name.
+                let name: Arc<str> = match tenant {
+                    Some(tenant) => format!("{tenant}/{group}").into(),
+                    None => (**group).into(),
+                };
+                let (journal, budget) = (self.sessions.journal(), self.sessions.budget());
+                let retained = RetainedMessages::new(
+                    Arc::clone(&self.retained),
+                    Arc::clone(metrics),
+                    Arc::clone(&name),
+                    Arc::clone(journal),
+                );
+                let shares = ShareSettings {
+                    strategy: listener.options.mqtt.share_strategy,
+                    reassign: listener.options.mqtt.reassign,
+                    queue,
+                    metrics: Arc::clone(metrics),
+                    budget: Arc::<MemoryBudget>::clone(budget),
+                    group: Arc::clone(&name),
+                    journal: Arc::clone(journal),
+                };
+                ListenerGroup {
+                    name,
+                    router: Arc::new(Router::new(retained, shares)),
+                    replies: Arc::new(PendingReplies::new(self.gateway)),
+                    metrics: Arc::clone(metrics),
+                    share_settings: (
+                        listener.options.mqtt.share_strategy,
+                        listener.options.mqtt.reassign,
+                    ),
+                }
+            });
+        group.clone()
+    }
+
+    fn groups(&self) -> MutexGuard<'_, HashMap<GroupKey, ListenerGroup>> {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Builds the routes that deliver to clients. A route whose sink is already taken keeps running
+    /// unchanged.
+    pub(super) fn egress(
+        &self,
+        config: &Config,
+        cx: &ComponentContext,
+    ) -> Result<Vec<Egress>, ComponentError> {
+        let is_reload = !self.listeners().is_empty();
+        let mut egress = Vec::new();
+        for route in &config.egress {
+            let Some(listener) = config.listener(&route.listener) else {
+                continue;
+            };
+            let Some(group) = self.groups().get(&group_key(listener)).cloned() else {
+                continue;
+            };
+            let destination = EgressShared {
+                router: group.router,
+                replies: group.replies,
+                journal: Arc::clone(self.sessions.journal()),
+                metrics: group.metrics,
+            };
+            match cx.sink(&route.route.id) {
+                Ok(sink) => egress.push(Egress::new(route, listener, destination, sink)),
+                Err(RouteTableError::SinkTaken) if is_reload => {}
+                Err(error) => return Err(route_error(&route.route.id, error)),
+            }
+        }
+        Ok(egress)
+    }
+}
+
+fn group_key(listener: &Listener) -> GroupKey {
+    (
+        listener.options.mqtt.group.clone(),
+        listener.common.tenant.clone(),
+    )
+}
+
+/// Returns the first changed setting that cannot be reloaded because sessions depend on it.
+fn unreloadable_change(
+    previous: &ServerContext<IngressRoutes>,
+    listener: &Listener,
+    group: &ListenerGroup,
+) -> Option<&'static str> {
+    if previous.config.tenant() != listener.tenant() {
+        return Some("tenant");
+    }
+    if previous.config.options.mqtt.group != listener.options.mqtt.group {
+        return Some("mqtt.group");
+    }
+    if previous.config.options.client_id_scope != listener.options.client_id_scope {
+        return Some("client_id_scope");
+    }
+    let (strategy, reassign) = group.share_settings;
+    if strategy != listener.options.mqtt.share_strategy {
+        return Some("mqtt.share_strategy");
+    }
+    (reassign != listener.options.mqtt.reassign).then_some("mqtt.reassign")
+}
+
+fn sources(
+    config: &Config,
+    listener: &Listener,
+    cx: &ComponentContext,
+) -> Result<Vec<RouteSource>, ComponentError> {
+    let routes = config
+        .ingress
+        .iter()
+        .filter(|route| route.listener == listener.name);
+    let sources = routes.map(|config| {
+        let id = &config.route.id;
+        let handle = cx.source(id).map_err(|error| route_error(id, error))?;
+        handle.set_state(ConnectionState::Connected);
+        Ok(RouteSource {
+            config: config.clone(),
+            handle,
+        })
+    });
+    sources.collect()
+}
+
+fn passwords(
+    config: &Config,
+    listener: &Listener,
+    previous: Option<&ServerContext<IngressRoutes>>,
+) -> Result<Option<Arc<PasswordVerifier>>, ComponentError> {
+    let by_password = |method| matches!(method, &AuthMethod::Password | &AuthMethod::Scram);
+    if !listener.common.auth.iter().any(by_password) {
+        return Ok(None);
+    }
+    let mut users = PasswordFile::default();
+    for credential in &config.credentials {
+        if credential.tenant == listener.common.tenant {
+            users.merge(PasswordFile::load(&credential.file).map_err(|error| {
+                let (path, error) = (credential.file.display(), ComponentError::from(error));
+                ComponentError::new(format!("password file {path}: {error}"))
+            })?);
+        }
+    }
+    // The same users keep their cache of verified passwords.
+    let unchanged = previous.and_then(|previous| previous.passwords.clone());
+    let unchanged = unchanged.filter(|passwords| passwords.has_same_users(&users));
+    let create = || {
+        Arc::new(PasswordVerifier::new(
+            users,
+            config.fixed.login_queue,
+            AUTH_CACHE_TTL,
+        ))
+    };
+    Ok(Some(unchanged.unwrap_or_else(create)))
+}
+
+fn tls(listener: &Listener) -> Result<Option<TlsAcceptor>, ComponentError> {
+    let Some(files) = &listener.common.tls else {
+        return Ok(None);
+    };
+    let is_websocket = listener.options.mqtt.websocket.is_some();
+    let alpn: &[u8] = if is_websocket { b"http/1.1" } else { b"mqtt" };
+    let config = weida_net::tls::server_config(files, &[alpn]).map_err(|error| {
+        let name = &listener.name;
+        ComponentError::new(format!(
+            "listener {name:?}: invalid TLS configuration: {error}"
+        ))
+        .with_key(format!("listener.{name}.tls"))
+    })?;
+    Ok(Some(TlsAcceptor::from(Arc::new(config))))
+}

@@ -1,0 +1,132 @@
+//! Making space in a queue: expiry, spilling to the store and blocking publishers.
+
+use tokio::time::Instant;
+
+use super::{
+    BacklogEntry, BlockedPublish, BlockedPublishSlot, ClientState, EnqueueResult, MessageCopy,
+    OutboundQueue, Persister, reject,
+};
+use crate::config::QueueFull;
+
+impl OutboundQueue {
+    /// Drops expired copies. Returns whether there were any.
+    pub(super) fn drop_expired(&mut self, now: Instant) -> bool {
+        if self.next_expiry.is_none_or(|at| at > now) {
+            return false;
+        }
+        self.next_expiry = None;
+        let waiting = self.waiting.take();
+        let before = self.unacked;
+        for entry in waiting.into_entries() {
+            if entry.expires_at().is_some_and(|at| at <= now) {
+                self.metrics.expired.add(1);
+                self.discard(entry);
+            } else {
+                self.push_backlog(entry);
+            }
+        }
+        let any = self.unacked < before;
+        self.unblock();
+        any
+    }
+
+    /// Spills committed copies beyond the cache size to the store.
+    pub(super) fn spill(&mut self) {
+        let keep = match self.client {
+            ClientState::Online => self.limits.cache,
+            ClientState::Offline | ClientState::Ended => 0,
+        };
+        let persister = &self.persister;
+        while let Some(copy) = self.waiting.spill(keep, |copy| can_spill(copy, persister)) {
+            self.reservation.release(&copy.message);
+        }
+    }
+
+    /// Spills one more copy to free memory. Returns `false` if none can be spilled.
+    pub(super) fn spill_one(&mut self) -> bool {
+        let persister = &self.persister;
+        let waiting = &mut self.waiting;
+        let back = waiting.spill(0, |copy| can_spill(copy, persister));
+        // A read in progress appends to `front`, so `front` must not be spilled meanwhile.
+        let front_is_idle = !self.is_loading;
+        let copy = back
+            .or_else(|| waiting.spill_front(|copy| front_is_idle && can_spill(copy, persister)));
+        let any = copy.is_some();
+        if let Some(copy) = copy {
+            self.reservation.release(&copy.message);
+        }
+        any
+    }
+
+    /// Drops a queued entry.
+    pub(super) fn discard(&mut self, entry: BacklogEntry) {
+        match entry {
+            BacklogEntry::InMemory(copy) => {
+                self.remove(&copy, false);
+                reject(copy);
+            }
+            BacklogEntry::Stored(copy) => {
+                self.sub_usage(copy.cost);
+                self.persister.delete_stored_copy(copy.seq, copy.content);
+            }
+        }
+    }
+
+    /// Blocks the publisher on this copy, or drops the copy if that is not possible.
+    pub(super) fn block(
+        &mut self,
+        mut copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+    ) -> EnqueueResult {
+        let (reservation, persister) = (&mut self.reservation, &self.persister);
+        self.blocked.retain(|(copy, registration)| {
+            let abandoned = registration.is_abandoned();
+            if abandoned {
+                reservation.release(&copy.message);
+                persister.delete_copy(copy, false);
+            }
+            !abandoned
+        });
+        let blocked_slot = blocked_slot.filter(|_| self.blocked.len() < self.limits.messages);
+        let reserved = blocked_slot.and_then(|blocked_slot| {
+            Some((blocked_slot, self.reservation.try_reserve(&copy.message)?))
+        });
+        match reserved {
+            Some((blocked_slot, payload_reservation)) => {
+                copy.payload_reservation = payload_reservation;
+                self.assign_seq(&mut copy);
+                let blocked = blocked_slot.get_or_init(|| BlockedPublish::new(&self.metrics));
+                self.blocked.push_back((copy, blocked.register()));
+                EnqueueResult::Congested
+            }
+            None => {
+                self.metrics.queue_dropped(QueueFull::Block).add(1);
+                reject(copy)
+            }
+        }
+    }
+
+    /// Queues blocked copies as far as they fit.
+    pub(super) fn unblock(&mut self) {
+        while let Some((copy, _)) = self.blocked.front()
+            && self.fits(copy.message.cost())
+            && let Some((copy, registration)) = self.blocked.pop_front()
+        {
+            if registration.is_abandoned() {
+                self.reservation.release(&copy.message);
+                self.persister.delete_copy(&copy, false);
+            } else {
+                let commit = copy.commit;
+                self.add_usage(copy.message.cost());
+                self.push_backlog(BacklogEntry::InMemory(copy));
+                registration.unblock(commit);
+            }
+        }
+    }
+}
+
+/// Returns whether the copy is committed and has no state that exists only in memory.
+fn can_spill(copy: &MessageCopy, persister: &Persister) -> bool {
+    let is_pinned = copy.share.is_some() || copy.ticket.is_some();
+    copy.queue_id.is_some() && !is_pinned && persister.journal().is_committed(copy.commit)
+}

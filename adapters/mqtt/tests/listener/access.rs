@@ -1,0 +1,256 @@
+//! Authentication and authorization.
+
+use std::time::Duration;
+
+use weida_bridge::MemoryRouteTable;
+use weida_bridge::auth::{OnExceed, PublishRate};
+use weida_bridge::config::{Count, Size};
+use weida_mqtt::codec::{QoS, ReasonCode};
+use weida_mqtt::config::{AuthMethod, ClientIdGlob, Qos0Refusal};
+use weida_mqtt::metrics::{Operation, RejectionCause};
+
+use crate::common::{
+    Client, ConnectOptions, TestServer, allow, config, eventually, filters, with_passwords,
+};
+
+#[tokio::test]
+async fn wrong_credentials_are_refused() {
+    let (config, _passwords) = with_passwords(&["ann"]);
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let _valid = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
+    let wrong = [
+        ConnectOptions::v5("b").login("ann", "guess"),
+        ConnectOptions::v4("b").login("ann", "guess"),
+        ConnectOptions::v5("b").login("nobody", "x"),
+        ConnectOptions::v5("b"),
+    ];
+    for options in wrong {
+        let refused = Client::try_connect(server.addr, options).await;
+        assert_eq!(
+            refused.connack_reason(),
+            Some(ReasonCode::BadUserNameOrPassword)
+        );
+    }
+    assert_eq!(
+        server
+            .metrics
+            .refused(Operation::Connect, RejectionCause::NotAuthenticated)
+            .get(),
+        4
+    );
+}
+
+#[tokio::test]
+async fn connect_without_an_acl_rule_is_refused() {
+    let mut config = config();
+    config.acl.clear();
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    for options in [ConnectOptions::v5("a"), ConnectOptions::v4("a")] {
+        let refused = Client::try_connect(server.addr, options).await;
+        assert_eq!(refused.connack_reason(), Some(ReasonCode::NotAuthorized));
+    }
+}
+
+/// QoS 1 gets PUBACK 0x87. QoS 0 is dropped and counted, or disconnects the client if so
+/// configured.
+#[tokio::test]
+async fn unauthorized_publish_is_rejected_per_message() {
+    let mut config = config();
+    config.acl = vec![allow("anonymous", &["ok/#"], &["#"])];
+    let server = TestServer::start(config.clone(), MemoryRouteTable::new()).await;
+    let mut a = server.client("a").await;
+    let mut observer = server.client("watch").await;
+    observer.subscribe("#", QoS::AtMostOnce).await;
+    assert_eq!(a.publish_acked("ok/x", b"").await, ReasonCode::Success);
+    assert_eq!(
+        a.publish_acked("secret", b"").await,
+        ReasonCode::NotAuthorized
+    );
+    a.publish("secret", b"", QoS::AtMostOnce).await;
+    a.ping().await;
+    assert_eq!(observer.message().await.topic.as_str(), "ok/x");
+    observer.silent_for(Duration::from_millis(50)).await;
+    assert_eq!(
+        server
+            .metrics
+            .refused(Operation::Publish, RejectionCause::NotAuthorized)
+            .get(),
+        2
+    );
+    config.listeners[0].options.mqtt.qos0_refusal = Qos0Refusal::Disconnect;
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut a = server.client("a").await;
+    a.publish("secret", b"", QoS::AtMostOnce).await;
+    assert_eq!(a.closed().await, Some(ReasonCode::NotAuthorized));
+}
+
+#[tokio::test]
+async fn overlapping_deny_filter_withholds_messages() {
+    let mut config = config();
+    let mut reader = allow("anonymous", &["#"], &["s/#"]);
+    reader.deny_subscribe = filters(&["s/secret/#"]);
+    config.acl = vec![reader];
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut a = server.client("a").await;
+    assert_eq!(
+        a.subscribe("s/secret/x", QoS::AtMostOnce).await,
+        ReasonCode::NotAuthorized
+    );
+    assert_eq!(
+        a.subscribe("s/#", QoS::AtMostOnce).await,
+        ReasonCode::Success
+    );
+    a.publish("s/secret/x", b"hidden", QoS::AtMostOnce).await;
+    a.publish("s/open", b"seen", QoS::AtMostOnce).await;
+    assert_eq!(&a.message().await.payload[..], b"seen");
+}
+
+/// Guards against bugs like CVE-2017-7650.
+#[tokio::test]
+async fn wildcard_in_a_user_name_grants_nothing() {
+    let (mut config, _passwords) = with_passwords(&["ann", "#", "+"]);
+    config.acl = vec![allow("user:*", &["own/{user}/#"], &["own/{user}/#"])];
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut ann = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
+    assert_eq!(
+        ann.subscribe("own/ann/#", QoS::AtMostOnce).await,
+        ReasonCode::Success
+    );
+    for hostile in ["#", "+"] {
+        let options = ConnectOptions::v5("b").login(hostile, hostile);
+        let mut client = Client::connect(server.addr, options).await;
+        for filter in ["own/#", "own/+/#", "own/ann/#"] {
+            assert_eq!(
+                client.subscribe(filter, QoS::AtMostOnce).await,
+                ReasonCode::NotAuthorized
+            );
+        }
+        assert_eq!(
+            client.publish_acked("own/ann/x", b"").await,
+            ReasonCode::NotAuthorized
+        );
+        client.disconnect(ReasonCode::Success).await;
+        client.closed().await;
+    }
+}
+
+#[tokio::test]
+async fn acl_rule_can_bind_the_client_id_to_the_user() {
+    let (mut config, _passwords) = with_passwords(&["ann"]);
+    config.acl[0].client_id = Some(vec![
+        ClientIdGlob::new("{user}"),
+        ClientIdGlob::new("{user}-*"),
+    ]);
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    for id in ["ann", "ann-7"] {
+        let _accepted =
+            Client::connect(server.addr, ConnectOptions::v5(id).login("ann", "ann")).await;
+    }
+    for id in ["bob", "annx", ""] {
+        let refused =
+            Client::try_connect(server.addr, ConnectOptions::v5(id).login("ann", "ann")).await;
+        assert_eq!(
+            refused.connack_reason(),
+            Some(ReasonCode::ClientIdentifierNotValid),
+            "{id:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn repeated_failed_logins_ban_the_user_at_that_address() {
+    let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
+    config.fixed.exempt_loopback = false;
+    config.limits.new_connections_per_second_per_ip = Count::new(1000);
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    for _ in 0..5 {
+        let refused =
+            Client::try_connect(server.addr, ConnectOptions::v5("x").login("ann", "no")).await;
+        assert_eq!(
+            refused.connack_reason(),
+            Some(ReasonCode::BadUserNameOrPassword)
+        );
+    }
+    let right = Client::try_connect(server.addr, ConnectOptions::v5("x").login("ann", "ann")).await;
+    assert_eq!(right.connack_reason(), Some(ReasonCode::Banned));
+    let _bob = Client::connect(server.addr, ConnectOptions::v5("y").login("bob", "bob")).await;
+}
+
+#[tokio::test]
+async fn anonymous_is_never_a_fallback() {
+    let (mut config, _passwords) = with_passwords(&["ann"]);
+    config.listeners[0].common.auth = vec![AuthMethod::Password, AuthMethod::Anonymous];
+    config.acl.push(allow("anonymous", &[], &["#"]));
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut anonymous = server.client("n").await;
+    assert_eq!(
+        anonymous.publish_acked("x", b"").await,
+        ReasonCode::NotAuthorized
+    );
+    let wrong = Client::try_connect(server.addr, ConnectOptions::v5("w").login("ann", "no")).await;
+    assert_eq!(
+        wrong.connack_reason(),
+        Some(ReasonCode::BadUserNameOrPassword)
+    );
+}
+
+#[tokio::test]
+async fn publish_rate_limit_throttles_without_loss() {
+    let mut config = config();
+    config.acl[0].rate = Some(PublishRate {
+        messages_per_second: Some(Count::new(50)),
+        ..PublishRate::default()
+    });
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let mut a = server.client("a").await;
+    let started = tokio::time::Instant::now();
+    for _ in 0..80 {
+        a.publish("x", b"", QoS::AtMostOnce).await;
+    }
+    a.ping().await;
+    let elapsed = started.elapsed();
+    assert!(elapsed >= Duration::from_millis(500), "{elapsed:?}");
+    let result = weida_mqtt::metrics::PublishResult::NoSubscriber;
+    eventually("all messages are processed", || {
+        server.metrics.published_in(QoS::AtMostOnce, result).get() == 80
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn login_duration_is_recorded() {
+    let (config, _file) = with_passwords(&["ann"]);
+    let cx = MemoryRouteTable::new().context();
+    let server = TestServer::serve(&config, &cx, None).await;
+    Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
+    Client::try_connect(server.addr, ConnectOptions::v5("a").login("ann", "no")).await;
+    let mut text = String::new();
+    cx.metrics.encode(&mut text).unwrap();
+    assert!(
+        text.contains("mqtt_auth_seconds_count{listener=\"mqtt\"} 2\n"),
+        "{text}"
+    );
+    assert!(
+        !text.contains("mqtt_auth_seconds_sum{listener=\"mqtt\"} 0.0\n"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn exceeding_a_hard_rate_limit_disconnects() {
+    let mut config = config();
+    config.acl[0].rate = Some(PublishRate {
+        messages_per_second: None,
+        bytes_per_second: Some(Size::new(100)),
+        on_exceed: OnExceed::Disconnect,
+    });
+    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    for options in [ConnectOptions::v5("a"), ConnectOptions::v4("b")] {
+        let v5 = options.connect.version.is_v5();
+        let mut client = Client::connect(server.addr, options).await;
+        client.publish_acked("x", &[0; 100]).await;
+        client.publish("x", &[0; 100], QoS::AtLeastOnce).await;
+        let expected = v5.then_some(ReasonCode::MessageRateTooHigh);
+        assert_eq!(client.closed().await, expected);
+    }
+}

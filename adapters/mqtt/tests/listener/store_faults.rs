@@ -1,0 +1,471 @@
+//! Acknowledgements and recovery when the store fails, fills up or is restored.
+
+use std::time::Duration;
+
+use weida_bridge::Store;
+use weida_bridge::config::{Size, Time};
+use weida_bridge::store::{Batch, KeyRange};
+use weida_mqtt::codec::{
+    Ack, Packet, PacketId, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
+    TopicFilter, Unsubscribe, UserProperties,
+};
+use weida_mqtt::config::{Config, SessionExpiry};
+use weida_mqtt::store::keys::{Table, listeners_heartbeat};
+use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, open, seal};
+
+use crate::common::client::message;
+use crate::common::{Client, ConnectOptions, Disk, TestServer, allow, config, eventually};
+
+const HOUR: u32 = 3600;
+const QOS1: QoS = QoS::AtLeastOnce;
+const QUIET: Duration = Duration::from_millis(60);
+
+fn durable_config() -> Config {
+    let mut config = config();
+    let listener = &mut config.listeners[0];
+    listener.options.session_expiry_max =
+        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
+    listener.options.anonymous_sessions = true;
+    config
+}
+
+fn persistent(id: &str) -> ConnectOptions {
+    ConnectOptions::v5(id).not_clean().expiry(HOUR)
+}
+
+fn session_present(client: &Client) -> bool {
+    client.connack.as_ref().unwrap().session_present
+}
+
+fn id(id: u16) -> PacketId {
+    PacketId::new(id).unwrap()
+}
+
+fn subscribe(filter: &str) -> Packet {
+    let filter = TopicFilter::parse(filter).unwrap();
+    Packet::Subscribe(Subscribe {
+        packet_id: id(9),
+        properties: SubscribeProperties::default(),
+        filters: std::iter::once((filter, SubscribeOptions::new(QOS1))).collect(),
+    })
+}
+
+fn unsubscribe(filter: &str) -> Packet {
+    Packet::Unsubscribe(Unsubscribe {
+        packet_id: id(9),
+        user_properties: UserProperties::default(),
+        filters: std::iter::once(TopicFilter::parse(filter).unwrap()).collect(),
+    })
+}
+
+/// Covers SUBACK, UNSUBACK, PUBACK, PUBREC, PUBCOMP and PUBREL.
+#[tokio::test]
+async fn acknowledgements_wait_for_the_store() {
+    let server = TestServer::with_disk(durable_config(), &Disk::new()).await;
+    let mut offline = Client::connect(server.addr, persistent("away")).await;
+    offline.subscribe("x", QoS::ExactlyOnce).await;
+    drop(offline);
+    eventually("the session is offline", || {
+        server.metrics.sessions_offline.get() == 1
+    })
+    .await;
+    let mut client = Client::connect(server.addr, persistent("c")).await;
+    client.subscribe("old", QOS1).await;
+    client.subscribe("double", QoS::ExactlyOnce).await;
+    let mut open = message("x", b"open", QoS::ExactlyOnce);
+    open.packet_id = Some(id(5));
+    client.publish_with(open).await;
+    client.pubrec().await;
+    let mut other = server.client("other").await;
+    other.publish("double", b"", QoS::ExactlyOnce).await;
+    other.pubrec().await;
+    let packet_id = client.message().await.packet_id.unwrap();
+
+    let (mut qos1, mut qos2) = (
+        message("x", b"1", QOS1),
+        message("x", b"2", QoS::ExactlyOnce),
+    );
+    (qos1.packet_id, qos2.packet_id) = (Some(id(6)), Some(id(7)));
+    let ack = |id| Ack::new(id, ReasonCode::Success);
+    let cases = [
+        (subscribe("new"), "Suback"),
+        (unsubscribe("old"), "Unsuback"),
+        (Packet::Publish(qos1), "PubAck"),
+        (Packet::Publish(qos2), "PubRec"),
+        (Packet::PubRel(ack(id(5))), "PubComp"),
+        (Packet::PubRec(ack(packet_id)), "PubRel"),
+    ];
+    for (packet, expected) in cases {
+        server.fail_disk();
+        client.send(&packet).await;
+        client.silent_for(QUIET).await;
+        server.restore_disk();
+        let actual = format!("{:?}", client.next().await.unwrap());
+        assert!(actual.starts_with(expected), "{expected}: {actual}");
+    }
+}
+
+#[tokio::test]
+async fn failing_store_refuses_only_persistent_sessions() {
+    let mut config = durable_config();
+    config.listeners[0].common.handshake_timeout = Some(Time::new(300));
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    server.fail_disk();
+    for _ in 0..2 {
+        let refused = Client::try_connect(server.addr, persistent("kept")).await;
+        assert_eq!(
+            refused.connack_reason(),
+            Some(ReasonCode::ServerUnavailable)
+        );
+        let mut v4 = ConnectOptions::v4("kept-4");
+        v4.connect.clean_start = false;
+        let refused = Client::try_connect(server.addr, v4).await;
+        assert_eq!(
+            refused.connack_reason(),
+            Some(ReasonCode::ServerUnavailable)
+        );
+    }
+    assert!(!weida_bridge::Component::is_persisting(&server.handle));
+    server.client("short").await.ping().await;
+    server.restore_disk();
+    let mut accepted = Client::try_connect(server.addr, persistent("kept")).await;
+    while accepted.connack_reason() != Some(ReasonCode::Success) {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        accepted = Client::try_connect(server.addr, persistent("kept")).await;
+    }
+    assert!(
+        !session_present(&accepted),
+        "the refused connections left no session"
+    );
+}
+
+/// The publisher is acknowledged once the message is stored or a member has acknowledged it.
+#[tokio::test]
+async fn shared_message_is_acknowledged_only_when_stored_or_delivered() {
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut member = Client::connect(server.addr, persistent("m").receive_maximum(1)).await;
+    member.subscribe("$share/g/jobs", QOS1).await;
+    let mut producer = server.client("boss").await;
+    producer.publish_acked("jobs", b"1").await;
+    let first = member.message().await;
+    server.fail_disk();
+    producer.publish("jobs", b"2", QOS1).await;
+    producer.silent_for(QUIET).await;
+    // The message moves to the member, which does not acknowledge it yet.
+    member.acknowledge(&first).await;
+    let second = member.message().await;
+    assert_eq!(&second.payload[..], b"2");
+    producer.silent_for(QUIET).await;
+    member.acknowledge(&second).await;
+    producer.puback().await;
+    // Unacknowledged messages survive a crash.
+    server.restore_disk();
+    producer.publish_acked("jobs", b"3").await;
+    assert_eq!(&member.message().await.payload[..], b"3");
+    drop(member);
+    eventually("the member is offline", || {
+        server.metrics.sessions_offline.get() == 1
+    })
+    .await;
+    producer.publish_acked("jobs", b"4").await;
+    server.kill().await;
+    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut member = Client::connect(server.addr, persistent("m")).await;
+    for payload in [b"3", b"4"] {
+        assert_eq!(&member.message().await.payload[..], payload);
+    }
+}
+
+#[tokio::test]
+async fn in_flight_messages_return_to_the_group_after_a_restart() {
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut leaving = Client::connect(server.addr, persistent("gone")).await;
+    leaving.subscribe("$share/g/jobs", QOS1).await;
+    let mut producer = server.client("boss").await;
+    for payload in [b"1", b"2"] {
+        producer.publish_acked("jobs", payload).await;
+        leaving.message().await;
+    }
+    let mut other = Client::connect(server.addr, persistent("other")).await;
+    other.subscribe("$share/g/jobs", QOS1).await;
+    server.kill().await;
+    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut other = Client::connect(server.addr, persistent("other")).await;
+    other.silent_for(QUIET).await;
+    let _new = Client::connect(server.addr, ConnectOptions::v5("gone")).await;
+    for payload in [b"1", b"2"] {
+        assert_eq!(&other.message().await.payload[..], payload);
+    }
+}
+
+/// Publishers get Quota exceeded, while subscribers can still connect and free space.
+#[tokio::test]
+async fn full_store_rejects_publishes_and_recovers() {
+    let server = TestServer::with_disk(durable_config(), &Disk::small(12)).await;
+    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    reader.subscribe("x", QOS1).await;
+    drop(reader);
+    eventually("the session is offline", || {
+        server.metrics.sessions_offline.get() == 1
+    })
+    .await;
+    let mut first = server.client("first").await;
+    let mut acked = 0;
+    loop {
+        first.publish("x", b"", QOS1).await;
+        match tokio::time::timeout(QUIET, first.next()).await {
+            Ok(Some(Packet::PubAck(ack))) => assert_eq!(ack.reason, ReasonCode::Success),
+            Ok(other) => panic!("expected PUBACK, got {other:?}"),
+            // The store is full.
+            Err(_) => break,
+        }
+        acked += 1;
+    }
+    assert!(acked > 5, "{acked}");
+    let mut second = server.client("second").await;
+    let refused = second.publish_acked("x", b"").await;
+    assert_eq!(refused, ReasonCode::QuotaExceeded);
+    let unmatched = second.publish_acked("y", b"").await;
+    assert_eq!(
+        unmatched,
+        ReasonCode::NoMatchingSubscribers,
+        "an unmatched message needs no space"
+    );
+    let refused = Client::try_connect(server.addr, persistent("new")).await;
+    assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
+    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    assert!(session_present(&reader));
+    for _ in 0..=acked {
+        let received = reader.message().await;
+        reader.acknowledge(&received).await;
+    }
+    assert_eq!(first.puback().await.1, ReasonCode::Success);
+    while second.publish_acked("x", b"").await != ReasonCode::Success {}
+}
+
+async fn rewrite<T>(disk: &Disk, range: KeyRange, change: impl Fn(&mut T))
+where
+    T: serde::Serialize + serde::de::DeserializeOwned,
+{
+    for (key, record) in disk.0.scan(range, 99).await.unwrap() {
+        let mut row: T = open(&key, &record).unwrap();
+        change(&mut row);
+        let batch = Batch::new().put(key.clone(), seal(&key, &row));
+        disk.0.batch(batch).await.unwrap().await.unwrap();
+    }
+}
+
+fn heartbeat_range() -> KeyRange {
+    KeyRange::prefix(listeners_heartbeat())
+}
+
+/// The system clock was a day behind during the previous run and was corrected before it stopped.
+#[tokio::test]
+async fn clock_set_forward_expires_no_session() {
+    const DAY: u64 = 86_400_000;
+    let disk = Disk::new();
+    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    reader.subscribe("x", QOS1).await;
+    server.stop().await;
+    rewrite(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
+        row.at -= DAY
+    })
+    .await;
+    rewrite(
+        &disk,
+        Table::Session.all(),
+        |row: &mut SessionRow<'static>| {
+            row.left_at = row.left_at.map(|at| at - DAY);
+        },
+    )
+    .await;
+    let server = TestServer::with_disk(durable_config(), &disk).await;
+    assert!(session_present(
+        &Client::connect(server.addr, persistent("r")).await
+    ));
+}
+
+#[tokio::test]
+async fn will_delay_restarts_after_a_crash() {
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    reader.subscribe("will", QOS1).await;
+    let _online = Client::connect(server.addr, persistent("w").will("will", "", Some(300))).await;
+    server.kill().await;
+    rewrite(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
+        // Four minutes ago.
+        row.at -= 240_000;
+        row.wall = row.wall.map(|wall| wall - 240_000);
+    })
+    .await;
+    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent("r").keep_alive(1000)).await;
+    for (secs, is_published) in [(270, false), (31, true)] {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(secs)).await;
+        tokio::time::resume();
+        if is_published {
+            assert_eq!(reader.message().await.topic.as_str(), "will");
+        } else {
+            reader.silent_for(QUIET).await;
+            reader.ping().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn revoked_acl_rule_drops_queued_and_retained_messages() {
+    let disk = Disk::new();
+    let mut config = durable_config();
+    let server = TestServer::with_disk(config.clone(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    reader.subscribe("#", QOS1).await;
+    drop(reader);
+    eventually("the session is offline", || {
+        server.metrics.sessions_offline.get() == 1
+    })
+    .await;
+    let mut client = server.client("p").await;
+    for topic in ["secret/1", "open/1"] {
+        let mut publish = message(topic, b"", QOS1);
+        publish.payload = b"1"[..].into();
+        publish.retain = true;
+        client.publish_with(publish).await;
+        client.puback().await;
+    }
+    server.stop().await;
+    // Revoke access to `secret/#`.
+    config.acl = vec![allow("anonymous", &["open/#"], &["open/#"])];
+    let server = TestServer::with_disk(config.clone(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let received = reader.message().await;
+    assert_eq!(received.topic.as_str(), "open/1");
+    reader.silent_for(QUIET).await;
+    assert_eq!(server.metrics.retained_messages.get(), 1);
+    drop(reader);
+    server.stop().await;
+    // The retained message was deleted permanently.
+    config.acl = vec![allow("anonymous", &["#"], &["#"])];
+    let server = TestServer::with_disk(config, &disk).await;
+    assert_eq!(server.metrics.retained_messages.get(), 1);
+}
+
+#[tokio::test]
+async fn sessions_of_a_removed_listener_group_expire() {
+    let disk = Disk::new();
+    let mut config = durable_config();
+    let server = TestServer::with_disk(config.clone(), &disk).await;
+    for (id, expiry) in [("short", 60), ("long", HOUR)] {
+        let mut client = Client::connect(server.addr, persistent(id).expiry(expiry)).await;
+        client.subscribe("x", QOS1).await;
+    }
+    eventually("both sessions are offline", || {
+        server.metrics.sessions_offline.get() == 2
+    })
+    .await;
+    server.client("p").await.publish_acked("x", b"").await;
+    server.stop().await;
+    rewrite(
+        &disk,
+        Table::Session.all(),
+        |row: &mut SessionRow<'static>| {
+            row.left_at = row.left_at.map(|at| at - 600_000);
+        },
+    )
+    .await;
+    config.listeners[0].options.mqtt.group = "renamed".into();
+    TestServer::with_disk(config, &disk).await.stop().await;
+    for table in [Table::Session, Table::Filter, Table::Queue] {
+        let rows = disk.0.scan(table.all(), 9).await.unwrap();
+        assert_eq!(rows.len(), 1, "{table:?}");
+    }
+}
+
+#[tokio::test]
+async fn queues_larger_than_memory_are_delivered_in_order() {
+    const MESSAGES: usize = 400;
+    let mut config = durable_config();
+    config.limits.max_held_bytes = Size::new(128 << 10);
+    for killed in [false, true] {
+        let disk = Disk::new();
+        let mut server = TestServer::with_disk(config.clone(), &disk).await;
+        let ids = ["a", "b", "c", "d"];
+        for (id, qos) in ids
+            .into_iter()
+            .zip([QOS1, QoS::ExactlyOnce].into_iter().cycle())
+        {
+            let mut reader = Client::connect(server.addr, persistent(id)).await;
+            reader.subscribe("x", qos).await;
+        }
+        eventually("all sessions are offline", || {
+            server.metrics.sessions_offline.get() == 4
+        })
+        .await;
+        let mut client = server.client("p").await;
+        for n in 0..MESSAGES {
+            let payload = format!("{n:04}{}", "-".repeat(1000));
+            let mut publish = message("x", payload.as_bytes(), QoS::ExactlyOnce);
+            publish.packet_id = Some(id(7));
+            client.publish_with(publish).await;
+            assert_eq!(client.pubrec().await.1, ReasonCode::Success);
+            client.release(id(7)).await;
+        }
+        if killed {
+            server.kill().await;
+            server = TestServer::with_disk(config.clone(), &disk).await;
+        }
+        for reader in ids {
+            let mut reader = Client::connect(server.addr, persistent(reader)).await;
+            let mut next = 0;
+            while next < MESSAGES {
+                let ack = |id| Ack::new(id, ReasonCode::Success);
+                match reader.next().await.unwrap() {
+                    Packet::Publish(received) => {
+                        assert_eq!(received.payload[..4], *format!("{next:04}").as_bytes());
+                        next += 1;
+                        let ack = ack(received.packet_id.unwrap());
+                        reader
+                            .send(&match received.qos {
+                                QoS::ExactlyOnce => Packet::PubRec(ack),
+                                _ => Packet::PubAck(ack),
+                            })
+                            .await;
+                    }
+                    Packet::PubRel(released) => {
+                        reader.send(&Packet::PubComp(ack(released.packet_id))).await;
+                    }
+                    other => panic!("expected a message, got {other:?}"),
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn operator_can_disconnect_and_delete_sessions() {
+    let server = TestServer::with_disk(durable_config(), &Disk::new()).await;
+    assert!(!server.end_session("c", true), "the session does not exist");
+    for purge in [false, true] {
+        let mut client = Client::connect(server.addr, persistent("c")).await;
+        client.subscribe("x", QOS1).await;
+        assert!(server.end_session("c", purge));
+        let reason = client.closed().await;
+        assert_eq!(reason, Some(ReasonCode::AdministrativeAction));
+        let client = Client::connect(server.addr, persistent("c")).await;
+        assert_eq!(session_present(&client), !purge);
+        drop(client);
+    }
+    eventually("the session is offline", || {
+        server.metrics.sessions_offline.get() == 1
+    })
+    .await;
+    assert!(!server.end_session("c", false), "no client is connected");
+    assert!(server.end_session("c", true));
+    assert!(!session_present(
+        &Client::connect(server.addr, persistent("c")).await
+    ));
+}

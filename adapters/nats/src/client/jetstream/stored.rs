@@ -1,0 +1,138 @@
+//! Reads individual messages from a stream. The last message of a subject is the value of a key.
+//!
+//! The API returns them as base64 in JSON, so malformed headers cannot break the connection.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use serde_json::{Value as Json, json};
+
+use super::api::{ApiError, JetStreamApi, code};
+use crate::client::library::{IncomingMessage, MalformedMessage};
+use crate::codec::{HeaderBlock, HeaderError, HeaderList, Subject};
+
+/// A message stored in a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StoredMessage {
+    pub(crate) subject: Box<str>,
+    /// The stream sequence, which is the revision of a key.
+    pub(crate) revision: u64,
+    /// The parsed headers.
+    pub(crate) headers: Result<HeaderList, HeaderError>,
+    /// Whether async-nats can parse the headers. It closes the connection if a value is not UTF-8.
+    pub(crate) readable: bool,
+    pub(crate) payload: Bytes,
+}
+
+impl StoredMessage {
+    /// Converts the message into a delivery that is acknowledged at `reply`.
+    pub(crate) fn into_delivery(self, reply: String) -> Result<IncomingMessage, MalformedMessage> {
+        let (subject, reply, payload) = ((&*self.subject).into(), Some(reply.into()), self.payload);
+        match self.headers {
+            Ok(headers) => Ok(IncomingMessage {
+                subject,
+                reply,
+                headers,
+                status: None,
+                payload,
+            }),
+            Err(error) => Err(MalformedMessage {
+                subject,
+                reply,
+                payload,
+                error,
+            }),
+        }
+    }
+}
+
+/// Returns the last message of a subject, if any.
+pub(crate) async fn last_message(
+    api: &JetStreamApi,
+    stream: &str,
+    subject: &Subject,
+) -> Result<Option<StoredMessage>, ApiError> {
+    get(api, stream, &json!({ "last_by_subj": subject.as_str() })).await
+}
+
+/// Returns the message with this sequence, or `None` if it has been deleted.
+pub(crate) async fn get_message(
+    api: &JetStreamApi,
+    stream: &str,
+    seq: u64,
+) -> Result<Option<StoredMessage>, ApiError> {
+    get(api, stream, &json!({ "seq": seq })).await
+}
+
+/// Returns the first message at or after `seq` that matches `filter`.
+pub(crate) async fn next_message(
+    api: &JetStreamApi,
+    stream: &str,
+    seq: u64,
+    filter: &str,
+) -> Result<Option<StoredMessage>, ApiError> {
+    get(api, stream, &json!({ "seq": seq, "next_by_subj": filter })).await
+}
+
+async fn get(
+    api: &JetStreamApi,
+    stream: &str,
+    query: &Json,
+) -> Result<Option<StoredMessage>, ApiError> {
+    match api
+        .request(&format!("STREAM.MSG.GET.{stream}"), query)
+        .await
+    {
+        Ok(response) => parse(&response).map(Some).ok_or(ApiError::Malformed),
+        Err(error) if error.is(code::NO_MESSAGE) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn parse(response: &Json) -> Option<StoredMessage> {
+    let message = response.get("message")?;
+    let bytes = |key| match message.get(key).and_then(Json::as_str) {
+        Some(text) => BASE64_STANDARD.decode(text).ok(),
+        None => Some(Vec::new()),
+    };
+    let block = bytes("hdrs")?;
+    let parsed = match block.is_empty() {
+        true => Ok(HeaderBlock::default()),
+        false => HeaderBlock::parse(&block),
+    };
+    Some(StoredMessage {
+        readable: parsed.as_ref().is_ok_and(|parsed| parsed.skipped == 0),
+        subject: message.get("subject")?.as_str()?.into(),
+        revision: message.get("seq")?.as_u64()?,
+        headers: parsed.map(|parsed| parsed.headers),
+        payload: bytes("data")?.into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_message_is_parsed_with_its_headers() {
+        let response = json!({ "message": {
+            "subject": "$KV.cfg.a", "seq": 7, "time": "2026-12-24T10:00:00Z",
+            "hdrs": BASE64_STANDARD.encode("NATS/1.0\r\nKV-Operation: DEL\r\n\r\n"),
+            "data": BASE64_STANDARD.encode("on"),
+        }});
+        let value = parse(&response).unwrap();
+        assert_eq!(
+            (&*value.subject, value.revision, &*value.payload),
+            ("$KV.cfg.a", 7, &b"on"[..])
+        );
+        assert_eq!(value.headers.unwrap().get("KV-Operation"), Some("DEL"));
+        let bare = json!({ "message": { "subject": "a", "seq": 1 } });
+        assert!(parse(&bare).unwrap().payload.is_empty());
+        let malformed =
+            json!({ "message": { "subject": "a", "seq": 1, "hdrs": BASE64_STANDARD.encode("x") } });
+        assert!(
+            parse(&malformed).is_some_and(|message| message.headers.is_err() && !message.readable)
+        );
+        assert_eq!(parse(&json!({})), None);
+    }
+}

@@ -1,0 +1,324 @@
+//! A connection through async-nats.
+//!
+//! This module disables or compensates for what the library does implicitly:
+//!
+//! | async-nats | This module |
+//! | --- | --- |
+//! | reconnects, and replays subscriptions and queued messages | uses one client per connection; the reconnect is made to fail, which ends all pending calls |
+//! | `flush` only means that bytes were written | confirms with a round trip to our own inbox |
+//! | passes errors and announcements through a lossy queue | reads them immediately and counts losses |
+//! | does not report a denied subscription | matches the server's error text with our subjects |
+//! | forgets a subscription before the server has removed it | unsubscribes only when no message is in transit |
+//!
+//! One limitation remains: a message with a malformed header block closes the connection. Every
+//! route has its own connection, so no other route is affected.
+
+mod handle;
+mod reader;
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{
+    ConnectErrorKind, ConnectOptions, Event, ReconnectToServer, ServerError, ServerInfo, Subscriber,
+};
+use futures_util::StreamExt;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::{debug, warn};
+use weida_net::tls::client_config_with_server_name;
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
+
+pub(crate) use self::handle::{ClientHandle, OutgoingMessage, RequestError};
+pub(crate) use self::reader::{IncomingMessage, MalformedMessage, SubscriptionReader};
+
+use super::Broker;
+use super::handler::Connect;
+use super::login::{Login, warn_if_expiring};
+use super::notice::ServerNotice;
+use crate::client::reason;
+use crate::metrics::BrokerMetrics;
+
+/// Capacity of each subscription's buffer, in messages.
+const SUBSCRIPTION_CAPACITY: usize = 4096;
+/// Capacity of the outgoing queue, in messages.
+const CLIENT_CAPACITY: usize = 1024;
+/// Capacity of the queue of server notices.
+const NOTICE_CAPACITY: usize = 256;
+/// An address that cannot be connected to, which makes the library's reconnect fail.
+const UNREACHABLE_SERVER: &str = "nats://127.0.0.1:0";
+
+/// An established async-nats connection.
+pub(crate) struct LibraryConnection {
+    pub(crate) client: ClientHandle,
+    pub(crate) events: EventReceiver,
+    pub(crate) server_info: ServerDetails,
+}
+
+/// The server's `INFO`, for checks and logs. It is not authenticated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ServerDetails {
+    pub(crate) version: Box<str>,
+    pub(crate) max_payload: usize,
+    /// The other servers of its cluster.
+    pub(crate) cluster_urls: Vec<String>,
+    /// Whether we may subscribe to our inbox.
+    pub(crate) has_inbox: bool,
+}
+
+impl ServerDetails {
+    pub(super) fn new(info: ServerInfo) -> Self {
+        Self {
+            version: info.version.into(),
+            max_payload: info.max_payload,
+            cluster_urls: info.connect_urls,
+            has_inbox: true,
+        }
+    }
+
+    /// Returns whether the server has at least this version.
+    pub(crate) fn is_at_least(&self, major: u32, minor: u32) -> bool {
+        let mut parts = self.version.split('.').map(|part| part.parse().ok());
+        let mut next = || parts.next().flatten().unwrap_or(0);
+        (next(), next()) >= (major, minor)
+    }
+}
+
+impl Connect for LibraryConnection {
+    async fn open(
+        broker: &Broker,
+        addr: &BrokerUrl,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> Result<Self, Disconnect> {
+        let (sender, notices) = mpsc::channel(NOTICE_CAPACITY);
+        let options = options(broker, addr, sender, Arc::clone(metrics))?;
+        // `connect` returns after the first PONG, so the login has succeeded. It runs in its own
+        // task because the library panics on some greetings.
+        let address = addr.to_string();
+        let mut dialing = JoinSet::new();
+        dialing.spawn(async move { options.connect(address).await });
+        let Some(Ok(connected)) = dialing.join_next().await else {
+            return Err(reason::NOT_NATS);
+        };
+        let client = connected.map_err(connect_error)?;
+        // Replace the server pool, so that the library's single reconnect attempt fails and ends
+        // all pending calls.
+        let replaced = client.set_server_pool(UNREACHABLE_SERVER).await;
+        replaced.map_err(|_closed| reason::LOST)?;
+        let info = client.server_info();
+        if !info.headers {
+            return Err(reason::NO_HEADERS);
+        }
+        let server_info = ServerDetails::new(info);
+        let echo_subject = client.new_inbox();
+        let echo = client.subscribe(echo_subject.clone()).await;
+        let echo = echo.map_err(|_closed| reason::LOST)?;
+        let mut connection = Self {
+            client: ClientHandle::new(client, &echo_subject, broker),
+            events: EventReceiver {
+                echo,
+                echo_subject: echo_subject.into(),
+                notices,
+            },
+            server_info,
+        };
+        connection.check_inbox(metrics).await?;
+        Ok(connection)
+    }
+
+    fn server_info(&self) -> &ServerDetails {
+        &self.server_info
+    }
+}
+
+impl LibraryConnection {
+    /// Performs a round trip, which also shows whether we may subscribe to our inbox.
+    async fn check_inbox(&mut self, metrics: &BrokerMetrics) -> Result<(), Disconnect> {
+        let start = Instant::now();
+        self.client
+            .send_echo()
+            .await
+            .map_err(|_closed| reason::LOST)?;
+        loop {
+            match self.events.next().await {
+                ConnectionEvent::Echo => {
+                    metrics.status.set_rtt(start.elapsed());
+                    return Ok(());
+                }
+                // The publish was denied after the subscription was processed, so no further error
+                // will follow.
+                ConnectionEvent::EchoDenied => return Ok(()),
+                ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. })
+                    if self.client.is_inbox(&subject) =>
+                {
+                    warn!(%subject, "no permission to subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix");
+                    self.server_info.has_inbox = false;
+                    return Ok(());
+                }
+                ConnectionEvent::Notice(notice) => debug!(?notice, "server notice during connect"),
+                ConnectionEvent::Closed => return Err(reason::LOST),
+            }
+        }
+    }
+}
+
+fn options(
+    broker: &Broker,
+    addr: &BrokerUrl,
+    notices: mpsc::Sender<ServerNotice>,
+    metrics: Arc<BrokerMetrics>,
+) -> Result<ConnectOptions, Disconnect> {
+    let on_event = move |event: Event| {
+        let notice = match event {
+            Event::LameDuckMode => Some(ServerNotice::LameDuck),
+            Event::ServerError(ServerError::Other(text)) => Some(ServerNotice::from_error(&text)),
+            Event::ServerError(error) => Some(ServerNotice::Other(error.to_string().into())),
+            _ => None,
+        };
+        if let Some(notice) = notice
+            && notices.try_send(notice).is_err()
+        {
+            metrics.notices_lost.inc();
+        }
+        ready(())
+    };
+    let mut options = ConnectOptions::new()
+        .name("weida-gateway")
+        .connection_timeout(broker.connect_timeout)
+        .request_timeout(Some(broker.nats.answer_timeout.get()))
+        .ping_interval(broker.nats.ping_interval.get())
+        .custom_inbox_prefix(&broker.nats.inbox_prefix)
+        .subscription_capacity(SUBSCRIPTION_CAPACITY)
+        .client_capacity(CLIENT_CAPACITY)
+        // Subjects are validated and escaped before they reach the library.
+        .skip_subject_validation(true)
+        .require_tls(addr.tls)
+        .ignore_discovered_servers()
+        .retain_servers_order()
+        .max_reconnects(1)
+        .reconnect_delay_callback(|_| Duration::ZERO)
+        .reconnect_to_server_callback(|pool, last| {
+            // Before the first connection there is no last server, and the library chooses.
+            let retry = pool.first().filter(|_| !last.server_id.is_empty());
+            ready(retry.map(|server| ReconnectToServer {
+                addr: server.addr.clone(),
+                delay: Some(Duration::ZERO),
+            }))
+        })
+        .event_callback(on_event);
+    if broker.nats.tls_first {
+        options = options.tls_first();
+    }
+    if addr.tls || broker.nats.tls_first {
+        let config = client_config_with_server_name(broker.tls.as_ref());
+        let config = config.map_err(|error| reason::BAD_FILE.with_detail(error))?;
+        options = options.tls_client_config(config);
+    }
+    Ok(match &broker.login {
+        Login::None => options,
+        Login::Password { user, password } => {
+            options.user_and_password(user.clone(), password.read()?.expose().to_owned())
+        }
+        Login::Token(token) => options.token(token.read()?.expose().to_owned()),
+        Login::Nkey(seed) => options.nkey(seed.read()?.expose().trim().to_owned()),
+        Login::Credentials(file) => {
+            let text = file.read()?;
+            warn_if_expiring(&broker.name, text.expose());
+            let options = options.credentials(text.expose());
+            options.map_err(|error| reason::BAD_SEED.with_detail(error))?
+        }
+    })
+}
+
+fn connect_error(error: async_nats::ConnectError) -> Disconnect {
+    let detail = std::error::Error::source(&error).map_or_else(String::new, ToString::to_string);
+    let mentions = |word| detail.to_ascii_lowercase().contains(word);
+    let disconnect = match error.kind() {
+        ConnectErrorKind::AuthorizationViolation => reason::BAD_LOGIN,
+        ConnectErrorKind::Authentication => reason::BAD_SEED,
+        ConnectErrorKind::Tls => reason::TLS,
+        ConnectErrorKind::Dns => Disconnect::new(
+            DisconnectKind::Unreachable,
+            "cannot resolve the server's host name",
+        ),
+        ConnectErrorKind::TimedOut => Disconnect::TIMED_OUT,
+        ConnectErrorKind::Io if mentions("authentication") => {
+            // Errors such as `User Authentication Expired` arrive only as text.
+            reason::BAD_LOGIN
+        }
+        ConnectErrorKind::Io if mentions("certificate") || mentions("tls") => reason::TLS,
+        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => reason::UNREACHABLE,
+        ConnectErrorKind::ServerParse => {
+            Disconnect::new(DisconnectKind::Unreachable, "invalid server address").broken()
+        }
+    };
+    match detail.is_empty() {
+        true => disconnect,
+        false => disconnect.with_detail(detail),
+    }
+}
+
+/// Receives the events of a connection other than subscription messages.
+pub(crate) struct EventReceiver {
+    echo: Subscriber,
+    echo_subject: Box<str>,
+    notices: mpsc::Receiver<ServerNotice>,
+}
+
+/// An event of a [`LibraryConnection`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ConnectionEvent {
+    /// An error or announcement of the server.
+    Notice(ServerNotice),
+    /// Our echo message arrived, so the server has processed everything before it.
+    Echo,
+    /// The server denied the publish of the echo message.
+    EchoDenied,
+    /// The connection has closed.
+    Closed,
+}
+
+impl EventReceiver {
+    /// Returns the next event. Notices take priority, because they were sent before a pending echo.
+    ///
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) -> ConnectionEvent {
+        tokio::select! {
+            biased;
+            Some(notice) = self.notices.recv() => match notice {
+                ServerNotice::PublishDenied(subject) if subject == self.echo_subject => ConnectionEvent::EchoDenied,
+                notice => ConnectionEvent::Notice(notice),
+            },
+            echoed = self.echo.next() => match echoed {
+                Some(_) => ConnectionEvent::Echo,
+                None => ConnectionEvent::Closed,
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn details(version: &str) -> ServerDetails {
+        ServerDetails::new(ServerInfo {
+            version: version.to_owned(),
+            ..ServerInfo::default()
+        })
+    }
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        for (version, old) in [
+            ("2.9.10", true),
+            ("2.10.0", false),
+            ("2.15.1", false),
+            ("?", true),
+        ] {
+            assert_eq!(details(version).is_at_least(2, 10), !old, "{version}");
+        }
+    }
+}

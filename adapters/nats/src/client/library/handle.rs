@@ -1,0 +1,305 @@
+//! The sending side of an async-nats connection: publishes, requests, subscriptions and round
+//! trips.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use async_nats::client::{PublishErrorKind, RequestErrorKind};
+use async_nats::{Client, Request};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::reader::{IncomingMessage, SubscriptionReader, to_map};
+use crate::client::Broker;
+use crate::codec::{HeaderList, QueueGroup, Subject};
+
+/// Number of recently denied subjects to keep for pending requests.
+const MAX_DENIALS: usize = 64;
+/// Number of timed-out requests after which the connection is replaced.
+const MAX_TIMEOUTS: usize = 10_000;
+
+/// A cloneable handle for sending on one connection.
+#[derive(Clone)]
+pub(crate) struct ClientHandle(Arc<Inner>);
+
+struct Inner {
+    client: Client,
+    echo: async_nats::Subject,
+    inbox_prefix: Box<str>,
+    denials: Denials,
+    response_timeout: Duration,
+    /// Number of timed-out requests. async-nats keeps an entry for each until the connection
+    /// closes.
+    timeouts: AtomicUsize,
+}
+
+/// A message to publish.
+#[derive(Debug, Clone)]
+pub(crate) struct OutgoingMessage {
+    pub(crate) subject: Subject,
+    pub(crate) headers: HeaderList,
+    pub(crate) payload: Bytes,
+}
+
+impl OutgoingMessage {
+    pub(crate) fn new(subject: Subject, payload: impl Into<Bytes>) -> Self {
+        Self {
+            subject,
+            headers: HeaderList::new(),
+            payload: payload.into(),
+        }
+    }
+}
+
+/// The error of a publish or request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("the message exceeds the server's max_payload")]
+    TooLarge,
+    #[error("no permission to publish to the subject")]
+    Denied,
+    #[error("no responders")]
+    NoResponders,
+    #[error("the request timed out")]
+    TimedOut,
+    #[error("the connection was closed")]
+    Closed,
+}
+
+impl ClientHandle {
+    pub(super) fn new(client: Client, echo: &str, broker: &Broker) -> Self {
+        Self(Arc::new(Inner {
+            client,
+            echo: echo.into(),
+            inbox_prefix: format!("{}.", broker.nats.inbox_prefix).into(),
+            denials: Denials::default(),
+            response_timeout: broker.nats.answer_timeout.get(),
+            timeouts: AtomicUsize::new(0),
+        }))
+    }
+
+    pub(crate) fn response_timeout(&self) -> Duration {
+        self.0.response_timeout
+    }
+
+    /// Returns whether so many requests have timed out that the connection should be replaced.
+    pub(crate) fn needs_replacement(&self) -> bool {
+        self.0.timeouts.load(Ordering::Relaxed) >= MAX_TIMEOUTS
+    }
+
+    /// Returns whether `subject` is below our inbox prefix.
+    pub(crate) fn is_inbox(&self, subject: &str) -> bool {
+        subject.starts_with(&*self.0.inbox_prefix)
+    }
+
+    /// Returns a unique inbox subject.
+    pub(crate) fn new_inbox(&self) -> String {
+        self.0.client.new_inbox()
+    }
+
+    /// Publishes an echo message. [`ConnectionEvent::Echo`](super::ConnectionEvent::Echo) reports
+    /// its arrival.
+    pub(crate) async fn send_echo(&self) -> Result<(), RequestError> {
+        let sent = self.0.client.publish(self.0.echo.clone(), Bytes::new());
+        sent.await.map_err(publish_error)
+    }
+
+    /// Performs a round trip on a private inbox, after which all earlier messages from the server
+    /// have reached their subscriptions. Returns false if it times out or is denied.
+    pub(crate) async fn round_trip(&self, limit: Duration) -> bool {
+        let echo = async {
+            let (client, inbox) = (&self.0.client, self.new_inbox());
+            let Ok(mut reader) = client.subscribe(inbox.clone()).await else {
+                return false;
+            };
+            client.publish(inbox, Bytes::new()).await.is_ok() && reader.next().await.is_some()
+        };
+        timeout(limit, echo).await.unwrap_or(false)
+    }
+
+    /// Queues a message, without confirming its arrival.
+    pub(crate) async fn publish(
+        &self,
+        message: OutgoingMessage,
+        reply: Option<&Subject>,
+    ) -> Result<(), RequestError> {
+        if message.headers.is_empty() {
+            let reply = reply.map(|reply| reply.as_str().to_owned());
+            return self
+                .publish_plain(&message.subject, message.payload, reply)
+                .await;
+        }
+        let client = &self.0.client;
+        let subject = message.subject.as_str().to_owned();
+        let (headers, payload) = (to_map(&message.headers), message.payload);
+        let published = match reply {
+            None => client.publish_with_headers(subject, headers, payload).await,
+            Some(reply) => {
+                let reply = reply.as_str().to_owned();
+                client
+                    .publish_with_reply_and_headers(subject, reply, headers, payload)
+                    .await
+            }
+        };
+        published.map_err(publish_error)
+    }
+
+    /// Queues a message without headers.
+    pub(crate) async fn publish_plain(
+        &self,
+        subject: &Subject,
+        payload: Bytes,
+        reply: Option<String>,
+    ) -> Result<(), RequestError> {
+        let (client, subject) = (&self.0.client, subject.as_str().to_owned());
+        let published = match reply {
+            None => client.publish(subject, payload).await,
+            Some(reply) => client.publish_with_reply(subject, reply, payload).await,
+        };
+        published.map_err(publish_error)
+    }
+
+    /// Sends a request and waits for its reply.
+    pub(crate) async fn request(
+        &self,
+        message: &OutgoingMessage,
+        limit: Duration,
+    ) -> Result<IncomingMessage, RequestError> {
+        let inner = &*self.0;
+        let since = inner.denials.sequence();
+        let mut request = Request::new()
+            .payload(message.payload.clone())
+            .timeout(Some(limit));
+        if !message.headers.is_empty() {
+            request = request.headers(to_map(&message.headers));
+        }
+        let subject = message.subject.as_str();
+        let response = inner.client.send_request(subject.to_owned(), request);
+        tokio::select! {
+            biased;
+            result = response => match result {
+                Ok(message) => IncomingMessage::new(message).map_err(|_malformed| RequestError::Closed),
+                Err(error) => Err(match error.kind() {
+                    RequestErrorKind::TimedOut => {
+                        inner.timeouts.fetch_add(1, Ordering::Relaxed);
+                        RequestError::TimedOut
+                    }
+                    RequestErrorKind::NoResponders => RequestError::NoResponders,
+                    RequestErrorKind::MaxPayloadExceeded => RequestError::TooLarge,
+                    RequestErrorKind::InvalidSubject | RequestErrorKind::Other => RequestError::Closed,
+                }),
+            },
+            () = inner.denials.wait_for(subject, since) => Err(RequestError::Denied),
+        }
+    }
+
+    /// Fails the pending requests to a subject that the server has denied.
+    pub(crate) fn deny(&self, subject: &str) {
+        self.0.denials.add(subject);
+    }
+
+    /// Subscribes. A denial is reported through the [`Watch`](super::Watch).
+    pub(crate) async fn subscribe(
+        &self,
+        subject: &str,
+        queue: Option<&QueueGroup>,
+    ) -> Result<SubscriptionReader, RequestError> {
+        let (client, subject) = (&self.0.client, subject.to_owned());
+        let subscribed = match queue {
+            None => client.subscribe(subject).await,
+            Some(queue) => client.queue_subscribe(subject, queue.to_string()).await,
+        };
+        subscribed
+            .map(SubscriptionReader::new)
+            .map_err(|_closed| RequestError::Closed)
+    }
+
+    /// Flushes all queued operations to the socket.
+    pub(crate) async fn flush(&self) {
+        let flushed = timeout(self.0.response_timeout, self.0.client.flush()).await;
+        if !matches!(flushed, Ok(Ok(()))) {
+            debug!("failed to flush connection");
+        }
+    }
+}
+
+fn publish_error(error: async_nats::PublishError) -> RequestError {
+    match error.kind() {
+        PublishErrorKind::MaxPayloadExceeded => RequestError::TooLarge,
+        PublishErrorKind::Send | PublishErrorKind::InvalidSubject => RequestError::Closed,
+    }
+}
+
+/// A denied subject with its sequence number.
+type Denial = (u64, Box<str>);
+
+/// The subjects that the server has denied recently.
+#[derive(Debug, Default)]
+struct Denials {
+    state: Mutex<(u64, Vec<Denial>)>,
+    added: Notify,
+}
+
+impl Denials {
+    fn sequence(&self) -> u64 {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn add(&self, subject: &str) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (count, recent) = &mut *state;
+        *count += 1;
+        if recent.len() >= MAX_DENIALS {
+            recent.remove(0);
+        }
+        recent.push((*count, subject.into()));
+        drop(state);
+        self.added.notify_waiters();
+    }
+
+    /// Waits until `subject` is denied after the sequence number `since`.
+    async fn wait_for(&self, subject: &str, since: u64) {
+        loop {
+            let notified = self.added.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
+            let denied = {
+                let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut recent = state.1.iter();
+                recent.any(|(sequence, denied)| *sequence > since && **denied == *subject)
+            };
+            if denied {
+                return;
+            }
+            notified.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn denial_wakes_only_waiters_for_its_subject() {
+        let denials = Denials::default();
+        let since = denials.sequence();
+        assert!(denials.wait_for("a", since).now_or_never().is_none());
+        denials.add("b");
+        assert!(denials.wait_for("a", since).now_or_never().is_none());
+        denials.add("a");
+        denials.wait_for("a", since).await;
+        assert!(
+            denials
+                .wait_for("a", denials.sequence())
+                .now_or_never()
+                .is_none()
+        );
+    }
+}

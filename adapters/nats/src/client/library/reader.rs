@@ -1,0 +1,214 @@
+//! The receiving side of a subscription, including unsubscribing without losing messages in
+//! transit.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use async_nats::{HeaderMap, HeaderName, HeaderValue, Subscriber};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt};
+use tokio::task::unconstrained;
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::handle::ClientHandle;
+use crate::codec::{HeaderError, HeaderList};
+
+/// A subject as async-nats received it.
+pub(crate) use async_nats::Subject as Name;
+
+/// Payloads below this are copied out of the read buffer, so that a small message that waits does
+/// not keep 64 KiB alive.
+const DETACH_BELOW: usize = 16 << 10;
+/// Timeout of each round trip while unsubscribing.
+const ROUND_TRIP_TIMEOUT: Duration = Duration::from_millis(250);
+/// After the round trip, a quiet period of this length means that no message is in transit.
+const QUIET_PERIOD: Duration = Duration::from_millis(50);
+
+/// Receives the messages of one subscription.
+pub(crate) struct SubscriptionReader {
+    messages: Subscriber,
+    state: UnsubscribeState,
+}
+
+/// The progress of unsubscribing.
+enum UnsubscribeState {
+    Subscribed,
+    /// Messages may be in transit. `received` is set if one arrived since `quiet` started.
+    Waiting {
+        client: ClientHandle,
+        received: bool,
+        quiet: BoxFuture<'static, ()>,
+    },
+    /// Nothing is in transit, so the subscription can be removed.
+    Quiet,
+    Done,
+}
+
+impl SubscriptionReader {
+    pub(super) fn new(messages: Subscriber) -> Self {
+        Self {
+            messages,
+            state: UnsubscribeState::Subscribed,
+        }
+    }
+
+    /// Returns the next message, or `None` once the connection or subscription has ended.
+    ///
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<Result<IncomingMessage, MalformedMessage>> {
+        loop {
+            match &mut self.state {
+                UnsubscribeState::Subscribed | UnsubscribeState::Done => {
+                    return self.messages.next().await.map(IncomingMessage::new);
+                }
+                UnsubscribeState::Waiting {
+                    client,
+                    received,
+                    quiet,
+                } => {
+                    tokio::select! {
+                        biased;
+                        message = self.messages.next() => {
+                            *received = true;
+                            return message.map(IncomingMessage::new);
+                        }
+                        () = &mut *quiet => {}
+                    }
+                    match std::mem::take(received) {
+                        true => *quiet = quiet_period(client),
+                        false => self.state = UnsubscribeState::Quiet,
+                    }
+                }
+                UnsubscribeState::Quiet => {
+                    if self.messages.drain().await.is_err() {
+                        debug!("failed to unsubscribe: connection closed");
+                    }
+                    self.state = UnsubscribeState::Done;
+                }
+            }
+        }
+    }
+
+    /// Returns the next message if it is already buffered, ignoring tokio's cooperative budget.
+    pub(crate) fn try_next(&mut self) -> Option<Result<IncomingMessage, MalformedMessage>> {
+        let next = unconstrained(self.messages.next()).now_or_never();
+        let message = next.flatten()?;
+        if let UnsubscribeState::Waiting { received, .. } = &mut self.state {
+            *received = true;
+        }
+        Some(IncomingMessage::new(message))
+    }
+
+    /// Unsubscribes once a round trip has brought no message; [`next`](Self::next) then returns
+    /// `None`. async-nats would discard the messages in transit if it unsubscribed immediately.
+    pub(crate) fn unsubscribe(&mut self, client: &ClientHandle) {
+        self.state = UnsubscribeState::Waiting {
+            client: client.clone(),
+            received: false,
+            quiet: quiet_period(client),
+        };
+    }
+}
+
+fn quiet_period(client: &ClientHandle) -> BoxFuture<'static, ()> {
+    let client = client.clone();
+    Box::pin(async move {
+        let _confirmed: bool = client.round_trip(ROUND_TRIP_TIMEOUT).await;
+        sleep(QUIET_PERIOD).await;
+    })
+}
+
+/// A message received from the server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct IncomingMessage {
+    pub(crate) subject: Name,
+    pub(crate) reply: Option<Name>,
+    pub(crate) headers: HeaderList,
+    /// The code and description, if this is a status message.
+    pub(crate) status: Option<(u16, String)>,
+    pub(crate) payload: Bytes,
+}
+
+/// A message whose headers are invalid or too large.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MalformedMessage {
+    pub(crate) subject: Name,
+    pub(crate) reply: Option<Name>,
+    pub(crate) payload: Bytes,
+    pub(crate) error: HeaderError,
+}
+
+impl IncomingMessage {
+    pub(super) fn new(message: async_nats::Message) -> Result<Self, MalformedMessage> {
+        let headers = message
+            .headers
+            .as_ref()
+            .map_or(Ok(HeaderList::new()), from_map);
+        let payload = match message.payload.len() {
+            1..DETACH_BELOW => Bytes::copy_from_slice(&message.payload),
+            _ => message.payload,
+        };
+        let (subject, reply) = (message.subject, message.reply);
+        match headers {
+            Ok(headers) => Ok(Self {
+                subject,
+                reply,
+                headers,
+                status: message
+                    .status
+                    .map(|status| (status.as_u16(), message.description.unwrap_or_default())),
+                payload,
+            }),
+            Err(error) => Err(MalformedMessage {
+                subject,
+                reply,
+                payload,
+                error,
+            }),
+        }
+    }
+}
+
+/// Converts the library's headers. It does not keep their order, so they are sorted by name to be
+/// deterministic.
+fn from_map(map: &HeaderMap) -> Result<HeaderList, HeaderError> {
+    let mut entries: Vec<(&str, &Vec<HeaderValue>)> = map
+        .iter()
+        .map(|(name, values)| (name.as_ref(), values))
+        .collect();
+    entries.sort_unstable_by_key(|(name, _)| *name);
+    let mut headers = HeaderList::new();
+    for (name, values) in entries {
+        for value in values {
+            headers.push(name, value.as_str())?;
+        }
+    }
+    Ok(headers)
+}
+
+pub(super) fn to_map(headers: &HeaderList) -> HeaderMap {
+    let mut map = HeaderMap::new();
+    for (name, value) in headers.iter() {
+        // These conversions cannot fail for validated headers.
+        if let (Ok(name), Ok(value)) = (HeaderName::from_str(name), HeaderValue::from_str(value)) {
+            map.append(name, value);
+        }
+    }
+    map
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_round_trip_through_async_nats() {
+        let mut headers = HeaderList::new();
+        for (name, value) in [("A", "1"), ("Nats-Msg-Id", "x"), ("b", "2"), ("b", "3")] {
+            headers.push(name, value).unwrap();
+        }
+        assert_eq!(from_map(&to_map(&headers)), Ok(headers));
+    }
+}

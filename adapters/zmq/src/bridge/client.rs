@@ -1,0 +1,54 @@
+//! Exposes a listener's connection to the admin API, which can list and disconnect it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weida_bridge::SessionRef;
+use weida_bridge::clients::{Activity, Client, ClientLoad};
+
+use super::socket_context::PeerSession;
+use crate::context::lock;
+use crate::core::PeerKey;
+use crate::engine::SharedSocket;
+
+pub(super) struct PeerClient {
+    pub(super) peer: Arc<PeerSession>,
+    pub(super) socket: Arc<SharedSocket>,
+    pub(super) key: PeerKey,
+}
+
+impl Client for PeerClient {
+    fn session_ref(&self) -> &SessionRef {
+        &self.peer.session
+    }
+
+    fn activity(&self) -> &Activity {
+        &self.peer.activity
+    }
+
+    fn load(&self) -> ClientLoad {
+        let stats = lock(&self.socket.core).queue_stats(self.key);
+        let (filters, queued, queued_bytes) = stats.unwrap_or_default();
+        // ZeroMQ has no acknowledgements, so no message is ever in flight.
+        ClientLoad {
+            filters,
+            in_flight: 0,
+            queued,
+            queued_bytes,
+        }
+    }
+
+    fn disconnect(&self) {
+        let mut core = lock(&self.socket.core);
+        let _: Result<bool, _> =
+            // fails if already closed
+            core.refuse(self.key, "disconnected by an operator", Duration::ZERO);
+    }
+}
+
+impl fmt::Debug for PeerClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PeerClient").field(&self.key).finish()
+    }
+}

@@ -1,0 +1,176 @@
+//! Converts the deliveries of a socket's routes into ZeroMQ messages.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use weida_bridge::adapter::ComponentContext;
+use weida_bridge::{
+    Delivery, Envelope, Outcome, Refusal, ReservedNames, RouteId, RouteTableError, SinkHandle,
+    Topic,
+};
+
+use super::settings::{SinkRoute, SocketSettings};
+use crate::context::lock;
+use crate::zmtp::Frames;
+
+/// For each route, the handle to continue with once a reload has ended the current one.
+pub(super) type NextSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
+
+/// The output of one route: converts its deliveries to frames.
+#[derive(Debug)]
+pub(super) struct RouteOutput {
+    pub(super) config: SinkRoute,
+    pub(super) handle: SinkHandle,
+    socket: Arc<str>,
+    /// The handle before the last reload. Dropping it would end its pending requests.
+    previous: Option<SinkHandle>,
+    max_message_bytes: usize,
+    /// Cache of the last topic and its topic frame.
+    last_topic: Option<(Topic, Bytes)>,
+}
+
+impl RouteOutput {
+    pub(super) fn new(
+        config: SinkRoute,
+        socket: &SocketSettings,
+        cx: &ComponentContext,
+    ) -> Result<Self, RouteTableError> {
+        Ok(Self {
+            handle: cx.sink(&config.route.id)?,
+            socket: Arc::clone(&socket.name),
+            max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
+            config,
+            previous: None,
+            last_topic: None,
+        })
+    }
+
+    /// Returns the frames of a delivery, or completes it as rejected and returns `None`.
+    pub(super) fn prepare(&mut self, delivery: &Delivery) -> Option<Frames> {
+        let frames = self.to_frames(&delivery.envelope);
+        let reject = |(outcome, reason)| self.handle.fail(delivery.id, outcome, reason);
+        frames.map_err(reject).ok()
+    }
+
+    fn to_frames(&mut self, envelope: &Envelope) -> Result<Frames, (Outcome, String)> {
+        let (size, limit) = (envelope.payload.len(), self.max_message_bytes);
+        if size > limit {
+            let socket = &self.socket;
+            let reason =
+                format!("the payload has {size} bytes; the limit of socket {socket:?} is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
+        }
+        let topic = match self.config.frames.has_topic() {
+            true => self.topic(envelope)?,
+            false => Bytes::new(),
+        };
+        self.config.frames.write(envelope, topic).map_err(|cause| {
+            let reason = "`frames = \"cbor\"` needs a payload that is a CBOR array of byte strings";
+            (Outcome::Dropped(cause), reason.to_owned())
+        })
+    }
+
+    fn topic(&mut self, envelope: &Envelope) -> Result<Bytes, (Outcome, String)> {
+        if let Some((topic, frame)) = &self.last_topic
+            && *topic == envelope.topic
+        {
+            return Ok(frame.clone());
+        }
+        let route = &self.config.route;
+        let name = route.destination_name(envelope, &ReservedNames::NONE);
+        let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let frame = self.config.topic_encoding.write(name).map_err(|cause| {
+            let topic = envelope.topic.as_str();
+            let reason = format!("topic {topic:?} cannot be decoded with the `topic_encoding`");
+            (Outcome::Dropped(cause), reason)
+        })?;
+        if route.name_depends_only_on_topic() {
+            self.last_topic = Some((envelope.topic.clone(), frame.clone()));
+        }
+        Ok(frame)
+    }
+}
+
+/// The routes that write to one socket. They are polled round-robin, so a busy route cannot starve
+/// the others.
+#[derive(Debug)]
+pub(super) struct RouteOutputs {
+    pub(super) routes: Vec<RouteOutput>,
+    next: NextSinks,
+    has_consumers: Option<bool>,
+    next_index: usize,
+}
+
+impl RouteOutputs {
+    pub(super) fn new(routes: Vec<RouteOutput>, next: &NextSinks) -> Self {
+        Self {
+            routes,
+            next: Arc::clone(next),
+            has_consumers: None,
+            next_index: 0,
+        }
+    }
+
+    /// Takes over the routes that a reload has removed, because they may still hold messages.
+    pub(super) fn keep_removed(&mut self, previous: Self) {
+        let mut cx = Context::from_waker(Waker::noop());
+        for mut sink in previous.routes {
+            let id = &sink.config.route.id;
+            if self.routes.iter().any(|other| other.config.route.id == *id) {
+                continue;
+            }
+            // A socket without peers has not switched to the handle from an earlier reload yet.
+            if let Some(next) = lock(&self.next).remove(id) {
+                sink.handle = next;
+            }
+            let polled = sink.handle.poll_recv_many(&mut cx, &mut Vec::new(), 0);
+            if polled.is_pending() {
+                self.routes.push(sink);
+            }
+        }
+    }
+
+    /// Reports to all routes whether the socket has any subscription.
+    pub(super) fn set_has_consumers(&mut self, has_consumers: bool) {
+        self.has_consumers = Some(has_consumers);
+        for sink in &self.routes {
+            sink.handle.set_has_consumers(has_consumers);
+        }
+    }
+
+    /// Appends up to `max` deliveries of one route to `out` and returns the route's index. Stays
+    /// pending once all routes are closed. Cancel safe.
+    pub(super) async fn recv_many(&mut self, out: &mut Vec<Delivery>, max: usize) -> usize {
+        poll_fn(|cx| {
+            for step in 0..self.routes.len() {
+                let index = (self.next_index + step) % self.routes.len();
+                match self.routes[index].handle.poll_recv_many(cx, out, max) {
+                    Poll::Ready(Some(_)) => {
+                        self.next_index = index + 1;
+                        return Poll::Ready(index);
+                    }
+                    Poll::Ready(None) => self.switch_handle(index, cx),
+                    Poll::Pending => {}
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Continues with a route's next handle, if a reload has provided one.
+    fn switch_handle(&mut self, index: usize, cx: &Context<'_>) {
+        let sink = &mut self.routes[index];
+        let Some(next) = lock(&self.next).remove(&sink.config.route.id) else {
+            return;
+        };
+        if let Some(has_consumers) = self.has_consumers {
+            next.set_has_consumers(has_consumers);
+        }
+        sink.previous = Some(std::mem::replace(&mut sink.handle, next));
+        cx.waker().wake_by_ref();
+    }
+}

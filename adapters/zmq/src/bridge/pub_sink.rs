@@ -1,0 +1,205 @@
+//! A PUB socket as the destination of routes.
+//!
+//! Each subscription is checked against the ACL and the limits. An allowed subscription takes
+//! effect immediately, because weida does not confirm subscriptions. A rejected subscriber receives
+//! an ERROR command with the reason and is disconnected.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::{Delivery, DropCause, Outcome};
+
+use super::BATCH_MESSAGES;
+use super::metrics::RejectReason;
+use super::output::RouteOutputs;
+use super::socket_context::SocketContext;
+use super::subscriptions::SubscriptionTable;
+use crate::context::lock;
+use crate::core::{PeerKey, PublishCounts, Received};
+use crate::error::Error;
+use crate::message::PeerInfo;
+use crate::monitor::EventKind;
+
+/// The task of a PUB socket.
+#[derive(Debug)]
+pub(super) struct PubSink {
+    pub(super) socket_context: Arc<SocketContext>,
+    pub(super) sinks: RouteOutputs,
+    pub(super) subscriptions: SubscriptionTable,
+}
+
+impl PubSink {
+    /// Starts with no upstream subscriptions. They are added when peers subscribe.
+    pub(super) fn open(&self) {
+        self.sync_filters();
+    }
+
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        let socket_context = Arc::clone(&self.socket_context);
+        let mut disconnects = socket_context
+            .socket
+            .monitor(EventKind::Disconnected as u32);
+        let (mut dropped_events, mut batch) = (0, Vec::new());
+        // The number of peers at their high-water mark when a message last had to wait.
+        let mut full_peers = 0;
+        loop {
+            // Not `biased`, so that subscription events and deliveries cannot starve each other.
+            tokio::select! {
+                () = stop.cancelled() => return,
+                event = socket_context.recv_event() => match event {
+                    Some(event) => self.handle_event(event),
+                    None => return,
+                },
+                // The event has no peer if the handshake never completed.
+                event = disconnects.next() => if let Some(peer) = event.and_then(|event| event.peer) {
+                    self.remove_connections(&[peer.connection]);
+                },
+                () = socket_context.wait_until(move |core| core.full_peers() < full_peers), if full_peers > 0 => {
+                    full_peers = 0;
+                    self.retry_now();
+                }
+                route = self.sinks.recv_many(&mut batch, BATCH_MESSAGES) => {
+                    full_peers = self.publish(route, &batch).unwrap_or(full_peers);
+                    super::consume_budget(batch.drain(..).count()).await;
+                }
+            }
+            if disconnects.dropped() > dropped_events {
+                dropped_events = disconnects.dropped();
+                let mut departed = self.subscriptions.connections();
+                let connected = lock(&socket_context.socket.shared.core).connections();
+                departed.retain(|connection| !connected.contains(connection));
+                self.remove_connections(&departed);
+            }
+        }
+    }
+
+    fn handle_event(&mut self, event: Received) {
+        match event {
+            Received::Subscribe { prefix, peer, key } => {
+                if let Err(reason) = self.subscribe(&prefix, &peer, key) {
+                    self.socket_context.refuse(key, &peer, &prefix, reason);
+                    // A rejection closes the connection, so all its subscriptions end.
+                    self.remove_connections(&[peer.connection]);
+                }
+            }
+            Received::Unsubscribe { prefix, peer, key } => {
+                // Fails if the peer has disconnected, which already removed its subscriptions.
+                let _: Result<bool, _> =
+                    lock(&self.socket_context.socket.shared.core).remove_subscription(key, &prefix);
+                if self.subscriptions.remove(peer.connection, &prefix) {
+                    self.sync_filters();
+                }
+                self.report_subscriptions();
+            }
+            // Other messages from subscribers are dropped.
+            Received::Message(_) => {}
+        }
+    }
+
+    fn subscribe(
+        &mut self,
+        prefix: &Bytes,
+        peer: &Arc<PeerInfo>,
+        key: PeerKey,
+    ) -> Result<(), RejectReason> {
+        if !self.socket_context.peer_session(peer).may_subscribe(prefix) {
+            return Err(RejectReason::NotAllowed);
+        }
+        let changed = self.subscriptions.add(peer.connection, prefix)?;
+        if changed && !self.sync_filters() {
+            return Err(RejectReason::UpstreamRefused);
+        }
+        // Applied last, so that no message is delivered before all checks have passed.
+        if lock(&self.socket_context.socket.shared.core)
+            .apply_subscription(key, prefix)
+            .is_err()
+        {
+            self.remove_connections(&[peer.connection]);
+        }
+        self.report_subscriptions();
+        self.retry_now();
+        Ok(())
+    }
+
+    fn retry_now(&self) {
+        for sink in &self.sinks.routes {
+            sink.handle.retry_now();
+        }
+    }
+
+    fn remove_connections(&mut self, connections: &[u64]) {
+        let mut changed = false;
+        for connection in connections {
+            changed |= self.subscriptions.remove_all(*connection);
+        }
+        if changed {
+            self.sync_filters();
+        }
+        self.report_subscriptions();
+    }
+
+    /// Updates the filters requested from each route's source. Returns `false` if a source rejects
+    /// them.
+    fn sync_filters(&self) -> bool {
+        let mut accepted = true;
+        for (index, sink) in self.sinks.routes.iter().enumerate() {
+            let filters = self.subscriptions.required_filters(index);
+            let route = &sink.config.route.id;
+            accepted &= lock(&self.socket_context.component_context)
+                .subscribe_on_demand(route, &filters)
+                .is_ok();
+        }
+        accepted
+    }
+
+    fn report_subscriptions(&mut self) {
+        let total = self.subscriptions.total();
+        self.socket_context.metrics.set_subscriptions(total);
+        self.sinks.set_has_consumers(total > 0);
+    }
+
+    /// Publishes a batch. If a message must wait, returns the number of peers at their high-water
+    /// mark.
+    fn publish(&mut self, route: usize, batch: &[Delivery]) -> Option<usize> {
+        let sink = &mut self.sinks.routes[route];
+        let prepared = batch
+            .iter()
+            .filter_map(|delivery| Some((delivery, sink.prepare(delivery)?)));
+        let messages: Vec<_> = prepared.collect();
+        let mut results = Vec::with_capacity(messages.len());
+        let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
+        let mut core = lock(&self.socket_context.socket.shared.core);
+        for (delivery, frames) in messages {
+            let published = match waiting_keys.contains(&delivery.key) {
+                true => Err(Error::Again),
+                false => core.publish_counted(frames, sink.config.blocks_when_full),
+            };
+            match published {
+                Ok(copies) => results.push((delivery.id, to_outcome(copies))),
+                Err(Error::Again) => {
+                    waiting_keys.insert(delivery.key);
+                    waiting.push(delivery.id);
+                }
+                Err(_) => results.push((delivery.id, Outcome::Unavailable)),
+            }
+        }
+        let full_peers = (!waiting.is_empty()).then(|| core.full_peers());
+        drop(core);
+        sink.handle.complete(results);
+        for id in waiting {
+            let reason = "all subscribers of the topic are at their high-water mark";
+            sink.handle.fail(id, Outcome::Unavailable, reason);
+        }
+        full_peers
+    }
+}
+
+const fn to_outcome(PublishCounts { queued, dropped }: PublishCounts) -> Outcome {
+    match (queued, dropped) {
+        (0, 0) => Outcome::Dropped(DropCause::NoSubscriber),
+        // A subscriber at its high-water mark misses its copy, as with libzmq.
+        (copies, dropped) => Outcome::Published { copies, dropped },
+    }
+}

@@ -1,0 +1,62 @@
+//! A PULL socket as the source of a route.
+//!
+//! The socket is read only after the route has accepted all earlier messages, so a full route
+//! applies backpressure to the PUSH peers.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use tokio_util::sync::CancellationToken;
+
+use super::input::RouteInput;
+use super::socket_context::SocketContext;
+use crate::message::Message;
+
+/// The task of a PULL socket.
+#[derive(Debug)]
+pub(super) struct PullSource {
+    pub(super) socket_context: Arc<SocketContext>,
+    pub(super) input: RouteInput,
+}
+
+impl PullSource {
+    /// Reads until `stop` is cancelled. On shutdown, the receive queues are drained. On a reload,
+    /// unread messages stay queued for the next route.
+    pub(super) async fn run(mut self, stop: CancellationToken, shutdown: &CancellationToken) {
+        loop {
+            let next = async {
+                self.input.flush().await;
+                self.socket_context.recv().await
+            };
+            let message = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                message = next => message,
+            };
+            let Some(message) = message else { return };
+            let count = self.read_batch(message);
+            // A reload may close the route as soon as this task yields.
+            let _: Poll<()> = poll_fn(|cx| Poll::Ready(self.input.poll_flush(cx))).await;
+            super::consume_budget(count).await;
+        }
+        // Peers do not resend the messages that the socket has already received.
+        let mut remaining = self.socket_context.socket.shared.unread_messages();
+        self.input.flush().await;
+        while remaining > 0
+            && shutdown.is_cancelled()
+            && let Some(message) = self.socket_context.try_recv()
+        {
+            remaining = remaining.saturating_sub(self.read_batch(message));
+            self.input.flush().await;
+        }
+    }
+
+    fn read_batch(&mut self, first: Message) -> usize {
+        let Self {
+            socket_context,
+            input,
+        } = self;
+        socket_context.read_batch(first, |peer, frames, now| input.push(peer, frames, now))
+    }
+}

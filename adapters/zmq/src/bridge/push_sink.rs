@@ -1,0 +1,93 @@
+//! A PUSH socket as the destination of routes.
+//!
+//! Deliveries are received only while a connected peer is below its high-water mark, so a socket
+//! without such a peer applies backpressure.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use weida_bridge::{DeliveryId, Outcome, Refusal};
+
+use super::BATCH_MESSAGES;
+use super::output::RouteOutputs;
+use super::socket_context::SocketContext;
+use crate::context::lock;
+use crate::error::Error;
+use crate::zmtp::Frames;
+
+const SENT: Outcome = Outcome::Published {
+    copies: 1,
+    dropped: 0,
+};
+
+/// The task of a PUSH socket.
+#[derive(Debug)]
+pub(super) struct PushSink {
+    pub(super) socket_context: Arc<SocketContext>,
+    pub(super) sinks: RouteOutputs,
+}
+
+impl PushSink {
+    /// Keeps serving the routes of `previous` that a reload has removed, until they close.
+    pub(super) fn take_over(&mut self, previous: Self) {
+        self.sinks.keep_removed(previous.sinks);
+        self.socket_context.update_routes(|routes| {
+            for sink in &self.sinks.routes {
+                let entry = routes.sinks.entry(sink.config.route.id.clone());
+                entry.or_insert_with(|| sink.handle.completer());
+            }
+        });
+    }
+
+    pub(super) async fn run(&mut self, stop: CancellationToken) {
+        let socket_context = &*self.socket_context;
+        let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
+        loop {
+            let index = tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                index = socket_context.recv_deliveries(&mut self.sinks, &mut batch, BATCH_MESSAGES) => index,
+            };
+            let (sink, count) = (&mut self.sinks.routes[index], batch.len());
+            let prepared = batch.drain(..);
+            unsent.extend(prepared.filter_map(|next| Some((next.id, sink.prepare(&next)?))));
+            loop {
+                send(socket_context, &mut unsent, &mut results);
+                sink.handle.complete(results.drain(..));
+                if unsent.is_empty() {
+                    break;
+                }
+                let writable =
+                    socket_context.wait_until(|core| core.has_room() || core.connected() == 0);
+                if stop.run_until_cancelled(writable).await.is_none()
+                    || lock(&socket_context.socket.shared.core).connected() == 0
+                {
+                    // The route keeps these for the next peer, or for the next sink after a reload.
+                    let returned = unsent.drain(..).map(|(id, _)| (id, Outcome::Unavailable));
+                    sink.handle.complete(returned);
+                    break;
+                }
+            }
+            super::consume_budget(count).await;
+        }
+    }
+}
+
+/// Queues messages in order until all peers are at their high-water mark.
+fn send(
+    socket_context: &SocketContext,
+    unsent: &mut VecDeque<(DeliveryId, Frames)>,
+    results: &mut Vec<(DeliveryId, Outcome)>,
+) {
+    let mut core = lock(&socket_context.socket.shared.core);
+    while let Some((id, frames)) = unsent.pop_front() {
+        match core.send(frames) {
+            Ok(()) => results.push((id, SENT)),
+            Err((Error::MessageTooLarge { .. }, _)) => {
+                results.push((id, Outcome::Refused(Refusal::TooLarge)));
+            }
+            Err((_, frames)) => return unsent.push_front((id, frames)),
+        }
+    }
+}

@@ -1,0 +1,694 @@
+//! State shared by all socket types of the adapter: connected peers, their permissions, and the
+//! connection state that is reported to routes.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use weida_bridge::adapter::ComponentContext;
+use weida_bridge::clients::{Activity, ClientRegistration};
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::status::{BrokerState, ConnectionStatus};
+use weida_bridge::{
+    Completer, ConnectionState, Delivery, DropCause, Outcome, Principal, Rejection, RouteId,
+    SessionRef, SourceHandle, Untrusted,
+};
+
+use super::auth::Authenticator;
+use super::client::PeerClient;
+use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
+use super::output::{NextSinks, RouteOutputs};
+use super::routing_id::RoutingId;
+use super::settings::{Side, SocketSettings};
+use super::{BATCH_MESSAGES, SocketPattern, acl};
+use crate::context::{Context, lock};
+use crate::core::{PeerKey, Received, SocketCore};
+use crate::engine::EndpointState;
+use crate::error::Error;
+use crate::message::{Message, PeerInfo};
+use crate::monitor::{EventKind, MonitorEvent, MonitorStream};
+use crate::socket::handle::{SocketHandle, into_message};
+use crate::zmtp::{ProtocolCode, SocketType};
+
+/// Interval at which permanently failed endpoints are checked.
+const RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before reconnecting to an endpoint that refused the socket, so that the gateway recovers
+/// without an operator.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// A batch that is read from the socket ends after this many bytes.
+const BATCH_BYTES: usize = 256 * 1024;
+
+/// A socket with its settings, metrics, routes and connected peers.
+pub(super) struct SocketContext {
+    pub(super) config: Arc<SocketSettings>,
+    pub(super) socket: SocketHandle,
+    pub(super) metrics: Arc<SocketMetrics>,
+    /// The context of the active configuration.
+    pub(super) component_context: Mutex<ComponentContext>,
+    /// The socket's routes, and the state that was last reported to them.
+    pub(super) routes: Mutex<(RouteEnds, Option<ConnectionState>)>,
+    pub(super) next_sinks: NextSinks,
+    /// Owns the tasks of the socket.
+    pub(super) zmq_context: Context,
+    pub(super) peers: Mutex<HashMap<u64, PeerEntry>>,
+    /// Subscribed before the socket binds or connects, so that `watch` counts the first connection.
+    pub(super) early_events: Mutex<Option<MonitorStream>>,
+}
+
+/// The handles through which a socket reports its state to its routes.
+#[derive(Default)]
+pub(super) struct RouteEnds {
+    pub(super) sources: Vec<SourceHandle>,
+    pub(super) sinks: HashMap<RouteId, Completer>,
+}
+
+impl RouteEnds {
+    fn set_state(&self, state: &ConnectionState) {
+        for source in &self.sources {
+            source.set_state(state.clone());
+        }
+        for sink in self.sinks.values() {
+            sink.set_state(state.clone());
+        }
+    }
+}
+
+/// A connected peer and, for a listener, its entry in the client registry.
+type PeerEntry = (Arc<PeerSession>, Option<ClientRegistration>);
+
+/// The session and permissions of one connection.
+#[derive(Debug)]
+pub(super) struct PeerSession {
+    /// The session as shown in logs and the admin API.
+    pub(super) session: Arc<SessionRef>,
+    /// The routing ID that the peer announced.
+    pub(super) routing_id: Option<RoutingId>,
+    /// Cancelled when the connection ends.
+    pub(super) disconnected: CancellationToken,
+    pub(super) activity: Activity,
+    permissions: Permissions,
+}
+
+#[derive(Debug)]
+enum Permissions {
+    /// The peer of a broker. It is trusted because the operator configured it.
+    All,
+    /// The ACL rule with this index applies.
+    Rule(Arc<SocketSettings>, usize),
+    /// No ACL rule matches.
+    None,
+}
+
+impl PeerSession {
+    pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
+        match &self.permissions {
+            Permissions::All => true,
+            Permissions::Rule(socket, index) => acl::may_publish(&socket.acl[*index], topic),
+            Permissions::None => false,
+        }
+    }
+
+    pub(super) fn may_subscribe(&self, prefix: &[u8]) -> bool {
+        match &self.permissions {
+            Permissions::All => true,
+            Permissions::Rule(socket, index) => acl::may_subscribe(&socket.acl[*index], prefix),
+            Permissions::None => false,
+        }
+    }
+}
+
+impl SocketContext {
+    /// Creates the socket, neither bound nor connected.
+    pub(super) fn new(config: Arc<SocketSettings>, cx: ComponentContext) -> Result<Self, Error> {
+        let metrics = Arc::new(SocketMetrics::new(&config, &cx));
+        let (context, kind) = (Context::new(), config.pattern.socket_type());
+        let socket = SocketHandle::new(&context, kind, config.effective_options())?;
+        let mut core = lock(&socket.shared.core);
+        // `retry_failed_endpoints` retries refused endpoints, so a refusal must not end the
+        // socket's task.
+        core.owner_reconnects = true;
+        // Subscribers and PULL peers send no messages that a route could dead-letter.
+        core.truncates = !matches!(kind, SocketType::XPub | SocketType::Push);
+        drop(core);
+        if matches!(config.side, Side::Listener(_)) {
+            context.set_zap_handler(Authenticator {
+                settings: Arc::clone(&config),
+                logins: Arc::clone(&cx.logins),
+                pressure: cx.pressure(),
+                metrics: Arc::clone(&metrics),
+                socket: Arc::downgrade(&socket.shared),
+                last_warning: Mutex::default(),
+            });
+        }
+        Ok(Self {
+            config,
+            early_events: Mutex::new(Some(socket.monitor(u32::MAX))),
+            socket,
+            metrics,
+            component_context: Mutex::new(cx),
+            routes: Mutex::default(),
+            next_sinks: Arc::default(),
+            zmq_context: context,
+            peers: Mutex::default(),
+        })
+    }
+
+    /// Receives the next message from any peer. Returns `None` if the socket is closed.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(super) async fn recv(&self) -> Option<Message> {
+        self.socket.recv().await.ok().map(into_message)
+    }
+
+    /// Returns the next message if one is already queued.
+    pub(super) fn try_recv(&self) -> Option<Message> {
+        self.socket.try_recv().ok().map(into_message)
+    }
+
+    /// Calls `handle` for `first` and for a bounded number of messages that are already queued.
+    /// Returns the number of messages.
+    pub(super) fn read_batch(
+        &self,
+        first: Message,
+        mut handle: impl FnMut(&PeerSession, &[Bytes], Instant),
+    ) -> usize {
+        let now = Instant::now();
+        let (mut count, mut bytes) = (0, 0);
+        let mut sender: Option<(u64, Arc<PeerSession>)> = None;
+        for message in std::iter::once(first).chain(std::iter::from_fn(|| self.try_recv())) {
+            if let Some(peer) = &message.peer {
+                sender.take_if(|(connection, _)| *connection != peer.connection);
+                let (_, session) =
+                    sender.get_or_insert_with(|| (peer.connection, self.peer_session(peer)));
+                handle(session, message.frames(), now);
+            }
+            count += 1;
+            bytes += message.frames.bytes();
+            if count >= BATCH_MESSAGES || bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        count
+    }
+
+    /// Waits until `ready` returns `true`. It is called whenever a peer or a send queue changes.
+    pub(super) async fn wait_until(&self, ready: impl Fn(&SocketCore) -> bool) {
+        loop {
+            let changed = self.socket.shared.writable.notified();
+            if ready(&lock(&self.socket.shared.core)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Like [`RouteOutputs::recv_many`], but receives deliveries only while a peer is below its
+    /// high-water mark.
+    pub(super) async fn recv_deliveries(
+        &self,
+        sinks: &mut RouteOutputs,
+        out: &mut Vec<Delivery>,
+        max: usize,
+    ) -> usize {
+        loop {
+            self.wait_until(SocketCore::has_room).await;
+            tokio::select! {
+                biased;
+                () = self.wait_until(|core| !core.has_room()) => {}
+                route = sinks.recv_many(out, max) => return route,
+            }
+        }
+    }
+
+    /// Receives the next subscription event or message. Returns `None` if the socket is closed.
+    pub(super) async fn recv_event(&self) -> Option<Received> {
+        self.socket.recv().await.ok()
+    }
+
+    /// Stops accepting connections. Existing connections stay open.
+    pub(super) fn unbind(&self) {
+        for endpoint in self.socket.endpoints().iter().filter(|status| status.bound) {
+            // Fails only if the endpoint is already unbound.
+            let _: Result<(), _> = self.socket.unbind(&endpoint.endpoint);
+        }
+    }
+
+    /// Returns the session of `peer` and records activity on it. If the connection has closed, the
+    /// session's `disconnected` token is already cancelled.
+    pub(super) fn peer_session(&self, peer: &Arc<PeerInfo>) -> Arc<PeerSession> {
+        let session = self.register_peer(peer);
+        session.activity.touch(Instant::now());
+        session
+    }
+
+    fn register_peer(&self, peer: &PeerInfo) -> Arc<PeerSession> {
+        let mut peers = lock(&self.peers);
+        if let Some((session, _)) = peers.get(&peer.connection) {
+            return Arc::clone(session);
+        }
+        let session = Arc::new(self.new_session(peer));
+        peers.insert(peer.connection, (Arc::clone(&session), None));
+        drop(peers);
+        // If the disconnect event was already handled, nothing else would remove the entry.
+        let Some(key) = lock(&self.socket.shared.core).find_connection(peer.connection) else {
+            self.unregister_peer(peer.connection);
+            return session;
+        };
+        if matches!(self.config.side, Side::Listener(_))
+            && let Some((session, registration)) = lock(&self.peers).get_mut(&peer.connection)
+        {
+            let (session, socket) = (Arc::clone(session), Arc::clone(&self.socket.shared));
+            let registry = lock(&self.component_context).client_registry();
+            *registration = Some(registry.register(Arc::new(PeerClient {
+                peer: session,
+                socket,
+                key,
+            })));
+        }
+        session
+    }
+
+    /// Registers all connected peers, in case the monitor dropped their events.
+    fn register_all_peers(&self) {
+        for peer in self.socket.peers() {
+            self.register_peer(&peer.info);
+        }
+    }
+
+    fn new_session(&self, peer: &PeerInfo) -> PeerSession {
+        let routing_id = RoutingId::from_peer(peer);
+        let principal = match self.config.side {
+            Side::Listener(_) => Some(principal(peer)),
+            Side::Broker => None,
+        };
+        let permissions = principal.as_ref().map_or(Permissions::All, |principal| {
+            let rule = acl::find_rule(&self.config.acl, principal);
+            rule.map_or(Permissions::None, |index| {
+                Permissions::Rule(Arc::clone(&self.config), index)
+            })
+        });
+        let client_id = routing_id
+            .as_ref()
+            .map_or_else(String::new, RoutingId::to_hex);
+        PeerSession {
+            session: Arc::new(SessionRef {
+                adapter: "zmq",
+                listener: Arc::clone(&self.config.name),
+                principal,
+                client_id: client_id.into(),
+                address: peer.remote_address.map(|address| address.to_string()),
+            }),
+            routing_id,
+            activity: Activity::new(Instant::now()),
+            disconnected: CancellationToken::new(),
+            permissions,
+        }
+    }
+
+    fn unregister_peer(&self, connection: u64) {
+        let entry = lock(&self.peers).remove(&connection);
+        if let Some((session, _)) = entry {
+            session.disconnected.cancel();
+        }
+    }
+
+    /// Removes peers whose disconnect events were dropped because the monitor queue overflowed.
+    fn unregister_closed_peers(&self) {
+        // Take this snapshot first, so that a peer that connects in between is not removed.
+        let registered: Vec<u64> = lock(&self.peers).keys().copied().collect();
+        let connected = lock(&self.socket.shared.core).connections();
+        for connection in registered.iter().filter(|id| !connected.contains(id)) {
+            self.unregister_peer(*connection);
+        }
+    }
+
+    /// Rejects a subscription: sends ERROR with the reason and closes the connection.
+    pub(super) fn refuse(
+        &self,
+        key: PeerKey,
+        peer: &Arc<PeerInfo>,
+        prefix: &[u8],
+        reason: RejectReason,
+    ) {
+        self.record_rejection(peer, prefix, RefusedOp::Subscribe, reason);
+        // Fails only if the peer has already disconnected.
+        let mut core = lock(&self.socket.shared.core);
+        let _: Result<bool, _> = core.refuse_with_backoff(key, reason.as_str(), Instant::now());
+    }
+
+    /// Counts and logs a rejection, and records it for the admin API.
+    pub(super) fn record_rejection(
+        &self,
+        peer: &Arc<PeerInfo>,
+        topic: &[u8],
+        op: RefusedOp,
+        reason: RejectReason,
+    ) {
+        let cause = match reason {
+            RejectReason::NotAllowed => RefusedCause::NotAuthorized,
+            RejectReason::BadPrefix => RefusedCause::BadName,
+            RejectReason::Limit | RejectReason::UpstreamRefused => RefusedCause::Limit,
+            RejectReason::OneAtATime | RejectReason::BadEnvelope => RefusedCause::Malformed,
+        };
+        self.metrics.refused_peers(reason).inc();
+        self.metrics.refused(op, cause).inc();
+        let peer_session = self.peer_session(peer);
+        let session = &peer_session.session;
+        lock(&self.component_context).record_rejection(&Rejection {
+            principal: session.principal.as_ref().map(ToString::to_string),
+            client_id: peer_session.routing_id.as_ref().map(RoutingId::to_hex),
+            address: session.address.clone(),
+            name: Some(topic.escape_ascii().to_string()),
+            response: Some(reason.as_str().to_owned()),
+            ..Rejection::new(&self.config.name, op, cause.as_str())
+        });
+        info!(
+            socket = &*self.config.name,
+            op = op.as_str(),
+            reason = reason.as_str(),
+            topic = ?Untrusted(&topic.escape_ascii().to_string()),
+            principal = peer_session.session.principal.as_ref().map(tracing::field::display),
+            claimed_id = ?peer_session.routing_id,
+            addr = peer_session.session.address.as_deref(),
+            "peer refused"
+        );
+    }
+
+    /// Handles monitor events until the socket is closed.
+    pub(super) async fn watch(&self) {
+        let early = lock(&self.early_events).take();
+        let mut events = early.unwrap_or_else(|| self.socket.monitor(u32::MAX));
+        let mut retry_checks = tokio::time::interval(RETRY_CHECK_INTERVAL);
+        retry_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut failed: HashMap<String, Instant> = HashMap::new();
+        let connects = !self.config.connect.is_empty();
+        let (mut dropped_events, mut last_error) = (0, None);
+        let status = lock(&self.component_context).status.connection();
+        self.register_all_peers();
+        self.report_state(&status, None);
+        loop {
+            tokio::select! {
+                event = events.next() => match event {
+                    Some(event) => {
+                        self.handle_event(&event, &status);
+                        if connects {
+                            update_last_error(&mut last_error, &event);
+                        }
+                    }
+                    None => return,
+                },
+                now = retry_checks.tick(), if connects => self.retry_failed_endpoints(&mut failed, now),
+                () = status.reconnect_requested(), if connects => {
+                    status.clear_reconnect_request();
+                    failed.clear();
+                    for endpoint in &self.config.connect {
+                        self.reconnect(endpoint);
+                    }
+                }
+            }
+            if events.dropped() > dropped_events {
+                dropped_events = events.dropped();
+                self.unregister_closed_peers();
+                self.register_all_peers();
+            }
+            self.report_state(&status, last_error.as_deref());
+        }
+    }
+
+    /// Reports the connection state to the routes and the admin API if it has changed.
+    fn report_state(&self, status: &ConnectionStatus, last_error: Option<&str>) {
+        let connected = lock(&self.socket.shared.core).connected();
+        self.metrics.set_peers(connected);
+        let accepts = !self.config.bind.is_empty();
+        // PUSH and DEALER sockets cannot send without a peer. Any other bound socket counts as
+        // connected.
+        let needs_peers = matches!(
+            self.config.pattern,
+            SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Req
+        );
+        let (broker_state, state) = if connected > 0 || (accepts && !needs_peers) {
+            (BrokerState::Running, ConnectionState::Connected)
+        } else if let Some(reason) = self.refusal() {
+            (BrokerState::Broken, ConnectionState::Failed(reason.into()))
+        } else {
+            let name = &self.config.name;
+            let reason = match last_error {
+                Some(error) => format!("no peer is connected to socket {name:?}: {error}"),
+                None => format!("no peer is connected to socket {name:?}"),
+            };
+            (
+                BrokerState::Connecting,
+                ConnectionState::Reconnecting(reason.into()),
+            )
+        };
+        let reason = match &state {
+            ConnectionState::Connected => None,
+            ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => Some(reason),
+        };
+        status.set(broker_state, reason.cloned());
+        let (ends, reported) = &mut *lock(&self.routes);
+        if reported.as_ref() == Some(&state) {
+            return;
+        }
+        if matches!(self.config.side, Side::Broker) {
+            match reason.map(|reason| &**reason) {
+                None => info!(broker = &*self.config.name, "connected"),
+                Some(reason) => warn!(broker = &*self.config.name, reason, "no connection"),
+            }
+        }
+        ends.set_state(reported.insert(state));
+    }
+
+    /// Changes the routes, and reports the current state to them.
+    pub(super) fn update_routes(&self, update: impl FnOnce(&mut RouteEnds)) {
+        let (ends, reported) = &mut *lock(&self.routes);
+        update(ends);
+        if let Some(state) = reported {
+            ends.set_state(state);
+        }
+    }
+
+    /// Returns an endpoint's reason if every endpoint has refused the socket.
+    fn refusal(&self) -> Option<String> {
+        let reasons = self.socket.endpoints().into_iter().map(|entry| {
+            let EndpointState::Failed { reason } = &entry.state else {
+                return None;
+            };
+            Some(format!(
+                "{} refused the connection: {:?}; check the credentials, keys and socket type",
+                entry.endpoint,
+                Untrusted(reason)
+            ))
+        });
+        reasons.collect::<Option<Vec<_>>>()?.pop()
+    }
+
+    /// Reconnects to endpoints that refused the socket after `RETRY_DELAY`. The library itself does
+    /// not retry them.
+    fn retry_failed_endpoints(&self, failed: &mut HashMap<String, Instant>, now: Instant) {
+        for entry in self.socket.endpoints() {
+            let EndpointState::Failed { reason } = &entry.state else {
+                failed.remove(&entry.endpoint);
+                continue;
+            };
+            let since = *failed.entry(entry.endpoint.clone()).or_insert_with(|| {
+                warn!(
+                    socket = &*self.config.name,
+                    endpoint = entry.endpoint,
+                    reason = ?Untrusted(reason),
+                    "connection refused by the peer, retrying in 30 s"
+                );
+                now
+            });
+            if now >= since + RETRY_DELAY {
+                failed.remove(&entry.endpoint);
+                self.reconnect(&entry.endpoint);
+            }
+        }
+    }
+
+    fn reconnect(&self, endpoint: &str) {
+        // Both calls fail only if the socket is closing.
+        let _: Result<(), _> = self.socket.disconnect(endpoint);
+        let _: Result<(), _> = self.socket.connect(endpoint, None);
+    }
+
+    fn handle_event(&self, event: &MonitorEvent, status: &ConnectionStatus) {
+        let metrics = &self.metrics;
+        let record_refusal = |cause| {
+            metrics.refused(RefusedOp::Connect, cause).inc();
+            info!(
+                socket = &*self.config.name,
+                cause = RefusedCause::as_str(cause),
+                detail = ?Untrusted(&event.detail),
+                "connect refused"
+            );
+        };
+        match event.kind {
+            EventKind::HandshakeSucceeded => {
+                metrics.accepted.inc();
+                status.set_connected(None);
+                if let Some(peer) = &event.peer {
+                    self.register_peer(peer);
+                }
+                debug!(socket = &*self.config.name, "peer connected");
+            }
+            EventKind::Disconnected => {
+                if let Some(peer) = &event.peer {
+                    metrics.disconnects(disconnect_reason(&event.detail)).inc();
+                    self.unregister_peer(peer.connection);
+                    if event.detail.contains("message too large") {
+                        warn!(
+                            socket = &*self.config.name,
+                            error = event.detail,
+                            "peer disconnected"
+                        );
+                        // The topic of a CURVE frame that was too large to read is unknown.
+                        for source in &lock(&self.routes).0.sources {
+                            source.discard(0, &Outcome::Dropped(DropCause::TooLarge));
+                        }
+                    }
+                }
+            }
+            // The library enforces its own subscription limit.
+            EventKind::PeerRefused if event.detail == "subscription limit" => {
+                metrics.refused_peers(RejectReason::Limit).inc();
+                metrics
+                    .refused(RefusedOp::Subscribe, RefusedCause::Limit)
+                    .inc();
+            }
+            EventKind::AcceptFailed => record_refusal(RefusedCause::Limit),
+            EventKind::HandshakeFailedProtocol if event.detail.starts_with("duplicate") => {
+                metrics.duplicate_ids.inc();
+                metrics.takeovers.inc();
+                record_refusal(RefusedCause::ClientIdInUse);
+            }
+            EventKind::HandshakeFailedProtocol
+                if event.value == ProtocolCode::MECHANISM_MISMATCH.value()
+                    || event.value == ProtocolCode::CRYPTOGRAPHIC.value() =>
+            {
+                record_refusal(RefusedCause::NotAuthenticated);
+            }
+            EventKind::HandshakeFailedProtocol | EventKind::HandshakeFailedNoDetail => {
+                record_refusal(RefusedCause::Malformed);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl fmt::Debug for SocketContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SocketContext")
+            .field("name", &self.config.name)
+            .field("pattern", &self.config.pattern)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Remembers why the last connection attempt failed, until one succeeds.
+fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
+    match event.kind {
+        EventKind::HandshakeSucceeded => *last_error = None,
+        // With several endpoints down, keeping the first error keeps the state from flapping.
+        EventKind::Closed
+        | EventKind::HandshakeFailedAuth
+        | EventKind::HandshakeFailedProtocol
+        | EventKind::HandshakeFailedNoDetail
+            if !event.detail.is_empty()
+                && last_error
+                    .as_ref()
+                    .is_none_or(|last| last.starts_with(&event.endpoint)) =>
+        {
+            *last_error = Some(format!(
+                "{}: {:?}",
+                event.endpoint,
+                Untrusted(&event.detail)
+            ));
+        }
+        _ => {}
+    }
+}
+
+/// Returns the principal encoded in the ZAP user ID that the listener's authenticator assigned.
+fn principal(peer: &PeerInfo) -> Principal {
+    let accepted = peer.user_id.as_deref().and_then(|id| id.split_once(':'));
+    match accepted {
+        Some(("user", name)) => Principal::user(name),
+        Some((_, key)) => Principal::key(CURVE_KEY, key),
+        None => Principal::anonymous(),
+    }
+}
+
+/// The principal kind of a CURVE key in ACL rules.
+pub(super) const CURVE_KEY: &str = "curve-key";
+
+/// Maps the detail of a disconnect event to a metric label.
+fn disconnect_reason(detail: &str) -> DisconnectReason {
+    match detail {
+        "" => DisconnectReason::Shutdown,
+        "closed by the peer" => DisconnectReason::Client,
+        "connection lost" => DisconnectReason::Lost,
+        "heartbeat timeout" | "heartbeat TTL expired" => DisconnectReason::HeartbeatTimeout,
+        detail if detail.starts_with("refused: ") => DisconnectReason::Refused,
+        detail if detail.starts_with("peer error") => DisconnectReason::RefusedByPeer,
+        _ => DisconnectReason::ProtocolError,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::MemoryRouteTable;
+    use weida_bridge::config::Limits;
+
+    use super::*;
+    use crate::core::NewPeer;
+    use crate::options::SocketOptions;
+
+    #[tokio::test]
+    async fn disconnected_peer_is_removed_after_monitor_overflow() {
+        let settings = SocketSettings {
+            name: "socket".into(),
+            pattern: SocketPattern::Pull,
+            side: Side::Broker,
+            bind: Vec::new(),
+            connect: Vec::new(),
+            options: SocketOptions::default(),
+            max_message_bytes: 1024,
+            acl: Vec::new(),
+            limits: Limits::default(),
+            drain_timeout: Duration::ZERO,
+        };
+        let socket_context =
+            SocketContext::new(Arc::new(settings), MemoryRouteTable::new().context()).unwrap();
+        let shared = Arc::clone(&socket_context.socket.shared);
+        let (key, peer) = lock(&shared.core).attach(NewPeer::anonymous(None)).unwrap();
+        let session = socket_context.peer_session(&peer);
+        let watching = async { socket_context.watch().await };
+        let disconnecting = async {
+            // Overflow the monitor queue before it is polled, so that the disconnect event is
+            // dropped.
+            lock(&shared.core).detach(key, 0);
+            shared.emit_peer(EventKind::Disconnected, "", 0, "", Some(peer));
+            for _ in 0..2000 {
+                shared.emit(EventKind::Accepted, "", 0, "");
+            }
+            session.disconnected.cancelled().await;
+        };
+        tokio::select! {
+            biased;
+            () = watching => panic!("`watch` returned although the socket is open"),
+            () = disconnecting => {}
+            () = tokio::time::sleep(Duration::from_secs(10)) => panic!("the peer was not removed"),
+        }
+        assert!(lock(&socket_context.peers).is_empty());
+    }
+}

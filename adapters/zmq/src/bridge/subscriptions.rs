@@ -1,0 +1,319 @@
+//! Tracks the subscriptions of a PUB socket's peers and derives the weida filters that cover them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+use weida_bridge::config::Limits;
+use weida_bridge::{Route, WEIDA};
+use weida_core::Filter;
+
+use super::metrics::RejectReason;
+use super::settings::SinkRoute;
+use super::topics::{PrefixCoverage, TopicEncoding, cover_prefix};
+
+/// Maximum number of filters requested from one source. Above it, the route's own filter is
+/// requested instead. A weida publisher accepts 256 filters per connection.
+const MAX_FILTERS: usize = 128;
+
+/// The subscriptions of all peers of one socket.
+#[derive(Debug)]
+pub(super) struct SubscriptionTable {
+    limits: Limits,
+    /// The subscribed prefixes of each connection.
+    by_connection: HashMap<u64, BTreeSet<Bytes>>,
+    /// The number of connections subscribed to each prefix.
+    prefixes: BTreeMap<Bytes, usize>,
+    total: usize,
+    sources: Vec<RouteFilters>,
+}
+
+/// The filters that the subscriptions require from one route's source.
+#[derive(Debug)]
+struct RouteFilters {
+    route_filter: Filter,
+    strict: bool,
+    /// Whether the route leaves topics unchanged, so that a prefix can be converted to a filter.
+    keeps_topics: bool,
+    /// The number of prefixes that require each filter.
+    ref_counts: BTreeMap<Filter, usize>,
+}
+
+impl SubscriptionTable {
+    pub(super) fn new<'a>(
+        limits: &Limits,
+        routes: impl IntoIterator<Item = &'a SinkRoute>,
+    ) -> Self {
+        let source = |route: &SinkRoute| RouteFilters {
+            route_filter: weida_filter(&route.route),
+            strict: route.strict_prefixes,
+            keeps_topics: route.route.topic.is_identity()
+                && route.topic_encoding == TopicEncoding::Refuse
+                && route.frames.begins_with_topic(),
+            ref_counts: BTreeMap::new(),
+        };
+        Self {
+            limits: limits.clone(),
+            by_connection: HashMap::new(),
+            prefixes: BTreeMap::new(),
+            total: 0,
+            sources: routes.into_iter().map(source).collect(),
+        }
+    }
+
+    /// Adds a subscription. Returns whether it requires a new weida filter, or the reason to reject
+    /// it.
+    pub(super) fn add(&mut self, connection: u64, prefix: &Bytes) -> Result<bool, RejectReason> {
+        let prefixes = self.by_connection.get(&connection);
+        if prefixes.is_some_and(|held| held.contains(prefix)) {
+            return Ok(false);
+        }
+        let connection_count = prefixes.map_or(0, BTreeSet::len);
+        if connection_count >= self.limits.max_filters_per_session.get()
+            || self.total >= self.limits.max_filters_total.get()
+        {
+            return Err(RejectReason::Limit);
+        }
+        let mut added = false;
+        if let Some(count) = self.prefixes.get_mut(prefix) {
+            *count += 1;
+        } else {
+            added = self.acquire_filters(prefix)?;
+            self.prefixes.insert(prefix.clone(), 1);
+        }
+        self.by_connection
+            .entry(connection)
+            .or_default()
+            .insert(prefix.clone());
+        self.total += 1;
+        Ok(added)
+    }
+
+    /// Adds the filter that covers a new prefix to each source. Returns whether any filter is new.
+    fn acquire_filters(&mut self, prefix: &[u8]) -> Result<bool, RejectReason> {
+        let coverage: Vec<PrefixCoverage> = self
+            .sources
+            .iter()
+            .map(|source| source.coverage(prefix))
+            .collect();
+        let is_covered = coverage
+            .iter()
+            .any(|coverage| matches!(coverage, PrefixCoverage::Filter(_)));
+        if !is_covered || coverage.contains(&PrefixCoverage::MidSegment) {
+            return Err(RejectReason::BadPrefix);
+        }
+        let mut added = false;
+        for (source, coverage) in self.sources.iter_mut().zip(coverage) {
+            if let PrefixCoverage::Filter(filter) = coverage {
+                let count = source.ref_counts.entry(filter).or_insert(0);
+                *count += 1;
+                added |= *count == 1;
+            }
+        }
+        Ok(added)
+    }
+
+    /// Removes a subscription. Returns whether a weida filter is no longer required.
+    pub(super) fn remove(&mut self, connection: u64, prefix: &Bytes) -> bool {
+        let Some(prefixes) = self.by_connection.get_mut(&connection) else {
+            return false;
+        };
+        if !prefixes.remove(prefix) {
+            return false;
+        }
+        if prefixes.is_empty() {
+            self.by_connection.remove(&connection);
+        }
+        self.total -= 1;
+        let was_last = match self.prefixes.get_mut(prefix) {
+            Some(count) if *count > 1 => {
+                *count -= 1;
+                false
+            }
+            _ => self.prefixes.remove(prefix).is_some(),
+        };
+        was_last && self.release_filters(prefix)
+    }
+
+    fn release_filters(&mut self, prefix: &[u8]) -> bool {
+        let mut removed = false;
+        for source in &mut self.sources {
+            let PrefixCoverage::Filter(filter) = source.coverage(prefix) else {
+                continue;
+            };
+            if let Some(count) = source.ref_counts.get_mut(&filter) {
+                *count -= 1;
+                if *count == 0 {
+                    source.ref_counts.remove(&filter);
+                    removed = true;
+                }
+            }
+        }
+        removed
+    }
+
+    /// Removes all subscriptions of a connection. Returns whether a weida filter is no longer
+    /// required.
+    pub(super) fn remove_all(&mut self, connection: u64) -> bool {
+        let prefixes = self
+            .by_connection
+            .get(&connection)
+            .cloned()
+            .unwrap_or_default();
+        let removed: Vec<bool> = prefixes
+            .iter()
+            .map(|prefix| self.remove(connection, prefix))
+            .collect();
+        removed.contains(&true)
+    }
+
+    /// Returns the connections that have subscriptions.
+    pub(super) fn connections(&self) -> Vec<u64> {
+        self.by_connection.keys().copied().collect()
+    }
+
+    /// Returns the number of subscriptions across all connections.
+    pub(super) const fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Returns the filters to request from the source of the route at `index`.
+    pub(super) fn required_filters(&self, index: usize) -> Vec<Filter> {
+        let source = &self.sources[index];
+        if source.ref_counts.len() > MAX_FILTERS {
+            return vec![source.route_filter.clone()];
+        }
+        source.ref_counts.keys().cloned().collect()
+    }
+}
+
+/// Returns the filter of a route's source in weida's syntax, or `#` if it has no equivalent.
+fn weida_filter(route: &Route) -> Filter {
+    let filter = match &route.filters[..] {
+        [only] if !only.is_empty() => route.source_syntax.filter_to(&WEIDA, only).ok(),
+        _ => None,
+    };
+    Filter::new(filter.unwrap_or_else(|| "#".to_owned())).unwrap_or_default()
+}
+
+impl RouteFilters {
+    fn coverage(&self, prefix: &[u8]) -> PrefixCoverage {
+        if self.keeps_topics {
+            cover_prefix(&self.route_filter, prefix, self.strict)
+        } else {
+            PrefixCoverage::Filter(self.route_filter.clone())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::Template;
+    use weida_bridge::config::Count;
+
+    use super::super::frames::FrameLayout;
+    use super::super::topics::ZEROMQ;
+    use super::*;
+
+    fn route(filter: &str, topic: &str) -> SinkRoute {
+        let mut route = Route::new("out".into(), Template::parse(topic, &ZEROMQ).unwrap());
+        route.filters = vec![filter.into()];
+        SinkRoute {
+            route,
+            frames: FrameLayout::TopicPayload,
+            topic_encoding: TopicEncoding::Refuse,
+            strict_prefixes: false,
+            blocks_when_full: false,
+            max_pending: 1,
+        }
+    }
+
+    fn filter_strings(subscriptions: &SubscriptionTable) -> Vec<String> {
+        let required_filters = subscriptions.required_filters(0);
+        required_filters
+            .iter()
+            .map(|filter| filter.as_str().to_owned())
+            .collect()
+    }
+
+    fn prefix(text: &str) -> Bytes {
+        Bytes::copy_from_slice(text.as_bytes())
+    }
+
+    #[test]
+    fn subscribers_of_one_prefix_share_a_filter() {
+        let mut subscriptions =
+            SubscriptionTable::new(&Limits::default(), [&route("#", "{topic}")]);
+        assert_eq!(subscriptions.add(1, &prefix("eu.")), Ok(true));
+        assert_eq!(
+            subscriptions.add(1, &prefix("eu.")),
+            Ok(false),
+            "duplicate subscription"
+        );
+        assert_eq!(subscriptions.add(2, &prefix("eu.")), Ok(false));
+        assert_eq!(
+            subscriptions.add(2, &prefix("eu.d")),
+            Ok(false),
+            "covered by the same filter"
+        );
+        assert_eq!(
+            (filter_strings(&subscriptions), subscriptions.total()),
+            (vec!["eu.#".into()], 3)
+        );
+        assert!(!subscriptions.remove(1, &prefix("eu.")));
+        assert!(!subscriptions.remove(1, &prefix("eu.")), "already removed");
+        assert!(subscriptions.remove_all(2));
+        assert_eq!(
+            (filter_strings(&subscriptions), subscriptions.total()),
+            (Vec::new(), 0)
+        );
+    }
+
+    #[test]
+    fn unmatchable_or_excess_subscriptions_are_rejected() {
+        let limits = Limits {
+            max_filters_per_session: Count::new(2),
+            max_filters_total: Count::new(3),
+            ..Limits::default()
+        };
+        let mut subscriptions = SubscriptionTable::new(&limits, [&route("eu.#", "{topic}")]);
+        let bad = Err(RejectReason::BadPrefix);
+        assert_eq!(subscriptions.add(1, &prefix("us.")), bad);
+        assert_eq!(subscriptions.add(1, &Bytes::from_static(b"\xff")), bad);
+        assert_eq!(subscriptions.add(1, &prefix("")), Ok(true));
+        assert_eq!(subscriptions.add(1, &prefix("eu.a.")), Ok(true));
+        assert_eq!(
+            subscriptions.add(1, &prefix("eu.b.")),
+            Err(RejectReason::Limit)
+        );
+        assert_eq!(subscriptions.add(2, &prefix("eu.b.")), Ok(true));
+        assert_eq!(
+            subscriptions.add(3, &prefix("eu.b.")),
+            Err(RejectReason::Limit)
+        );
+        let strict = SinkRoute {
+            strict_prefixes: true,
+            ..route("#", "{topic}")
+        };
+        let mut subscriptions = SubscriptionTable::new(&limits, [&strict]);
+        assert_eq!(subscriptions.add(1, &prefix("eu")), bad);
+        assert_eq!(subscriptions.add(1, &prefix("eu.")), Ok(true));
+    }
+
+    /// A template changes topics, so a prefix cannot be converted to a source filter. Too many
+    /// filters are also replaced by the route's filter.
+    #[test]
+    fn falls_back_to_the_route_filter() {
+        let mut renamed = SubscriptionTable::new(&Limits::default(), [&route("eu.#", "x.{topic}")]);
+        renamed.add(1, &prefix("x.eu.de.")).unwrap();
+        assert_eq!(filter_strings(&renamed), ["eu.#"]);
+        let mut many = SubscriptionTable::new(&Limits::default(), [&route("#", "{topic}")]);
+        for peer in 0..300 {
+            many.add(peer, &prefix(&format!("{peer}."))).unwrap();
+        }
+        assert_eq!(filter_strings(&many), ["#"]);
+        for peer in 100..300 {
+            many.remove_all(peer);
+        }
+        assert_eq!(filter_strings(&many).len(), 100);
+    }
+}

@@ -1,0 +1,175 @@
+//! Socket operations that only the gateway adapter needs: publishing with delivery counts, replies
+//! bound to a connection, and pausing a single peer.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::pipe::{Pipe, PipeConnection};
+use super::{PeerKey, SocketCore};
+use crate::error::Error;
+use crate::message::PeerInfo;
+use crate::zmtp::Frames;
+
+/// The number of subscribers that a published message was queued or dropped for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PublishCounts {
+    pub(crate) queued: usize,
+    /// Subscribers whose queues were full.
+    pub(crate) dropped: usize,
+}
+
+impl SocketCore {
+    /// Publishes a message and counts the subscribers that it was queued or dropped for.
+    ///
+    /// # Errors
+    ///
+    /// With `blocks_when_full`, returns [`Error::Again`] if all matching subscribers are at their
+    /// high-water mark.
+    pub(crate) fn publish_counted(
+        &mut self,
+        frames: Frames,
+        blocks_when_full: bool,
+    ) -> Result<PublishCounts, Error> {
+        let mut targets = std::mem::take(&mut self.scratch);
+        targets.clear();
+        self.subscriptions.matching(frames.first(), &mut targets);
+        targets.sort_unstable();
+        targets.dedup();
+        let (mut queued, mut dropped) = (0, 0);
+        let pipes = targets.iter().filter_map(|id| self.pipes.get(id));
+        for pipe in pipes.filter(|pipe| pipe.accepts_messages(true)) {
+            match pipe.out_full && !self.options.conflate {
+                true => dropped += 1,
+                false => queued += 1,
+            }
+        }
+        self.scratch = targets;
+        if blocks_when_full && queued == 0 && dropped > 0 {
+            return Err(Error::Again);
+        }
+        self.send(frames).map_err(|(error, _)| error)?;
+        Ok(PublishCounts { queued, dropped })
+    }
+
+    /// Returns the number of peers that are at their high-water mark.
+    pub(crate) fn full_peers(&self) -> usize {
+        let pipes = self.pipes.values();
+        pipes
+            .filter(|pipe| pipe.accepts_messages(true) && pipe.out_full)
+            .count()
+    }
+
+    /// Returns whether a PUSH or DEALER socket can queue a message for a connected peer.
+    pub(crate) fn has_room(&self) -> bool {
+        let has_room =
+            |pipe: &Pipe| pipe.accepts_messages(true) && (self.options.conflate || !pipe.out_full);
+        let mut pipes = self.round_robin.iter().filter_map(|id| self.pipes.get(id));
+        !self.terminated && pipes.any(has_room)
+    }
+
+    /// Returns the key of a ROUTER peer if this exact connection is still open. A later peer with
+    /// the same routing ID does not match.
+    fn router_peer_key(&self, peer: &PeerInfo) -> Option<PeerKey> {
+        let pipe = *self.routes.get(&peer.routing_id)?;
+        let link = self.pipes.get(&pipe)?.conn.as_ref()?;
+        (link.connection() == peer.connection).then_some(PeerKey {
+            pipe,
+            connection: peer.connection,
+        })
+    }
+
+    /// Queues a reply on the connection that sent the request.
+    pub(crate) fn send_reply(&mut self, peer: &PeerInfo, frames: Frames) -> Result<(), Error> {
+        let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
+        let pipe = self
+            .router_peer_key(peer)
+            .and_then(|key| self.pipes.get_mut(&key.pipe))
+            .filter(|pipe| pipe.close_action.is_none());
+        let Some(pipe) = pipe else {
+            self.counters.dropped_unroutable += 1;
+            return Err(Error::HostUnreachable);
+        };
+        if pipe.out_full {
+            self.counters.dropped_hwm += 1;
+            return Err(Error::Again);
+        }
+        pipe.holds_replies = true;
+        pipe.push_out(frames, hwm, max_bytes, false);
+        Ok(())
+    }
+
+    /// Sends ERROR with `reason` to a ROUTER peer and closes its connection.
+    pub(crate) fn refuse_router_peer(&mut self, peer: &PeerInfo, reason: &str) {
+        if let Some(key) = self.router_peer_key(peer) {
+            // Fails only if the connection is already closing.
+            let _: Result<bool, _> = self.refuse(key, reason, Duration::ZERO);
+        }
+    }
+
+    /// Stops receiving from a ROUTER peer. Its messages stay queued, and a full queue applies
+    /// backpressure.
+    pub(crate) fn pause_peer(&mut self, peer: &PeerInfo) {
+        if let Some(key) = self.router_peer_key(peer)
+            && let Some(pipe) = self.pipes.get_mut(&key.pipe)
+        {
+            pipe.paused = Some(key.connection);
+        }
+    }
+
+    /// Resumes receiving from a paused peer, even if it has disconnected since.
+    pub(crate) fn resume_peer(&mut self, peer: &PeerInfo) {
+        let connected = self.router_peer_key(peer).map(|key| key.pipe);
+        let paused = connected.or_else(|| {
+            let mut pipes = self.pipes.iter();
+            let closed = pipes.find(|(_, pipe)| pipe.paused == Some(peer.connection));
+            closed.map(|(id, _)| *id)
+        });
+        let Some(id) = paused else { return };
+        let Some(pipe) = self.pipes.get_mut(&id) else {
+            return;
+        };
+        pipe.paused = None;
+        if !pipe.in_fair_queue && !pipe.inbox.is_empty() {
+            pipe.in_fair_queue = true;
+            self.ready.push_back(id);
+            self.readable.notify_waiters();
+        }
+    }
+
+    /// Returns the key of a connection if it is open.
+    pub(crate) fn find_connection(&self, connection: u64) -> Option<PeerKey> {
+        let is_match = |link: &PipeConnection| link.connection() == connection;
+        let (&pipe, _) = self
+            .pipes
+            .iter()
+            .find(|(_, pipe)| pipe.conn.as_ref().is_some_and(is_match))?;
+        Some(PeerKey { pipe, connection })
+    }
+
+    /// Returns a connection's number of subscriptions, queued messages and queued bytes.
+    pub(crate) fn queue_stats(&mut self, key: PeerKey) -> Option<(usize, usize, usize)> {
+        let pipe = self.connected_pipe(key)?;
+        Some((pipe.prefixes.len(), pipe.out.len(), pipe.out_payload_bytes))
+    }
+
+    /// Returns the IDs of all open connections.
+    pub(crate) fn connections(&self) -> HashSet<u64> {
+        let links = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
+        links.map(PipeConnection::connection).collect()
+    }
+
+    /// Returns the number of connections from `address`.
+    pub(crate) fn connected_from(&self, address: IpAddr) -> usize {
+        let links = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
+        links
+            .filter_map(|link| link.info.remote_address)
+            .filter(|remote| remote.ip().to_canonical() == address)
+            .count()
+    }
+
+    /// Returns the number of received messages that have not been read.
+    pub(crate) fn unread_messages(&self) -> usize {
+        self.pipes.values().map(|pipe| pipe.inbox.len()).sum()
+    }
+}

@@ -1,0 +1,272 @@
+//! The task of a connect endpoint: connects, and reconnects with backoff.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::Rng;
+use tokio::net::{TcpSocket, UnixStream, lookup_host};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::driver::{Connection, ConnectionOutcome};
+use super::stream::{Stream, apply_tcp_options};
+use super::{
+    EndpointPhase, EndpointState, SharedSocket, is_lingering, linger_expired, linger_started,
+};
+use crate::context::lock;
+use crate::endpoint::{Endpoint, IpcAddress, TcpEndpoint};
+use crate::monitor::EventKind;
+use crate::options::SocketOptions;
+use crate::zmtp::SocketType;
+
+/// Maximum number of resolved addresses to try per attempt.
+const MAX_ADDRESSES: usize = 8;
+/// A connection that lasts this long resets the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
+
+/// Connects and reconnects until the endpoint is closed or fails permanently.
+pub(crate) async fn run(
+    shared: Arc<SharedSocket>,
+    pipe: u64,
+    endpoint: Endpoint,
+    mut phase: watch::Receiver<EndpointPhase>,
+) {
+    let name = endpoint.to_string();
+    let mut backoff = Backoff::new(&shared.options);
+    loop {
+        if is_lingering(&phase) && !lock(&shared.core).has_pending(pipe) {
+            break;
+        }
+        shared.set_state(pipe, EndpointState::Connecting);
+        shared.emit(EventKind::ConnectDelayed, &name, 0, "");
+        let attempt = timeout(
+            shared.options.connect_timeout,
+            open(&endpoint, &shared.options),
+        );
+        let attempt = tokio::select! {
+            biased;
+            () = should_stop(&shared, pipe, phase.clone()) => break,
+            attempt = attempt => attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
+        };
+        match attempt {
+            Ok(stream) => {
+                shared.set_state(pipe, EndpointState::Active);
+                shared.emit(EventKind::Connected, &name, 0, "");
+                let connection = Connection {
+                    shared: Arc::clone(&shared),
+                    stream: Arc::new(stream),
+                    endpoint: name.clone(),
+                    pipe: Some(pipe),
+                    phase: phase.clone(),
+                };
+                let (fatal, stop) = match Box::pin(connection.run(|| {})).await {
+                    ConnectionOutcome::Stopped => break,
+                    ConnectionOutcome::HandshakeFailed { fatal } => {
+                        (fatal, shared.options.reconnect_stop_handshake_failed)
+                    }
+                    ConnectionOutcome::Disconnected {
+                        duration: after,
+                        received_any: heard,
+                        fatal,
+                    } => {
+                        if heard || after >= STABLE_AFTER {
+                            backoff.reset();
+                        }
+                        let is_pair = matches!(shared.kind, SocketType::Pair | SocketType::Channel);
+                        let stops = shared.options.reconnect_stop_after_disconnect;
+                        (fatal, stops.unwrap_or(is_pair))
+                    }
+                };
+                if let Some(reason) = fatal {
+                    shared.set_refused(pipe, reason);
+                    break;
+                }
+                if stop {
+                    let reason = "reconnect_stop".to_owned();
+                    shared.set_state(pipe, EndpointState::Failed { reason });
+                    break;
+                }
+            }
+            Err(error) => {
+                shared.emit(
+                    EventKind::Closed,
+                    &name,
+                    errno(&error),
+                    error.kind().to_string(),
+                );
+                let refused = error.kind() == io::ErrorKind::ConnectionRefused;
+                if refused && shared.options.reconnect_stop_conn_refused {
+                    let reason = "connection refused".to_owned();
+                    shared.set_state(pipe, EndpointState::Failed { reason });
+                    break;
+                }
+            }
+        }
+        let Some(delay) = backoff.next_delay() else {
+            let reason = "reconnection is disabled".to_owned();
+            shared.set_state(pipe, EndpointState::Failed { reason });
+            break;
+        };
+        let millis = u32::try_from(delay.as_millis()).unwrap_or(u32::MAX);
+        shared.set_state(pipe, EndpointState::Connecting);
+        shared.emit(EventKind::ConnectRetried, &name, millis, "");
+        tokio::select! {
+            () = should_stop(&shared, pipe, phase.clone()) => break,
+            () = sleep(delay) => {}
+        }
+    }
+    let failed = lock(&shared.endpoints).iter().any(|entry| {
+        entry.pipe == Some(pipe) && matches!(entry.state, EndpointState::Failed { .. })
+    });
+    if failed && !is_lingering(&phase) {
+        // The endpoint stays listed with its reason until it is disconnected or the socket closes.
+        lock(&shared.core).drop_pipe(pipe);
+        linger_started(&mut phase).await;
+    }
+    lock(&shared.core).drop_pipe(pipe);
+}
+
+/// Resolves when the endpoint is closing and either its send queue is empty or its linger has
+/// expired.
+async fn should_stop(shared: &SharedSocket, pipe: u64, mut phase: watch::Receiver<EndpointPhase>) {
+    linger_started(&mut phase).await;
+    if lock(&shared.core).has_pending(pipe) {
+        linger_expired(phase).await;
+    }
+}
+
+/// Returns the OS error number, as libzmq's monitor events report it.
+pub(crate) fn errno(error: &io::Error) -> u32 {
+    error
+        .raw_os_error()
+        .and_then(|number| u32::try_from(number).ok())
+        .unwrap_or(0)
+}
+
+async fn open(endpoint: &Endpoint, options: &SocketOptions) -> io::Result<Stream> {
+    match endpoint {
+        Endpoint::Tcp(tcp) => open_tcp(tcp, options).await,
+        Endpoint::Ipc(address) => open_ipc(address).await,
+        Endpoint::Inproc(_) => Err(io::ErrorKind::Unsupported.into()),
+    }
+}
+
+async fn open_tcp(tcp: &TcpEndpoint, options: &SocketOptions) -> io::Result<Stream> {
+    let host = tcp.host.as_deref().unwrap_or("localhost");
+    // Resolve before every attempt, because DNS records can change.
+    let addresses: Vec<SocketAddr> = lookup_host((host, tcp.port))
+        .await?
+        .take(MAX_ADDRESSES)
+        .collect();
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for address in addresses {
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
+        #[cfg(target_os = "linux")]
+        if let Some(device) = &options.bind_to_device {
+            socket.bind_device(Some(device.as_bytes()))?;
+        }
+        if let Some(source) = tcp.source {
+            if source.is_ipv4() != address.is_ipv4() {
+                continue;
+            }
+            socket.set_reuseaddr(true)?;
+            socket.bind(source)?;
+        }
+        match socket.connect(address).await {
+            // TCP self-connect: the kernel chose the target port as the source port.
+            Ok(stream) if stream.local_addr().ok() == stream.peer_addr().ok() => {
+                last_error = io::ErrorKind::ConnectionRefused.into();
+            }
+            Ok(stream) => {
+                apply_tcp_options(&stream, options)?;
+                return Ok(Stream::Tcp(stream));
+            }
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+async fn open_ipc(address: &IpcAddress) -> io::Result<Stream> {
+    let stream = match address {
+        IpcAddress::Path(path) => UnixStream::connect(path).await?,
+        IpcAddress::Abstract(name) => UnixStream::connect(format!("\0{name}")).await?,
+        IpcAddress::Unique => return Err(io::ErrorKind::InvalidInput.into()),
+    };
+    Ok(Stream::Unix(stream))
+}
+
+/// Exponential backoff between connection attempts.
+#[derive(Debug)]
+struct Backoff {
+    initial: Option<Duration>,
+    max: Duration,
+    next: Duration,
+}
+
+impl Backoff {
+    fn new(options: &SocketOptions) -> Self {
+        let initial = options.reconnect_ivl;
+        let max = options.reconnect_ivl_max;
+        let next = initial.unwrap_or_default();
+        Self {
+            initial,
+            max: if max.is_zero() { next } else { max },
+            next,
+        }
+    }
+
+    fn reset(&mut self) {
+        self.next = self.initial.unwrap_or_default();
+    }
+
+    /// Returns the next delay, multiplied by a random factor of 0.5 to 1.5, or `None` if
+    /// reconnecting is disabled.
+    fn next_delay(&mut self) -> Option<Duration> {
+        self.initial?;
+        let delay = self.next;
+        self.next = (delay * 2).min(self.max);
+        let jittered = delay.mul_f64(rand::rng().random_range(0.5..1.5));
+        let ceiling = if self.max > delay {
+            self.max
+        } else {
+            delay.mul_f64(1.5)
+        };
+        Some(jittered.min(ceiling))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_up_to_the_maximum() {
+        let options = SocketOptions {
+            reconnect_ivl: Some(Duration::from_millis(100)),
+            reconnect_ivl_max: Duration::from_millis(800),
+            ..SocketOptions::default()
+        };
+        let mut backoff = Backoff::new(&options);
+        for base in [100, 200, 400, 800, 800] {
+            let delay = backoff.next_delay().unwrap().as_millis();
+            assert!(
+                (base / 2..=base * 3 / 2).contains(&delay),
+                "{base}: {delay}"
+            );
+        }
+        backoff.reset();
+        assert!(backoff.next_delay().unwrap() <= Duration::from_millis(150));
+        let never = SocketOptions {
+            reconnect_ivl: None,
+            ..SocketOptions::default()
+        };
+        assert_eq!(Backoff::new(&never).next_delay(), None);
+    }
+}

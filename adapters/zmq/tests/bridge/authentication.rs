@@ -1,0 +1,142 @@
+//! Authentication and authorization of a listener's peers.
+
+use std::collections::BTreeSet;
+
+use weida_bridge::auth::AclRule;
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_zmq::bridge::settings::{ListenerAuth, Side};
+use weida_zmq::bridge::{FrameLayout, SocketPattern};
+use weida_zmq::{
+    Context, CurveKey, CurveSecret, EventKind, PushSocket, Security, SocketOptions, curve_keypair,
+    z85,
+};
+
+use crate::raw::wait_for_event;
+use crate::support::{
+    TestAdapter, TestConfig, eventually, listener, prefixes, principal, source_route, with_timeout,
+};
+
+const SENT: Outcome = Outcome::Published {
+    copies: 1,
+    dropped: 0,
+};
+
+fn pull_listener(auth: ListenerAuth, allowed_principal: &str) -> TestConfig {
+    let mut config = listener(SocketPattern::Pull);
+    config
+        .routes
+        .sources
+        .push(source_route("in", Pattern::Push, FrameLayout::Single));
+    config.socket.side = Side::Listener(auth);
+    config.socket.acl = vec![AclRule {
+        principals: vec![principal(allowed_principal)],
+        publish: prefixes(&[""]),
+        ..AclRule::default()
+    }];
+    config
+}
+
+fn client(security: Security) -> PushSocket {
+    let mut options = SocketOptions::default();
+    options.security = security;
+    PushSocket::with_options(&Context::new(), options).unwrap()
+}
+
+async fn is_accepted(adapter: &TestAdapter, security: Security) -> bool {
+    let push = client(security);
+    let mut monitor = push.monitor(u32::MAX);
+    push.connect(&adapter.endpoint).unwrap();
+    let mask = [
+        EventKind::HandshakeSucceeded,
+        EventKind::HandshakeFailedAuth,
+    ];
+    with_timeout(async {
+        loop {
+            let event = monitor.next().await.unwrap();
+            if mask.contains(&event.kind) {
+                return event.kind == EventKind::HandshakeSucceeded;
+            }
+        }
+    })
+    .await
+}
+
+/// The key must be in the allow list and match an ACL rule.
+#[tokio::test]
+async fn curve_key_becomes_the_principal() {
+    let (server, server_key) = curve_keypair();
+    let keys: Vec<(CurveSecret, CurveKey)> = (0..3).map(|_| curve_keypair()).collect();
+    let principal_of = |key: &CurveKey| format!("curve-key:{}", z85::encode(&key.0).unwrap());
+    let allowed: BTreeSet<CurveKey> = keys[..2].iter().map(|(_, key)| *key).collect();
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", SENT);
+    let auth = ListenerAuth::Curve {
+        secret: server,
+        allowed: Some(allowed),
+    };
+    let adapter =
+        TestAdapter::start(pull_listener(auth, &principal_of(&keys[0].1)), &route_table).await;
+    let as_client = |index: usize| Security::CurveClient {
+        secret: keys[index].0.clone(),
+        server: server_key,
+    };
+    let push = client(as_client(0));
+    push.connect(&adapter.endpoint).unwrap();
+    push.send("hello").await.unwrap();
+    let session = with_timeout(probe.next()).await.session.unwrap();
+    assert_eq!(
+        session.principal.as_ref().unwrap().as_str(),
+        principal_of(&keys[0].1)
+    );
+    assert!(
+        !is_accepted(&adapter, as_client(1)).await,
+        "no ACL rule matches the key"
+    );
+    assert!(
+        !is_accepted(&adapter, as_client(2)).await,
+        "the key is not in the allow list"
+    );
+    for cause in [RefusedCause::NotAuthorized, RefusedCause::NotAuthenticated] {
+        assert_eq!(
+            adapter.metrics.refused(RefusedOp::Connect, cause).get(),
+            1,
+            "{cause:?}"
+        );
+    }
+    // A peer with the wrong mechanism fails before authentication.
+    let plain = client(Security::Null);
+    let mut monitor = plain.monitor(u32::MAX);
+    plain.connect(&adapter.endpoint).unwrap();
+    wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+}
+
+#[tokio::test]
+async fn plain_user_becomes_the_principal() {
+    let route_table = MemoryRouteTable::new();
+    let _probe = route_table.add_ingress("in", SENT);
+    let auth = ListenerAuth::Plain;
+    let adapter = TestAdapter::start(pull_listener(auth, "user:a*"), &route_table).await;
+    let login = |user: &'static str, password: &str| Security::PlainClient {
+        user: user.into(),
+        password: password.as_bytes().to_vec().into(),
+    };
+    assert!(is_accepted(&adapter, login("ann", "secret")).await);
+    assert!(!is_accepted(&adapter, login("ann", "wrong")).await);
+    assert!(!is_accepted(&adapter, login("bob", "secret")).await);
+}
+
+/// The peer is rejected during the handshake, which stops libzmq from reconnecting.
+#[tokio::test]
+async fn unauthorized_pusher_is_rejected_in_the_handshake() {
+    let route_table = MemoryRouteTable::new();
+    let _probe = route_table.add_ingress("in", SENT);
+    let mut config = pull_listener(ListenerAuth::Anonymous, "anonymous");
+    config.socket.acl[0].publish = prefixes(&["only.this."]);
+    let adapter = TestAdapter::start(config, &route_table).await;
+    assert!(!is_accepted(&adapter, Security::Null).await);
+    let refused = adapter
+        .metrics
+        .refused(RefusedOp::Connect, RefusedCause::NotAuthorized);
+    eventually("counted", || refused.get() == 1).await;
+}

@@ -1,0 +1,184 @@
+//! Test fixtures: a running adapter, and builders for its configuration.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::auth::{AclRule, Logins, PrincipalPattern};
+use weida_bridge::config::{Bind, Limits, Parsed};
+use weida_bridge::{
+    AckOn, BoxFuture, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, Template, Topic,
+    WEIDA,
+};
+use weida_zmq::SocketOptions;
+use weida_zmq::bridge::config::OnError;
+use weida_zmq::bridge::metrics::SocketMetrics;
+use weida_zmq::bridge::settings::{
+    ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
+};
+use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding, ZEROMQ, ZmqSocket};
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Awaits `wait`, and panics after `TIMEOUT`.
+pub(crate) async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
+    timeout(TIMEOUT, wait).await.expect("timed out")
+}
+
+/// Polls `condition` until it is true, and panics after `TIMEOUT`.
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{description}");
+        sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// The settings and routes of a socket.
+pub(crate) struct TestConfig {
+    pub(crate) socket: SocketSettings,
+    pub(crate) routes: SocketRoutes,
+}
+
+/// Accepts the password `secret` for every user.
+#[derive(Debug)]
+struct SharedPassword;
+
+impl Logins for SharedPassword {
+    fn verify<'a>(&'a self, _: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
+        Box::pin(async move { password == b"secret" })
+    }
+
+    fn contains(&self, _: &str) -> bool {
+        true
+    }
+}
+
+/// A running socket. Dropping it stops the socket's task.
+pub(crate) struct TestAdapter {
+    pub(crate) endpoint: String,
+    pub(crate) metrics: Arc<SocketMetrics>,
+    pub(crate) socket: ZmqSocket,
+    pub(crate) status: weida_bridge::status::BrokerStatus,
+    stop: CancellationToken,
+    tasks: JoinSet<Result<(), ComponentError>>,
+}
+
+impl TestAdapter {
+    pub(crate) async fn start(config: TestConfig, route_table: &MemoryRouteTable) -> Self {
+        let mut cx = route_table.context();
+        cx.logins = Arc::new(SharedPassword);
+        let (socket, task) = ZmqSocket::build(config.socket, &config.routes, &cx).unwrap();
+        let address = socket.addresses().first();
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(task.open().await.unwrap().run(stop.clone()));
+        Self {
+            endpoint: address.map_or_else(String::new, |address| format!("tcp://{address}")),
+            metrics: Arc::clone(socket.metrics()),
+            socket,
+            status: cx.status,
+            stop,
+            tasks,
+        }
+    }
+
+    /// Shuts the socket down, and waits for its task.
+    pub(crate) async fn stop(mut self) {
+        self.stop.cancel();
+        let exit = with_timeout(self.tasks.join_next()).await;
+        exit.unwrap().unwrap().unwrap();
+    }
+}
+
+/// Returns a listener that allows anonymous peers to publish and subscribe.
+pub(crate) fn listener(pattern: SocketPattern) -> TestConfig {
+    let mut config = broker(pattern, "");
+    let address = Bind::Ip(([127, 0, 0, 1], 0).into());
+    config.socket = SocketSettings {
+        side: Side::Listener(ListenerAuth::Anonymous),
+        bind: vec![("tcp://127.0.0.1:0".to_owned(), address)],
+        connect: Vec::new(),
+        acl: vec![AclRule {
+            principals: vec![principal("anonymous")],
+            publish: prefixes(&[""]),
+            subscribe: prefixes(&[""]),
+            ..AclRule::default()
+        }],
+        ..config.socket
+    };
+    config
+}
+
+/// Returns a socket that connects to `endpoint`.
+pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> TestConfig {
+    TestConfig {
+        socket: SocketSettings {
+            name: "socket".into(),
+            pattern,
+            side: Side::Broker,
+            bind: Vec::new(),
+            connect: vec![endpoint.to_owned()],
+            options: SocketOptions::default(),
+            max_message_bytes: 1024 * 1024,
+            acl: Vec::new(),
+            limits: Limits::default(),
+            drain_timeout: Duration::from_secs(2),
+        },
+        routes: SocketRoutes::default(),
+    }
+}
+
+pub(crate) fn principal(pattern: &str) -> Parsed<PrincipalPattern> {
+    Parsed(pattern.parse().unwrap())
+}
+
+pub(crate) fn prefixes(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(ToString::to_string).collect()
+}
+
+pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
+    let mut route = Route::new(id.into(), Template::parse("{topic}", &ZEROMQ).unwrap());
+    route.is_request = matches!(pattern, Pattern::Request | Pattern::Reply);
+    route.delivery = DeliveryClass::AtMostOnce;
+    route.ack_on = if route.is_request {
+        AckOn::Reply
+    } else {
+        AckOn::Sent
+    };
+    route.timeout = Some(Duration::from_secs(5));
+    route
+}
+
+pub(crate) fn source_route(id: &str, pattern: Pattern, frames: FrameLayout) -> SourceRoute {
+    SourceRoute {
+        route: route(id, pattern),
+        prefixes: vec![Vec::new()],
+        on_demand: false,
+        frames,
+        topic_encoding: TopicEncoding::Refuse,
+        on_error: OnError::Silent,
+        max_pending_per_peer: 256,
+        max_pending: 4096,
+    }
+}
+
+pub(crate) fn sink_route(id: &str, pattern: Pattern, frames: FrameLayout) -> SinkRoute {
+    SinkRoute {
+        route: route(id, pattern),
+        frames,
+        topic_encoding: TopicEncoding::Refuse,
+        strict_prefixes: false,
+        blocks_when_full: false,
+        max_pending: 4096,
+    }
+}
+
+pub(crate) fn envelope(topic: &str, payload: &[u8]) -> Envelope {
+    let payload = Bytes::copy_from_slice(payload);
+    Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
+}

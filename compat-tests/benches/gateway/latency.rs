@@ -1,0 +1,202 @@
+//! The latency, reload, startup and idle memory cases.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use weida_testkit::Signal;
+use weida_testkit::load::{RunLength, RunResult, Target};
+
+use super::client;
+use super::gateway::Gateway;
+use super::harness;
+use super::mosquitto;
+use super::publisher::PAYLOAD_BYTES;
+use super::throughput::{PUBLISH, gateway_to};
+
+/// Background messages per millisecond.
+const BACKGROUND_PER_MILLI: usize = 10;
+/// Time to wait before reading a process's memory.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Sends one message at a time and waits for it to arrive.
+struct RoundTripTarget {
+    publisher: client::Publisher,
+    subscriber: client::Reader,
+}
+
+impl Target for RoundTripTarget {
+    type Error = std::io::Error;
+
+    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), std::io::Error> {
+        self.publisher.queue(payload, false);
+        self.publisher.flush(true).await?;
+        self.subscriber.next(PUBLISH).await
+    }
+}
+
+/// Measures the latency from a client of `source` to a client of `destination`, with a background
+/// load of 10 000 messages per second.
+async fn measure_under_load(
+    source: SocketAddr,
+    destination: SocketAddr,
+    length: RunLength,
+) -> Result<RunResult, String> {
+    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+    let (reading, writing) = client::device(destination, any_port, "load").await.unwrap();
+    let mut background = JoinSet::new();
+    background.spawn(client::count(
+        reading,
+        Some(writing),
+        PUBLISH,
+        <_>::default(),
+    ));
+    let (mut publisher, _acks) = client::publisher_as(source, "bench-others", "cmd/load")
+        .await
+        .unwrap();
+    background.spawn(async move {
+        let payload = [0x77; PAYLOAD_BYTES];
+        let mut tick = interval(Duration::from_millis(1));
+        tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
+        loop {
+            tick.tick().await;
+            for _ in 0..BACKGROUND_PER_MILLI {
+                publisher.queue(&payload, false);
+            }
+            publisher.flush(true).await.unwrap();
+        }
+    });
+    let (reading, _writing) = client::device(destination, any_port, "probe")
+        .await
+        .unwrap();
+    let (publisher, _acks) = client::publisher(source, "cmd/probe").await.unwrap();
+    let mut target = RoundTripTarget {
+        publisher,
+        subscriber: client::Reader::new(reading),
+    };
+    // Messages are lost until the route is connected.
+    let payload = Bytes::from_static(b"probe");
+    let started = Instant::now();
+    while tokio::time::timeout(Duration::from_millis(100), target.op(&payload, 0))
+        .await
+        .is_err()
+    {
+        if started.elapsed() > TIMEOUT {
+            return Err("no message arrived".to_owned());
+        }
+    }
+    let mut target = Some(target);
+    let load = harness::load(length, PAYLOAD_BYTES, 1);
+    let run = load.run(|_| target.take().unwrap()).await;
+    background.shutdown().await;
+    harness::rate(&run)?;
+    Ok(run)
+}
+
+/// Returns a latency quantile in microseconds, through the gateway or directly through the broker.
+pub(crate) async fn latency(ours: bool, length: RunLength, quantile: f64) -> Result<f64, String> {
+    let destination = mosquitto::start("").await;
+    let run = if ours {
+        let gateway = gateway_to(destination.address, 0).await;
+        measure_under_load(gateway.mqtt, destination.address, length).await?
+    } else {
+        measure_under_load(destination.address, destination.address, length).await?
+    };
+    Ok(run.quantile(quantile).as_nanos() as f64 / 1000.0)
+}
+
+/// Returns the maximum latency in milliseconds. With `reload`, the configuration is reloaded during
+/// the run.
+pub(crate) async fn reload(reload: bool, length: RunLength) -> Result<f64, String> {
+    let destination = mosquitto::start("").await;
+    let mut gateway = gateway_to(destination.address, 0).await;
+    let (source, admin) = (gateway.mqtt, gateway.admin);
+    let half = match length {
+        RunLength::Time(time) => time / 2,
+        RunLength::Operations(_) => Duration::from_millis(100),
+    };
+    let changing = async {
+        if !reload {
+            return;
+        }
+        sleep(half).await;
+        let path = gateway.config_path();
+        let text = std::fs::read_to_string(&path).unwrap();
+        let changed = text.replace("name = \"bench\"", "name = \"bench\"\nin_flight = 255");
+        assert_ne!(text, changed);
+        std::fs::write(path, changed).unwrap();
+        gateway.process.signal(Signal::Hup).unwrap();
+    };
+    let (run, ()) = tokio::join!(
+        measure_under_load(source, destination.address, length),
+        changing
+    );
+    if reload {
+        let done = "weida_gateway_reloads_total{result=\"applied\"} 1";
+        wait_for_metric(admin, done).await?;
+    }
+    Ok(run?.latency.max() as f64 / 1e6)
+}
+
+/// Waits until the gateway's metrics contain `line`.
+async fn wait_for_metric(admin: SocketAddr, line: &str) -> Result<(), String> {
+    let started = Instant::now();
+    loop {
+        let mut stream = TcpStream::connect(admin).await.unwrap();
+        let request =
+            format!("GET /metrics HTTP/1.1\r\nhost: {admin}\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        if response.contains(line) {
+            return Ok(());
+        }
+        if started.elapsed() > TIMEOUT {
+            let metric = line.split('{').next().unwrap_or_default();
+            let found: Vec<_> = response
+                .lines()
+                .filter(|line| line.starts_with(metric))
+                .collect();
+            return Err(format!("no `{line}`, but {found:?}"));
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Returns the resident memory of an idle process in MiB.
+pub(crate) async fn idle_memory(ours: bool) -> Result<f64, String> {
+    let bytes = if ours {
+        let gateway = Gateway::start("").await;
+        sleep(SETTLE_TIME).await;
+        gateway.process.resident_bytes()
+    } else {
+        let broker = mosquitto::start("").await;
+        sleep(SETTLE_TIME).await;
+        broker.process.resident_bytes()
+    };
+    let bytes = bytes.map_err(|error| error.to_string())?;
+    Ok(bytes as f64 / f64::from(1 << 20))
+}
+
+/// Returns the milliseconds from process start until a client can connect.
+pub(crate) async fn startup_time(ours: bool) -> Result<f64, String> {
+    let started = Instant::now();
+    let (address, _gateway, _broker);
+    if ours {
+        let gateway = Gateway::start("").await;
+        address = gateway.mqtt;
+        _gateway = gateway;
+    } else {
+        let broker = mosquitto::start("").await;
+        address = broker.address;
+        _broker = broker;
+    }
+    let connects = async { client::publisher(address, "cmd/probe").await.is_ok() };
+    assert!(connects.await, "the client could not connect");
+    Ok(started.elapsed().as_secs_f64() * 1000.0)
+}

@@ -1,0 +1,19 @@
+//! Runs the examples of the README. `cargo test --workspace` builds them; before a run with
+//! `--test gateway` alone, use `cargo build --workspace --examples`.
+
+use weida_testkit::{Process, bin};
+
+use crate::world::TIMEOUT;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peers_and_refuse_examples_run_to_completion() {
+    for (name, expected) in [
+        ("examples/peers", "answered IS ANYBODY THERE?"),
+        ("examples/refuse", "not allowed"),
+    ] {
+        let mut example = Process::builder(bin(name).unwrap()).spawn().await.unwrap();
+        assert!(example.line(expected, TIMEOUT).await.is_some(), "{name}");
+        let ended = example.wait(TIMEOUT).await.unwrap();
+        assert!(ended.is_some_and(|status| status.success()), "{name}");
+    }
+}

@@ -1,0 +1,376 @@
+//! Lists, replays and discards dead letters.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use axum::extract::{Path, State as Shared};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tracing::info;
+use utoipa::ToSchema;
+use weida_bridge::StoreError;
+
+use super::routes::find;
+use crate::admin::access::Caller;
+use crate::admin::paging::{ApiQuery, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::config::Role;
+use crate::persistence::{DeadLetterQueue, StoredDeadLetter};
+use crate::topology::route::RouteHandle;
+use crate::topology::state::GatewayState;
+
+/// A dead letter.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct DeadLetterView {
+    /// ID in the form `ROUTE.NUMBER`.
+    id: String,
+    /// Route name.
+    route: String,
+    /// Why the message was dead-lettered: the `cause` label of `route_dead_lettered_total`.
+    cause: String,
+    /// Error of the last delivery attempt.
+    error: String,
+    /// Number of delivery attempts.
+    attempts: u32,
+    /// When the message was dead-lettered, in milliseconds since the Unix epoch.
+    dead_at_ms: u64,
+    /// When the gateway received the message, in milliseconds since the Unix epoch.
+    received_at_ms: u64,
+    /// Topic, in weida syntax.
+    topic: String,
+    /// Content type.
+    content_type: Option<String>,
+    /// Headers, in their original order.
+    meta: Vec<[String; 2]>,
+    /// Payload size in bytes.
+    payload_bytes: usize,
+    /// The payload, if requested and valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<String>,
+    /// The payload in hexadecimal, if requested and not valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_hex: Option<String>,
+}
+
+/// Size at which a page ends. The dead letter that reaches it is still included.
+const PAGE_BYTES: usize = 4 << 20;
+
+impl DeadLetterView {
+    /// Returns the approximate size in bytes.
+    fn bytes(&self) -> usize {
+        let headers = self.meta.iter().flatten().map(String::len).sum::<usize>();
+        let payload = [&self.payload, &self.payload_hex].into_iter().flatten();
+        let payload = payload.map(String::len).sum::<usize>();
+        self.topic.len() + self.error.len() + headers + payload
+    }
+
+    fn new(route: &RouteHandle, dead_letter: StoredDeadLetter, with_payload: bool) -> Self {
+        let route = route.id().as_str();
+        let hex = || {
+            let mut hex = String::with_capacity(dead_letter.payload.len() * 2);
+            for byte in &dead_letter.payload {
+                // Writing to a string cannot fail.
+                let _: std::fmt::Result = write!(hex, "{byte:02x}");
+            }
+            hex
+        };
+        let (text, hex) = match std::str::from_utf8(&dead_letter.payload) {
+            _ if !with_payload => (None, None),
+            Ok(text) => (Some(text.to_owned()), None),
+            Err(_) => (None, Some(hex())),
+        };
+        Self {
+            id: format!("{route}.{}", dead_letter.number),
+            route: route.to_owned(),
+            payload_hex: hex,
+            payload: text,
+            payload_bytes: dead_letter.payload.len(),
+            cause: dead_letter.cause,
+            error: dead_letter.error,
+            attempts: dead_letter.attempts,
+            dead_at_ms: dead_letter.dead_lettered_at,
+            received_at_ms: dead_letter.received_at,
+            topic: dead_letter.topic,
+            content_type: dead_letter.content_type,
+            meta: dead_letter
+                .headers
+                .into_iter()
+                .map(<[String; 2]>::from)
+                .collect(),
+        }
+    }
+}
+
+/// Dead letter query parameters.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct DeadLetterQuery {
+    /// Restricts the request to this route.
+    route: Option<String>,
+    /// Set to `1` to include payloads. Requires the role `operate`.
+    payload: Option<String>,
+}
+
+impl DeadLetterQuery {
+    fn with_payload(&self, caller: &Caller) -> Result<bool, Problem> {
+        let requested = self.payload.as_deref().is_some_and(|value| value != "0");
+        if requested && caller.role == Role::View {
+            let (status, code) = (StatusCode::FORBIDDEN, "forbidden");
+            return Err(Problem::new(
+                status,
+                code,
+                "reading payloads requires the role `operate`",
+            ));
+        }
+        Ok(requested)
+    }
+}
+
+/// Result of a replay or discard request.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Done {
+    /// Number of messages affected.
+    pub(super) messages: usize,
+}
+
+/// Time range of a replay.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ReplayQuery {
+    /// How far back to replay, for example `5m`.
+    since: Option<String>,
+}
+
+/// Resends recently delivered messages that are still within `store.replay_window`.
+#[utoipa::path(post, path = "/api/v1/routes/{name}:replay", tag = "routes",
+    params(("name" = String, Path, description = "route name"), ReplayQuery),
+    responses((status = 200, body = Done),
+        (status = 400, body = Problem, content_type = "application/problem+json"),
+        (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn replay_route(
+    state: &GatewayState,
+    caller: &Caller,
+    route: &RouteHandle,
+    query: &ReplayQuery,
+) -> Result<Json<Done>, Problem> {
+    let window = query.since.as_deref().map(humantime::parse_duration);
+    let Some(Ok(window)) = window else {
+        return Err(Problem::malformed(
+            "missing or invalid `since`: use a duration such as `?since=5m`",
+        ));
+    };
+    let messages = route.replay_since(window).await;
+    info!(code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller, "operator replayed delivered messages");
+    let details = json!({ "route": route.id().as_str(), "messages": messages });
+    caller.audit(state, "route-replay", details);
+    Ok(Json(Done { messages }))
+}
+
+fn store_error(error: &StoreError) -> Problem {
+    let (status, code) = (StatusCode::SERVICE_UNAVAILABLE, "store");
+    Problem::new(status, code, "store unavailable").with_detail(error.to_string())
+}
+
+fn dead_letter_queue(route: &RouteHandle) -> Result<&Arc<DeadLetterQueue>, Problem> {
+    let queue = route.dead_letters();
+    queue.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.id().as_str()))
+}
+
+/// Splits a dead letter ID into route name and number.
+fn parse_id(id: &str) -> Result<(&str, u64), Problem> {
+    let parts = id.rsplit_once('.');
+    let parts = parts.and_then(|(route, number)| Some((route, number.parse().ok()?)));
+    parts.ok_or_else(|| Problem::unknown("dead letter", id))
+}
+
+/// Lists dead letters by route, oldest first.
+#[utoipa::path(get, path = "/api/v1/deadletters", tag = "deadletters", params(Paging, DeadLetterQuery),
+    responses((status = 200, body = Page<DeadLetterView>),
+        (status = 403, body = Problem, content_type = "application/problem+json"),
+        (status = 404, body = Problem, content_type = "application/problem+json"),
+        (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn list(
+    Shared(state): Shared<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    ApiQuery(paging): ApiQuery<Paging>,
+    ApiQuery(query): ApiQuery<DeadLetterQuery>,
+) -> Result<Json<Page<DeadLetterView>>, Problem> {
+    let with_payload = query.with_payload(&caller)?;
+    let routes = match &query.route {
+        Some(name) => vec![find(&state, name)?],
+        None => state.routes().to_vec(),
+    };
+    let from = paging.cursor().map(parse_id).transpose()?;
+    let start =
+        from.and_then(|(name, _)| routes.iter().position(|route| route.id().as_str() == name));
+    let (mut items, limit) = (Vec::new(), paging.limit());
+    let (mut has_more, mut bytes) = (false, 0);
+    'routes: for (index, route) in routes.iter().enumerate().skip(start.unwrap_or(0)) {
+        let Some(queue) = route.dead_letters() else {
+            continue;
+        };
+        let mut after = from
+            .filter(|_| start == Some(index))
+            .map(|(_, number)| number);
+        // Load one at a time: payloads can be large, and are dropped unless requested.
+        while let Some(number) = queue.number_after(after) {
+            has_more = items.len() == limit || bytes >= PAGE_BYTES;
+            if has_more {
+                break 'routes;
+            }
+            after = Some(number);
+            let found = queue.get(number).await;
+            // Skip an entry that was removed in the meantime or cannot be decoded.
+            if let Some(dead_letter) = found.map_err(|error| store_error(&error))? {
+                let view = DeadLetterView::new(route, dead_letter, with_payload);
+                bytes += view.bytes();
+                items.push(view);
+            }
+        }
+    }
+    let cursor = items
+        .last()
+        .filter(|_| has_more)
+        .map(|view| view.id.clone());
+    Ok(Json(Page { items, cursor }))
+}
+
+/// Returns a dead letter.
+#[utoipa::path(get, path = "/api/v1/deadletters/{id}", tag = "deadletters",
+    params(("id" = String, Path, description = "dead letter ID"), DeadLetterQuery),
+    responses((status = 200, body = DeadLetterView),
+        (status = 403, body = Problem, content_type = "application/problem+json"),
+        (status = 404, body = Problem, content_type = "application/problem+json"),
+        (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn get(
+    Shared(state): Shared<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<String>,
+    ApiQuery(query): ApiQuery<DeadLetterQuery>,
+) -> Result<Json<DeadLetterView>, Problem> {
+    let with_payload = query.with_payload(&caller)?;
+    let (name, number) = parse_id(&id)?;
+    let route = find(&state, name)?;
+    let found = dead_letter_queue(&route)?.get(number).await;
+    let dead_letter = found.map_err(|error| store_error(&error))?;
+    let dead_letter = dead_letter.ok_or_else(|| Problem::unknown("dead letter", &id))?;
+    Ok(Json(DeadLetterView::new(&route, dead_letter, with_payload)))
+}
+
+/// Permanently deletes a dead letter.
+#[utoipa::path(delete, path = "/api/v1/deadletters/{id}", tag = "deadletters",
+    params(("id" = String, Path, description = "dead letter ID")),
+    responses((status = 200, body = Done),
+        (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn discard(
+    Shared(state): Shared<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<String>,
+) -> Result<Json<Done>, Problem> {
+    apply_to_one(&state, &caller, &id, "discard").await
+}
+
+/// Resends a dead letter.
+#[utoipa::path(post, path = "/api/v1/deadletters/{id}:replay", tag = "deadletters",
+    params(("id" = String, Path, description = "dead letter ID")),
+    responses((status = 200, body = Done),
+        (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn apply_action(
+    Shared(state): Shared<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    Path(segment): Path<String>,
+) -> Result<Json<Done>, Problem> {
+    let Some((id, action)) = segment.rsplit_once(':') else {
+        return Err(Problem::malformed(
+            "missing action: append `:replay` or `:discard`",
+        ));
+    };
+    apply_to_one(&state, &caller, id, action).await
+}
+
+async fn apply_to_one(
+    state: &GatewayState,
+    caller: &Caller,
+    id: &str,
+    action: &str,
+) -> Result<Json<Done>, Problem> {
+    let (name, number) = parse_id(id)?;
+    let route = find(state, name)?;
+    let done = apply(state, caller, &route, action, vec![number]).await?;
+    match done.messages {
+        0 => Err(Problem::unknown("dead letter", id)),
+        _ => Ok(Json(done)),
+    }
+}
+
+/// Resends all dead letters of a route. A route that stopped at an undeliverable message also
+/// retries it.
+#[utoipa::path(post, path = "/api/v1/deadletters:replay", tag = "deadletters", params(DeadLetterQuery),
+    responses((status = 200, body = Done),
+        (status = 400, body = Problem, content_type = "application/problem+json"),
+        (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn replay_all(
+    Shared(state): Shared<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    ApiQuery(query): ApiQuery<DeadLetterQuery>,
+) -> Result<Json<Done>, Problem> {
+    apply_to_all(&state, &caller, &query, "replay").await
+}
+
+/// Permanently deletes all dead letters of a route.
+#[utoipa::path(post, path = "/api/v1/deadletters:discard", tag = "deadletters", params(DeadLetterQuery),
+    responses((status = 200, body = Done),
+        (status = 400, body = Problem, content_type = "application/problem+json"),
+        (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn discard_all(
+    Shared(state): Shared<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    ApiQuery(query): ApiQuery<DeadLetterQuery>,
+) -> Result<Json<Done>, Problem> {
+    apply_to_all(&state, &caller, &query, "discard").await
+}
+
+async fn apply_to_all(
+    state: &GatewayState,
+    caller: &Caller,
+    query: &DeadLetterQuery,
+    action: &str,
+) -> Result<Json<Done>, Problem> {
+    let Some(name) = &query.route else {
+        return Err(Problem::malformed("missing route: add `?route=NAME`"));
+    };
+    let route = find(state, name)?;
+    let queue = route.dead_letters();
+    let numbers = queue.map_or_else(Vec::new, |queue| queue.numbers());
+    apply(state, caller, &route, action, numbers)
+        .await
+        .map(Json)
+}
+
+async fn apply(
+    state: &GatewayState,
+    caller: &Caller,
+    route: &RouteHandle,
+    action: &str,
+    numbers: Vec<u64>,
+) -> Result<Done, Problem> {
+    let messages = match action {
+        "replay" => {
+            let resumed = usize::from(route.engine().is_halted());
+            route.engine().resume();
+            resumed + route.replay(numbers, &state.routes()).await
+        }
+        "discard" => {
+            let queue = dead_letter_queue(route)?;
+            queue.discard_all(numbers).await
+        }
+        other => return Err(Problem::unknown("dead letter action", other)),
+    };
+    info!(code = "ADM005", route = %route.id(), action, messages, by = %caller, "operator replayed or discarded dead letters");
+    let event = format!("deadletter-{action}");
+    let details = json!({ "route": route.id().as_str(), "messages": messages });
+    caller.audit(state, &event, details);
+    Ok(Done { messages })
+}

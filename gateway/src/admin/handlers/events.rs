@@ -1,0 +1,135 @@
+//! Endpoints for rejected operations, the event stream and the audit log.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{ConnectInfo, State as Shared};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::sse::{Event as Sent, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream::{Stream, unfold};
+use serde::Serialize;
+use tokio::sync::watch;
+use utoipa::ToSchema;
+
+use crate::admin::listener::ClientInfo;
+use crate::admin::paging::{ApiQuery, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::topology::state::{Event, GatewayState, RejectionEntry};
+
+/// Number of events read from the ring buffer at once.
+const BATCH: usize = 64;
+/// Maximum lifetime of an event stream. The client then resumes with `Last-Event-ID`.
+const STREAM_LIFETIME: Duration = Duration::from_hours(1);
+/// Interval between keep-alive comments.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum number of concurrent event streams, which leaves connections for other requests.
+const MAX_STREAMS: usize = 16;
+
+/// Lists rejected client operations, newest first.
+#[utoipa::path(get, path = "/api/v1/refusals", tag = "watching", params(Paging),
+    responses((status = 200, body = Page<RejectionEntry>)))]
+pub(in crate::admin) async fn refusals(
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Json<Page<RejectionEntry>> {
+    let before = paging.cursor().and_then(|id| id.parse().ok());
+    let mut items = state
+        .rejection_log()
+        .before(before.unwrap_or(u64::MAX), paging.limit() + 1);
+    let has_more = items.len() > paging.limit();
+    items.truncate(paging.limit());
+    let last = items.last().map(|line| line.id.to_string());
+    Json(Page {
+        cursor: last.filter(|_| has_more),
+        items,
+    })
+}
+
+/// Streams server-sent events: `state`, `rates` (once a second), `refusal`, `alarm` and `reload`.
+/// Reconnect with `Last-Event-ID` to receive missed events; the last 4096 are kept.
+#[utoipa::path(get, path = "/api/v1/events", tag = "watching",
+    params(("Last-Event-ID" = Option<String>, Header, description = "ID of the last event received")),
+    responses((status = 200, description = "an event stream that stays open for up to an hour", body = String, content_type = "text/event-stream"),
+        (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn events(
+    Shared(state): Shared<Arc<GatewayState>>,
+    ConnectInfo(client): ConnectInfo<ClientInfo>,
+    headers: HeaderMap,
+) -> Response {
+    let newest_id = state.events().subscribe();
+    if state.events().subscriber_count() > MAX_STREAMS {
+        return Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "busy",
+            "temporarily unavailable",
+        )
+        .with_detail("too many event streams are open")
+        .into_response();
+    }
+    // Only this handler sets the extension.
+    let _: Result<(), Duration> = client.extension.set(STREAM_LIFETIME);
+    let last = headers
+        .get("last-event-id")
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    let last_id = last.unwrap_or_else(|| state.events().newest());
+    Sse::new(stream(state, newest_id, last_id))
+        .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
+        .into_response()
+}
+
+fn stream(
+    state: Arc<GatewayState>,
+    newest_id: watch::Receiver<u64>,
+    last_id: u64,
+) -> impl Stream<Item = Result<Sent, Infallible>> {
+    let initial = (state, newest_id, last_id, VecDeque::<Event>::new());
+    unfold(
+        initial,
+        async |(state, mut newest_id, mut last_seen, mut ready)| {
+            while ready.is_empty() {
+                newest_id.borrow_and_update();
+                ready = state.events().after(last_seen, BATCH).into();
+                if ready.is_empty() && newest_id.changed().await.is_err() {
+                    return None;
+                }
+            }
+            let event = ready.pop_front()?;
+            last_seen = event.id;
+            let sse = Sent::default()
+                .id(event.id.to_string())
+                .event(event.kind)
+                .data(event.data.to_string());
+            Some((Ok(sse), (state, newest_id, last_seen, ready)))
+        },
+    )
+}
+
+/// The most recent audit log entries.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct AuditTail {
+    /// Entries, oldest first.
+    lines: Vec<serde_json::Value>,
+    /// Whether the hash chain across these entries is intact.
+    unbroken: bool,
+}
+
+/// Returns the most recent audit log entries.
+#[utoipa::path(get, path = "/api/v1/audit", tag = "watching", params(Paging), responses(
+    (status = 200, body = AuditTail), (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn audit(
+    Shared(state): Shared<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Result<Json<AuditTail>, Problem> {
+    let read = tokio::task::spawn_blocking(move || state.audit().tail(paging.limit()));
+    let read = read.await.map_err(std::io::Error::other).flatten();
+    let (lines, unbroken) = read.map_err(|error| {
+        let title = "failed to read the audit log";
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unreadable", title)
+            .with_detail(error.to_string())
+    })?;
+    Ok(Json(AuditTail { lines, unbroken }))
+}

@@ -1,0 +1,141 @@
+//! Tests of the dead letter endpoints.
+
+use bytes::Bytes;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
+use weida_bridge::engine::{DeadLetter, RouteStore};
+use weida_bridge::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
+
+use super::*;
+
+/// Returns a gateway state whose only route has these dead letters.
+pub(super) async fn with_dead_letters(payloads: [&[u8]; 3]) -> Arc<GatewayState> {
+    let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
+    let stored = Persistence::load(store, CancellationToken::new())
+        .await
+        .unwrap();
+    let state = state_of(&config(), Some(&stored));
+    let route = Arc::clone(&state.routes()[0]);
+    for payload in payloads {
+        let payload = Bytes::copy_from_slice(payload);
+        let mut message = Envelope::new(Topic::new(&WEIDA, "plant.a"), payload, Instant::now());
+        message.headers.push("site", "7").unwrap();
+        let dead_letter = DeadLetter {
+            envelope: Arc::new(message),
+            cause: DropCause::RefusedByDestination,
+            attempts: 2,
+            reason: "no".into(),
+            row: None,
+        };
+        route
+            .storage()
+            .unwrap()
+            .dead_letter(dead_letter)
+            .await
+            .unwrap();
+    }
+    state
+}
+
+fn json(response: (u16, String)) -> (u16, Value) {
+    (response.0, serde_json::from_str(&response.1).unwrap())
+}
+
+/// The list is paginated, and reading payloads or discarding requires the role `operate`.
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_listed_shown_and_discarded() {
+    let role = |role: &str| {
+        let digest = Sha256::digest(role);
+        let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{role}:{hex}")
+    };
+    let tokens = ["view", "operate"].map(role).join("\n");
+    let state = with_dead_letters([b"text", b"\xff\x00", b"more"]).await;
+    let server = AdminServer::start(&admin(Some(&tokens), false), state).unwrap();
+    let view = "authorization: Bearer view\r\n";
+    let operate = "authorization: Bearer operate\r\n";
+    let address = server.address();
+    let (_, page) = json(get(address, "/api/v1/deadletters?limit=2", view));
+    let ids = |page: &Value| -> Vec<String> {
+        let items = page["items"].as_array().unwrap().iter();
+        items
+            .map(|item| item["id"].as_str().unwrap().to_owned())
+            .collect()
+    };
+    assert_eq!(ids(&page), ["up.0", "up.1"]);
+    let first = &page["items"][0];
+    assert_eq!(
+        (&first["cause"], &first["attempts"]),
+        (&"refused_by_destination".into(), &2.into())
+    );
+    assert_eq!(
+        (&first["topic"], &first["payload"]),
+        (&"plant.a".into(), &Value::Null)
+    );
+    let next = page["cursor"].as_str().unwrap();
+    let (_, page) = json(get(
+        address,
+        &format!("/api/v1/deadletters?route=up&cursor={next}"),
+        view,
+    ));
+    assert_eq!(
+        (ids(&page), &page["cursor"]),
+        (vec!["up.2".to_owned()], &Value::Null)
+    );
+    let with_payload = "/api/v1/deadletters/up.0?payload=1";
+    assert_eq!(get(address, with_payload, view).0, 403);
+    assert_eq!(
+        json(get(address, with_payload, operate)).1["payload"],
+        "text"
+    );
+    let (_, bytes) = json(get(address, "/api/v1/deadletters/up.1?payload=1", operate));
+    assert_eq!(bytes["payload_hex"], "ff00");
+    assert_eq!(
+        request(address, "DELETE", "/api/v1/deadletters/up.1", view).0,
+        403
+    );
+    assert_eq!(
+        request(address, "DELETE", "/api/v1/deadletters/up.1", operate).0,
+        200
+    );
+    assert_eq!(
+        request(address, "DELETE", "/api/v1/deadletters/up.1", operate).0,
+        404
+    );
+    let (_, done) = json(request(
+        address,
+        "POST",
+        "/api/v1/deadletters:discard?route=up",
+        operate,
+    ));
+    assert_eq!(done["messages"], 2);
+    let (_, page) = json(get(address, "/api/v1/deadletters", view));
+    assert_eq!(page["items"], Value::Array(Vec::new()));
+    for (page, code) in [
+        ("/api/v1/deadletters:discard", 400),
+        ("/api/v1/deadletters/up.7:replay", 404),
+        ("/api/v1/deadletters/none.7:replay", 404),
+        ("/api/v1/routes/up:replay?since=soon", 400),
+    ] {
+        assert_eq!(request(address, "POST", page, operate).0, code, "{page}");
+    }
+}
+
+/// Large payloads shorten a page, and no entry is skipped.
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letter_page_is_limited_by_size() {
+    let large = vec![b'x'; 3 << 20];
+    let state = with_dead_letters([&large, &large, &large]).await;
+    let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+    let bearer = "authorization: Bearer secret\r\n";
+    let page = |query: &str| {
+        let path = format!("/api/v1/deadletters?limit=3{query}");
+        let (_, page) = json(get(server.address(), &path, bearer));
+        let count = page["items"].as_array().unwrap().len();
+        (count, page["cursor"].as_str().map(str::to_owned))
+    };
+    assert_eq!(page(""), (3, None));
+    assert_eq!(page("&payload=1"), (2, Some("up.1".to_owned())));
+    assert_eq!(page("&payload=1&cursor=up.1"), (1, None));
+}

@@ -1,0 +1,194 @@
+//! Validates live responses against the OpenAPI description.
+
+use std::path::Path;
+
+use serde_json::Value;
+use tokio::time::Instant;
+use weida_bridge::Rejection;
+use weida_bridge::metrics::RefusedOp;
+
+use super::operators::exchange;
+use super::*;
+use crate::config::{AuditDestination, AuditSettings};
+use crate::telemetry::audit::AuditLog;
+use crate::telemetry::logging;
+use crate::topology::PeerConnection;
+use crate::topology::state::{Command, ReloadResult};
+
+/// Validates `value` against `schema`. The error names the path of the first mismatch.
+fn validate(document: &Value, schema: &Value, value: &Value, path: &str) -> Result<(), String> {
+    if let Some(name) = schema["$ref"].as_str() {
+        let found = document.pointer(name.trim_start_matches('#'));
+        let found = found.ok_or_else(|| format!("{path}: unresolved reference {name}"))?;
+        return validate(document, found, value, path);
+    }
+    for part in schema["allOf"].as_array().into_iter().flatten() {
+        validate(document, part, value, path)?;
+    }
+    for keyword in ["oneOf", "anyOf"] {
+        if let Some(parts) = schema[keyword].as_array() {
+            let any = parts
+                .iter()
+                .any(|part| validate(document, part, value, path).is_ok());
+            any.then_some(())
+                .ok_or_else(|| format!("{path}: {value} matches no alternative"))?;
+        }
+    }
+    if let Some(allowed) = schema["enum"].as_array()
+        && !allowed.contains(value)
+    {
+        return Err(format!("{path}: {value} is not one of {allowed:?}"));
+    }
+    let has_type = |name: &str| match name {
+        "null" => value.is_null(),
+        "boolean" => value.is_boolean(),
+        "integer" => value.is_u64() || value.is_i64(),
+        "number" => value.is_number(),
+        "string" => value.is_string(),
+        "array" => value.is_array(),
+        "object" => value.is_object(),
+        _ => false,
+    };
+    let kinds: Vec<&str> = match &schema["type"] {
+        Value::String(name) => vec![name],
+        Value::Array(allowed) => allowed.iter().filter_map(Value::as_str).collect(),
+        _ => Vec::new(),
+    };
+    if !kinds.is_empty() && !kinds.iter().any(|name| has_type(name)) {
+        return Err(format!("{path}: {value} is not of type {kinds:?}"));
+    }
+    if let Some(fields) = value.as_object() {
+        for required in schema["required"].as_array().into_iter().flatten() {
+            let name = required.as_str().unwrap_or_default();
+            if !fields.contains_key(name) {
+                return Err(format!("{path}: {name} is missing"));
+            }
+        }
+        for (name, value) in fields {
+            let path = format!("{path}.{name}");
+            match schema["properties"].get(name) {
+                Some(schema) => validate(document, schema, value, &path)?,
+                None if schema["additionalProperties"].is_object() => {
+                    validate(document, &schema["additionalProperties"], value, &path)?;
+                }
+                None if schema["properties"].is_object() => {
+                    return Err(format!("{path}: not described"));
+                }
+                None => {}
+            }
+        }
+    }
+    for (number, item) in value.as_array().into_iter().flatten().enumerate() {
+        validate(
+            document,
+            &schema["items"],
+            item,
+            &format!("{path}[{number}]"),
+        )?;
+    }
+    Ok(())
+}
+
+/// Returns a gateway state with at least one of every resource.
+async fn populated_state(folder: &Path) -> Arc<GatewayState> {
+    let state = dead_letter::with_dead_letters([b"a", b"b", b"c"]).await;
+    let (_, broker) = open_components(&state);
+    broker.set_rtt(Duration::from_millis(1));
+    state.set_ready();
+    state.reloads().record_file_check(false);
+    state.peers().set(|| vec![PeerConnection::default()]);
+    let audit = AuditSettings {
+        to: AuditDestination::File(folder.join("audit")),
+        rotate_bytes: 1 << 20,
+        keep: 1,
+    };
+    state.set_audit(AuditLog::open(&audit).unwrap());
+    state.record_rejection(&Rejection::new("devices", RefusedOp::Connect, "limit"));
+    state.audit().close();
+    for second in 0..3 {
+        state.sample(Instant::now() + Duration::from_secs(second));
+    }
+    state
+}
+
+/// Returns the path and body of a successful request to an endpoint.
+fn valid_request(path: &str) -> (String, &'static str) {
+    let name = match path.split('/').nth(3).unwrap_or_default() {
+        "routes" => "up",
+        "listeners" => "devices",
+        "brokers" => "b",
+        "sessions" => "7",
+        _ => "up.0",
+    };
+    let (query, body) = match path.trim_start_matches("/api/v1/") {
+        "routes/{name}:test" => ("", r#"{"topic":"plant/a"}"#),
+        "routes/{name}:replay" => ("?since=5m", ""),
+        "deadletters:replay" | "deadletters:discard" => ("?route=up", ""),
+        "deadletters/{id}" => ("?payload=1", ""),
+        "loglevel" => ("", r#"{"filter":"off"}"#),
+        "config:check" => ("", "nonsense = 1"),
+        _ => ("", ""),
+    };
+    (
+        path.replace("{name}", name).replace("{id}", name) + query,
+        body,
+    )
+}
+
+/// Checks every documented endpoint, with a successful request (non-empty for lists) and a failing
+/// one.
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_match_the_openapi_description() {
+    let filter = config::parse_log_filter("off").unwrap();
+    logging::start(filter, config::LogFormat::Text, &[]).unwrap();
+
+    let bearer = "authorization: Bearer secret\r\n";
+    let server = AdminServer::start(&admin(Some("secret"), false), state()).unwrap();
+    let (_, body) = get(server.address(), "/api/v1/openapi.json", bearer);
+    let document: Value = serde_json::from_str(&body).unwrap();
+    assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
+    let (mut seen, mut main_loops) = (0, tokio::task::JoinSet::new());
+    let paths = document["paths"].as_object().unwrap().iter();
+    // The event stream never ends by itself.
+    for (path, methods) in paths.filter(|(path, _)| *path != "/api/v1/events") {
+        for (method, operation) in methods.as_object().unwrap() {
+            // Use a new state for each operation, because some delete what others list.
+            let folder = tempfile::tempdir().unwrap();
+            let state = populated_state(folder.path()).await;
+            let mut commands = state.commands().take_receiver().unwrap();
+            main_loops.spawn(async move {
+                if let Some(Command::Reload(reply)) = commands.recv().await {
+                    let changes = config().loaded.settings.changes(&Default::default());
+                    reply
+                        .send(ReloadResult::Applied {
+                            generation: 2,
+                            changes,
+                        })
+                        .unwrap();
+                }
+            });
+            let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+            let method = method.to_ascii_uppercase();
+            let send = |target: &str, body: &str| {
+                let stream = TcpStream::connect(server.address()).unwrap();
+                let (code, head, json) = exchange(stream, &method, target, bearer, body);
+                let content = operation["responses"][code.to_string()]["content"].as_object();
+                let content = content.unwrap_or_else(|| panic!("{method} {path}: {code}"));
+                let (kind, content) = content.iter().next().unwrap();
+                assert!(head.contains(kind.as_str()), "{method} {path}: {head}");
+                if kind.contains("json") {
+                    let result = validate(&document, &content["schema"], &json, "");
+                    result.unwrap_or_else(|mismatch| panic!("{method} {path}{mismatch}"));
+                }
+                (code, json)
+            };
+            let (target, body) = valid_request(path);
+            let (code, json) = send(&target, body);
+            assert!(code < 300, "{method} {path}: {json}");
+            assert_ne!(json["items"], Value::Array(Vec::new()), "{path}");
+            send(&path.replace(['{', '}'], ""), "");
+            seen += 1;
+        }
+    }
+    assert!(seen >= 30, "{seen}");
+}

@@ -1,0 +1,265 @@
+//! The client of the admin API. It finds the gateway and its token, and reports failures.
+//!
+//! A method that returns `Err(code)` has printed the error, and `code` is the exit code.
+
+use std::fmt::Display;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
+use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, terminal};
+use crate::config::{ConfigInput, Secret, admin_location, token_digest};
+use crate::registry;
+
+/// The arguments that select a gateway.
+#[derive(Debug, Args)]
+pub(super) struct AdminArgs {
+    /// Admin API URL: http://HOST:PORT or https://HOST:PORT. Default: the admin socket or address
+    /// in the configuration.
+    #[arg(long, global = true, value_name = "URL")]
+    url: Option<String>,
+    /// File that contains the admin token. Default: the token in the configuration.
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        env = "WEIDA_GATEWAY_TOKEN_FILE"
+    )]
+    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsFiles,
+}
+
+impl AdminArgs {
+    pub(super) fn new(url: &str, token_file: Option<&Path>) -> Self {
+        Self {
+            url: Some(url.to_owned()),
+            token_file: token_file.map(Path::to_owned),
+            tls: TlsFiles::default(),
+        }
+    }
+}
+
+/// A client for one gateway.
+pub(super) struct AdminClient {
+    endpoint: AdminEndpoint,
+    pub(super) token: Option<Zeroizing<String>>,
+}
+
+impl AdminClient {
+    pub(super) fn new(global: &GlobalArgs, args: &AdminArgs) -> Result<Self, u8> {
+        let token = args.token_file.as_deref().map(read_token).transpose()?;
+        let (endpoint, configured_token) = match &args.url {
+            Some(url) => (AdminEndpoint::Url(url.clone(), args.tls.clone()), None),
+            None => from_config(global, &args.tls)?,
+        };
+        if let AdminEndpoint::Url(url, _) = &endpoint
+            && let Err(error) = http::host(url)
+        {
+            terminal::fail(&error);
+            return Err(USAGE);
+        }
+        Ok(Self {
+            endpoint,
+            token: token.or(configured_token),
+        })
+    }
+
+    pub(super) const fn endpoint(&self) -> &AdminEndpoint {
+        &self.endpoint
+    }
+
+    pub(super) fn get(&self, path: &str) -> Result<HttpResponse, HttpError> {
+        self.request(Method::Get, path)
+    }
+
+    fn request(&self, method: Method<'_>, path: &str) -> Result<HttpResponse, HttpError> {
+        let token = self.token.as_ref().map(|token| token.as_str());
+        http::request(&self.endpoint, method, path, token)
+    }
+
+    /// Returns the JSON response to a request.
+    pub(super) fn json(&self, method: Method<'_>, path: &str) -> Result<Value, u8> {
+        let result = self.try_json(method, path)?;
+        result.map_err(|problem| report_problem(&problem))
+    }
+
+    /// Returns the JSON response to a request, or the problem document, which it does not print.
+    pub(super) fn try_json(
+        &self,
+        method: Method<'_>,
+        path: &str,
+    ) -> Result<Result<Value, Value>, u8> {
+        let response = self
+            .request(method, path)
+            .map_err(|error| self.report_unreachable(&error))?;
+        match (
+            response.status,
+            serde_json::from_str::<Value>(&response.body),
+        ) {
+            (200..300, Ok(json)) => Ok(Ok(json)),
+            (_, Ok(problem)) if problem["code"].is_string() => Ok(Err(problem)),
+            _ => Err(self.report_status(&response)),
+        }
+    }
+
+    /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
+    pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
+        let (mut items, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let page = self.json(Method::Get, &format!("{path}?limit=1000{filter}{cursor}"))?;
+            items.extend_from_slice(as_array(&page["items"]));
+            match page["cursor"].as_str() {
+                Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
+                None => return Ok(items),
+            }
+        }
+    }
+
+    /// Explains an error status, with advice.
+    pub(super) fn explain(&self, response: &HttpResponse) -> String {
+        let endpoint = &self.endpoint;
+        match (response.status, &self.token) {
+            (401, None) => format!(
+                "{endpoint} requires an admin token: pass its file with --token-file or WEIDA_GATEWAY_TOKEN_FILE"
+            ),
+            (401, Some(_)) => {
+                format!(
+                    "{endpoint} rejected the token: it does not match the running gateway's `admin.token`"
+                )
+            }
+            (429, _) => format!(
+                "{endpoint} blocked this address after 10 invalid tokens: try again in a minute"
+            ),
+            (status, _) => format!(
+                "{endpoint} returned HTTP {status}: check that it is the admin address of a weida-gateway of this version"
+            ),
+        }
+    }
+
+    pub(super) fn report_status(&self, response: &HttpResponse) -> u8 {
+        terminal::fail_with(self.explain(response))
+    }
+
+    pub(super) fn report_unreachable(&self, error: &HttpError) -> u8 {
+        terminal::fail(error);
+        terminal::note(format!(
+            "no gateway is reachable at {}: check that it is running, and compare the address with `admin.bind` and its startup log",
+            self.endpoint
+        ));
+        UNREACHABLE
+    }
+}
+
+/// Prints a problem document with its diagnostics, and returns the exit code.
+pub(super) fn report_problem(problem: &Value) -> u8 {
+    for diagnostic in as_array(&problem["errors"]) {
+        let [file, severity, code, message, help] =
+            ["file", "severity", "code", "message", "help"].map(|key| sanitize(&diagnostic[key]));
+        let position = match diagnostic["line"].as_u64() {
+            _ if file.is_empty() => file,
+            None | Some(0) => format!("{file}: "),
+            Some(line) => format!("{file}:{line}:{}: ", diagnostic["col"]),
+        };
+        terminal::note(format!("{position}{severity}[{code}]: {message}"));
+        if !help.is_empty() {
+            terminal::note(format!("   = help: {help}"));
+        }
+    }
+    match (sanitize(&problem["title"]), sanitize(&problem["detail"])) {
+        (title, detail) if detail.is_empty() => terminal::fail_with(title),
+        (title, detail) => terminal::fail_with(format!("{title}: {detail}")),
+    }
+}
+
+/// Encodes text for use in a path segment or a query value.
+pub(super) fn percent_encode(text: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).into(),
+        _ => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+/// Returns the items of a JSON array, or none for any other value.
+pub(super) fn as_array(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns a JSON string without control characters, which a terminal would interpret.
+pub(super) fn sanitize(value: &Value) -> String {
+    let text = value.as_str().unwrap_or_default();
+    text.chars().filter(|symbol| !symbol.is_control()).collect()
+}
+
+/// Reads the token from a file, without the trailing newline.
+fn read_token(file: &Path) -> Result<Zeroizing<String>, u8> {
+    let fail = |reason: &dyn Display| {
+        terminal::fail_with(format!("--token-file {}: {reason}", file.display()))
+    };
+    let text = std::fs::read_to_string(file).map_err(|error| fail(&error))?;
+    let token = Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned());
+    let is_token = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_token {
+        Ok(token)
+    } else {
+        Err(fail(
+            &"the token must be one line of printable ASCII characters without spaces",
+        ))
+    }
+}
+
+/// Returns `admin.token` unless it holds digests of tokens, which are of no use to a client.
+pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
+    let mut bytes = token.expose().bytes();
+    let is_token =
+        token_digest(token).is_none() && bytes.all(|byte| byte.is_ascii_graphic() && byte != b':');
+    is_token.then(|| Zeroizing::new(token.expose().to_owned()))
+}
+
+/// Finds the gateway and its token in the configuration: the admin socket if it accepts a
+/// connection, otherwise the admin address. The rest of the file may be invalid.
+fn from_config(
+    global: &GlobalArgs,
+    tls: &TlsFiles,
+) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), u8> {
+    let admin = admin_location(&ConfigInput::from_process(
+        global.running_file(),
+        registry::adapters(),
+    ));
+    let token = admin.token.as_ref().and_then(client_token);
+    if let Some(socket) = admin.socket
+        && std::os::unix::net::UnixStream::connect(&socket).is_ok()
+    {
+        return Ok((AdminEndpoint::Socket(socket), token));
+    }
+    let mut bind = admin.bind.map_err(|report| {
+        terminal::report(&report);
+        terminal::note(
+            "use `--url http://HOST:PORT` to reach a gateway without a configuration file",
+        );
+        INVALID
+    })?;
+    if bind.port() == 0 {
+        terminal::fail_with(
+            "`admin.bind` has port 0, so the port is unknown: pass --url with the address from the gateway's startup log",
+        );
+        return Err(USAGE);
+    }
+    if bind.ip().is_unspecified() {
+        bind.set_ip(match bind {
+            SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+            SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+        });
+    }
+    let scheme = match admin.uses_tls {
+        true => "https",
+        false => "http",
+    };
+    let url = format!("{scheme}://{bind}");
+    Ok((AdminEndpoint::Url(url, tls.clone()), token))
+}

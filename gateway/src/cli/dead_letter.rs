@@ -1,0 +1,129 @@
+//! `routes dead`: inspects, replays and discards the dead letters of a running gateway.
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::admin_client::{AdminClient, percent_encode, sanitize};
+use super::http::Method;
+use super::{OK, USAGE, terminal};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List the dead letters of a route.
+    List {
+        /// Route name.
+        name: String,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show a dead letter and its payload as JSON.
+    Show {
+        /// Dead letter ID, as printed by `list`.
+        id: String,
+    },
+    /// Resend all dead letters of a route, or one with `--id`. Without `--id`, a route that stopped
+    /// at an undeliverable message also retries it.
+    Replay {
+        /// Route name.
+        name: String,
+        /// Apply only to the dead letter with this ID.
+        #[arg(long, value_name = "ID")]
+        id: Option<String>,
+    },
+    /// Permanently delete all dead letters of a route, or one with `--id`.
+    Discard {
+        /// Route name.
+        name: String,
+        /// Apply only to the dead letter with this ID.
+        #[arg(long, value_name = "ID")]
+        id: Option<String>,
+    },
+}
+
+pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
+    match command {
+        Command::List { name, json } => list_all(client, name, *json),
+        Command::Show { id } => {
+            let path = format!("/api/v1/deadletters/{}?payload=1", percent_encode(id));
+            let dead_letter = client.json(Method::Get, &path)?;
+            Ok(terminal::out(format!("{dead_letter:#}")))
+        }
+        Command::Replay { name, id } => apply(client, name, id.as_deref(), "replay"),
+        Command::Discard { name, id } => apply(client, name, id.as_deref(), "discard"),
+    }
+}
+
+fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<u8, u8> {
+    let path = match id {
+        Some(id) => {
+            let id = full_id(name, id).map_err(|error| {
+                terminal::fail_with(error);
+                USAGE
+            })?;
+            format!("/api/v1/deadletters/{}:{action}", percent_encode(&id))
+        }
+        None => format!(
+            "/api/v1/deadletters:{action}?route={}",
+            percent_encode(name)
+        ),
+    };
+    let result = client.json(Method::Post(""), &path)?;
+    Ok(terminal::out(summary(&result, action)))
+}
+
+/// Returns the ID in the form `ROUTE.NUMBER`. The argument may omit the route, but must not name
+/// another one.
+fn full_id(route: &str, id: &str) -> Result<String, String> {
+    match id.rsplit_once('.') {
+        None => Ok(format!("{route}.{id}")),
+        Some((owner, _)) if owner == route => Ok(id.to_owned()),
+        Some((owner, _)) => Err(format!(
+            "the dead letter {id:?} belongs to the route {owner:?}, not to {route:?}"
+        )),
+    }
+}
+
+/// Formats the response to a replay or discard request.
+pub(super) fn summary(response: &Value, action: &str) -> String {
+    let messages = response["messages"].as_u64().unwrap_or_default();
+    let plural = if messages == 1 { "" } else { "s" };
+    match action {
+        "discard" => format!("{messages} message{plural} discarded"),
+        _ => format!("{messages} message{plural} queued for replay"),
+    }
+}
+
+fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
+    let filter = format!("&route={}", percent_encode(name));
+    let dead_letters = client.all_pages("/api/v1/deadletters", &filter)?;
+    if as_json {
+        let all = json!({ "schema": 1, "deadletters": dead_letters });
+        return Ok(terminal::out(all));
+    }
+    let lines = dead_letters.iter().map(|dead_letter| {
+        let count = |key: &str| dead_letter[key].as_u64().unwrap_or_default();
+        terminal::out(format!(
+            "{} {} after {} attempts ({}), {:?}, {} bytes",
+            sanitize(&dead_letter["id"]),
+            sanitize(&dead_letter["cause"]),
+            count("attempts"),
+            sanitize(&dead_letter["error"]),
+            sanitize(&dead_letter["topic"]),
+            count("payload_bytes"),
+        ))
+    });
+    Ok(lines.max().unwrap_or(OK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_must_belong_to_the_named_route() {
+        assert_eq!(full_id("up", "up.7").unwrap(), "up.7");
+        assert_eq!(full_id("up", "7").unwrap(), "up.7");
+        assert!(full_id("up", "down.7").is_err());
+    }
+}

@@ -1,0 +1,372 @@
+//! The dead-letter queue of a route.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tracing::warn;
+use weida_bridge::engine::{DeadLetter, StoreUnavailable};
+use weida_bridge::store::Batch;
+use weida_bridge::{DropCause, StoreError};
+
+use super::keys::Table;
+use super::route_store::ScopedStore;
+use super::row::{DeadLetterRow, MessageRow, decode_row, encode_row};
+use crate::config::DeadLetterBounds;
+use weida_bridge::adapter::DeadLetterOverflow;
+
+/// Maximum number of rows deleted in one batch.
+const DELETE_BATCH_ROWS: usize = 1024;
+
+/// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
+/// message may exceed the byte limit.
+#[derive(Debug)]
+pub struct DeadLetterQueue {
+    store: Arc<ScopedStore>,
+    index: Mutex<DeadLetterIndex>,
+}
+
+/// The numbers and sizes of a route's dead letters.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DeadLetterIndex {
+    pub(crate) next: u64,
+    pub(crate) rows: BTreeMap<u64, DeadLetterUsage>,
+    bytes: u64,
+    /// The payload bytes and row numbers of each topic's dead letters, by the topic's hash.
+    topics: HashMap<u64, (u64, BTreeSet<u64>)>,
+    hasher: RandomState,
+    evicted: u64,
+    last_eviction: Option<Instant>,
+}
+
+/// The space that one dead letter uses.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeadLetterUsage {
+    bytes: u64,
+    topic: u64,
+    /// Whether the source could not read or keep the payload.
+    lacks_payload: bool,
+}
+
+/// A stored dead letter, as the admin API shows it.
+#[derive(Clone, Debug)]
+pub struct StoredDeadLetter {
+    /// The number that identifies it within the route.
+    pub number: u64,
+    /// The name of the `DropCause`.
+    pub cause: String,
+    /// Number of delivery attempts.
+    pub attempts: u32,
+    /// The error of the last attempt.
+    pub error: String,
+    /// When it was dead-lettered, in milliseconds since the Unix epoch.
+    pub dead_lettered_at: u64,
+    /// When the gateway received it, in milliseconds since the Unix epoch.
+    pub received_at: u64,
+    /// The topic at the source.
+    pub topic: String,
+    /// The content type.
+    pub content_type: Option<String>,
+    /// The headers.
+    pub headers: Vec<(String, String)>,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+impl DeadLetterIndex {
+    pub(crate) fn usage(&self, row: &DeadLetterRow) -> DeadLetterUsage {
+        let (message, causes) = (&row.message, [DropCause::TooLarge, DropCause::BadPayload]);
+        DeadLetterUsage {
+            lacks_payload: message.payload.is_empty()
+                && causes.iter().any(|cause| cause.as_str() == row.cause),
+            bytes: message.payload.len() as u64,
+            topic: self.hasher.hash_one(&message.topic),
+        }
+    }
+
+    pub(crate) fn insert(&mut self, number: u64, usage: DeadLetterUsage) {
+        self.next = self.next.max(number + 1);
+        self.rows.insert(number, usage);
+        self.bytes += usage.bytes;
+        let (bytes, numbers) = self.topics.entry(usage.topic).or_default();
+        *bytes += usage.bytes;
+        numbers.insert(number);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<DeadLetterUsage> {
+        let usage = self.rows.remove(&number)?;
+        self.bytes -= usage.bytes;
+        let (bytes, numbers) = self.topics.get_mut(&usage.topic)?;
+        *bytes -= usage.bytes;
+        numbers.remove(&number);
+        if numbers.is_empty() {
+            self.topics.remove(&usage.topic);
+        }
+        Some(usage)
+    }
+
+    /// Evicts dead letters until `bytes` more fit, and returns them. Returns `None` if the queue is
+    /// full and the route does not evict.
+    fn evict_for(
+        &mut self,
+        bytes: u64,
+        bounds: &DeadLetterBounds,
+    ) -> Option<Vec<(u64, DeadLetterUsage)>> {
+        let mut evicted = Vec::new();
+        while let Some(&oldest) = self.rows.keys().next() {
+            let too_many = self.rows.len() >= bounds.max_messages;
+            if !too_many && self.bytes + bytes <= bounds.max_bytes {
+                break;
+            }
+            let victim = match bounds.on_full {
+                DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => return None,
+                DeadLetterOverflow::DropOldest => oldest,
+                DeadLetterOverflow::EvictLargestTopic => {
+                    let topics = self.topics.values();
+                    let (_, numbers) = topics.max_by_key(|(bytes, numbers)| {
+                        let space = if too_many {
+                            numbers.len() as u64
+                        } else {
+                            *bytes
+                        };
+                        (space, std::cmp::Reverse(numbers.first()))
+                    })?;
+                    *numbers.first()?
+                }
+            };
+            evicted.push((victim, self.remove(victim)?));
+        }
+        Some(evicted)
+    }
+}
+
+impl DeadLetterQueue {
+    pub(crate) fn new(store: Arc<ScopedStore>, recovered: DeadLetterIndex) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            index: Mutex::new(recovered),
+        })
+    }
+
+    fn index(&self) -> MutexGuard<'_, DeadLetterIndex> {
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of dead letters and their total payload size in bytes.
+    #[must_use]
+    pub fn size(&self) -> (usize, u64) {
+        let index = self.index();
+        (index.rows.len(), index.bytes)
+    }
+
+    /// Returns how many dead letters were evicted for newer ones.
+    #[must_use]
+    pub fn evicted(&self) -> u64 {
+        self.index().evicted
+    }
+
+    /// Returns when a dead letter was last evicted.
+    #[must_use]
+    pub fn last_eviction(&self) -> Option<Instant> {
+        self.index().last_eviction
+    }
+
+    /// Stores a dead letter, and removes the message's `spool_row` in the same write.
+    ///
+    /// # Errors
+    /// Fails if `bounds` would be exceeded or the store rejects the write.
+    pub(crate) async fn push(
+        &self,
+        dead_letter: &DeadLetter,
+        spool_row: Option<Bytes>,
+        bounds: &DeadLetterBounds,
+    ) -> Result<(), StoreUnavailable> {
+        let now = Instant::now();
+        let row = DeadLetterRow {
+            message: MessageRow::new(&dead_letter.envelope, &self.store),
+            cause: dead_letter.cause.as_str().to_owned(),
+            attempts: dead_letter.attempts,
+            error: dead_letter.reason.to_string(),
+            at: self.store.clock.millis(now),
+        };
+        let (number, evicted) = {
+            let mut index = self.index();
+            let (number, usage) = (index.next, index.usage(&row));
+            let evicted = index.evict_for(usage.bytes, bounds);
+            let evicted = evicted.ok_or(StoreUnavailable)?;
+            index.insert(number, usage);
+            (number, evicted)
+        };
+        let key = Table::DeadLetter.key(self.store.hash, number);
+        // Dead letters may use the reserved disk space, because the route is blocked until they are
+        // written.
+        let mut batch = Batch::new().with_reserve();
+        batch = batch.put(key.clone(), encode_row(&key, &row));
+        for (number, _) in &evicted {
+            batch = batch.delete(Table::DeadLetter.key(self.store.hash, *number));
+        }
+        let is_move = spool_row.is_some();
+        if let Some(key) = spool_row {
+            batch = batch.delete(key);
+        }
+        let written = self.store.write_or_move(batch, is_move).await;
+        let mut index = self.index();
+        if written.is_err() {
+            index.remove(number);
+            for (number, usage) in evicted {
+                index.insert(number, usage);
+            }
+            return Err(StoreUnavailable);
+        }
+        if !evicted.is_empty() {
+            index.evicted += evicted.len() as u64;
+            index.last_eviction = Some(now);
+        }
+        warn!(
+            code = "RTE006",
+            route = %self.store.route,
+            cause = %dead_letter.cause,
+            attempts = dead_letter.attempts,
+            reason = %dead_letter.reason,
+            "message dead-lettered"
+        );
+        Ok(())
+    }
+
+    /// Returns up to `limit` dead letters with numbers above `after`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub async fn list(
+        &self,
+        after: Option<u64>,
+        limit: usize,
+    ) -> Result<Vec<StoredDeadLetter>, StoreError> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let numbers: Vec<u64> = {
+            let index = self.index();
+            let rows = index.rows.range((from, Bound::Unbounded)).take(limit);
+            rows.map(|(number, _)| *number).collect()
+        };
+        let mut dead_letters = Vec::with_capacity(numbers.len());
+        for number in numbers {
+            // Skip an entry that was removed in the meantime or cannot be decoded.
+            dead_letters.extend(
+                self.read(number)
+                    .await?
+                    .map(|row| StoredDeadLetter::new(number, row)),
+            );
+        }
+        Ok(dead_letters)
+    }
+
+    /// Returns one dead letter.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub async fn get(&self, number: u64) -> Result<Option<StoredDeadLetter>, StoreError> {
+        let row = self.read(number).await?;
+        Ok(row.map(|row| StoredDeadLetter::new(number, row)))
+    }
+
+    /// Returns the lowest number above `after`.
+    #[must_use]
+    pub fn number_after(&self, after: Option<u64>) -> Option<u64> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let index = self.index();
+        let mut rows = index.rows.range((from, Bound::Unbounded));
+        rows.next().map(|(number, _)| *number)
+    }
+
+    /// Returns the numbers of all dead letters.
+    #[must_use]
+    pub fn numbers(&self) -> Vec<u64> {
+        self.index().rows.keys().copied().collect()
+    }
+
+    /// Returns whether a dead letter exists and has its payload.
+    pub(crate) fn can_replay(&self, number: u64) -> bool {
+        let index = self.index();
+        index
+            .rows
+            .get(&number)
+            .is_some_and(|usage| !usage.lacks_payload)
+    }
+
+    pub(crate) async fn read(&self, number: u64) -> Result<Option<DeadLetterRow>, StoreError> {
+        if !self.index().rows.contains_key(&number) {
+            return Ok(None);
+        }
+        let key = Table::DeadLetter.key(self.store.hash, number);
+        let Some(value) = self.store.get(key.clone()).await? else {
+            return Ok(None);
+        };
+        match decode_row(&key, &value) {
+            Ok(row) => Ok(Some(row)),
+            Err(StoreError::Corrupt { .. }) => {
+                self.store.quarantine(key, value).await;
+                self.unindex(number);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes dead letters, and returns how many of them existed.
+    pub async fn discard_all(&self, mut numbers: Vec<u64>) -> usize {
+        numbers.retain(|number| self.unindex(*number).is_some());
+        let discarded = numbers.len();
+        self.remove_rows(numbers).await;
+        discarded
+    }
+
+    /// Removes a dead letter from the index while it is replayed. Its row remains in the store.
+    pub(crate) fn unindex(&self, number: u64) -> Option<DeadLetterUsage> {
+        self.index().remove(number)
+    }
+
+    /// Undoes [`unindex`](Self::unindex).
+    pub(crate) fn restore(&self, number: u64, usage: DeadLetterUsage) {
+        self.index().insert(number, usage);
+    }
+
+    pub(crate) async fn remove_rows(&self, numbers: Vec<u64>) {
+        for chunk in numbers.chunks(DELETE_BATCH_ROWS) {
+            let key = |number: &u64| Table::DeadLetter.key(self.store.hash, *number);
+            self.store
+                .remove(chunk.iter().map(key).collect::<Vec<_>>())
+                .await;
+        }
+    }
+}
+
+impl StoredDeadLetter {
+    fn new(number: u64, row: DeadLetterRow) -> Self {
+        let DeadLetterRow {
+            message,
+            cause,
+            attempts,
+            error,
+            at: dead_lettered_at,
+        } = row;
+        Self {
+            number,
+            cause,
+            attempts,
+            error,
+            dead_lettered_at,
+            received_at: message.received_at,
+            topic: message.topic,
+            content_type: message.content_type.map(Into::into),
+            headers: message
+                .meta
+                .into_iter()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+            payload: message.payload,
+        }
+    }
+}

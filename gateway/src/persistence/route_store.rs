@@ -1,0 +1,222 @@
+//! A route's handle to the store, which adds tenant quotas, retries and failure tracking.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, warn};
+use weida_bridge::store::{Batch, KeyRange, Write};
+use weida_bridge::{RouteId, Store, StoreError};
+
+use super::clock::RowClock;
+use super::keys::{RouteHash, quarantine_key, route_hash};
+use super::quota::{SpaceShortage, TenantQuota};
+
+/// Initial and maximum delay between retries of a store operation.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// The store, scoped to one route.
+#[derive(Debug)]
+pub(crate) struct ScopedStore {
+    store: Arc<dyn Store>,
+    pub(crate) clock: RowClock,
+    pub(crate) route: RouteId,
+    pub(crate) hash: RouteHash,
+    /// Whether the last write was rejected.
+    last_write_failed: AtomicBool,
+    /// Records when the store last rejected a write of any route.
+    shortage: Arc<SpaceShortage>,
+    /// The quota of the route's tenant.
+    quota: ArcSwapOption<TenantQuota>,
+    /// Cancelled when the store closes, which shuts the process down.
+    failed: CancellationToken,
+}
+
+/// An exponential backoff.
+#[derive(Debug)]
+struct Backoff(Duration);
+
+impl Backoff {
+    const fn new() -> Self {
+        Self(RETRY_DELAY.0)
+    }
+
+    async fn wait(&mut self) {
+        sleep(self.0).await;
+        self.0 = (self.0 * 2).min(RETRY_DELAY.1);
+    }
+}
+
+impl ScopedStore {
+    pub(crate) fn new(
+        store: Arc<dyn Store>,
+        clock: RowClock,
+        route: RouteId,
+        failed: CancellationToken,
+        shortage: Arc<SpaceShortage>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            hash: route_hash(route.as_str()),
+            store,
+            clock,
+            route,
+            last_write_failed: AtomicBool::new(false),
+            shortage,
+            quota: ArcSwapOption::empty(),
+            failed,
+        })
+    }
+
+    /// Returns whether the last write was rejected, because the store is full or failing.
+    pub(crate) fn last_write_failed(&self) -> bool {
+        self.last_write_failed.load(Ordering::Relaxed)
+    }
+
+    /// Writes a batch atomically, and returns once it is committed.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`] is permanent. Any other error can be retried.
+    pub(crate) async fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        self.write_or_move(batch, false).await
+    }
+
+    /// Like [`Self::write`]. `is_move` skips the quota check, for a batch that only moves data
+    /// between tables.
+    pub(crate) async fn write_or_move(
+        &self,
+        batch: Batch,
+        is_move: bool,
+    ) -> Result<(), StoreError> {
+        let admitted = match is_move {
+            true => Ok(()),
+            false => self.admit(&batch),
+        };
+        let written = match admitted {
+            Ok(()) => {
+                let written = match self.store.batch(batch).await {
+                    Ok(token) => token.await,
+                    Err(error) => Err(error),
+                };
+                written.inspect_err(|_error| self.shortage.record())
+            }
+            // A full tenant quota does not affect other tenants.
+            Err(error) => Err(error),
+        };
+        self.last_write_failed
+            .store(written.is_err(), Ordering::Relaxed);
+        if matches!(written, Err(StoreError::Closed)) && !self.failed.is_cancelled() {
+            error!(
+                code = "RTE012",
+                route = %self.route,
+                "store stopped, shutting down"
+            );
+            self.failed.cancel();
+        }
+        written
+    }
+
+    /// Returns whether a writer is blocked on space in the store or in this route's quota.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        let quota = self.quota.load();
+        self.shortage.is_active()
+            || quota
+                .as_ref()
+                .is_some_and(|quota| quota.shortage().is_active())
+    }
+
+    /// Writes optional data. A rejection is not recorded as a shortage.
+    ///
+    /// # Errors
+    /// Fails if the quota or the store rejects the batch.
+    pub(crate) async fn write_best_effort(&self, batch: Batch) -> Result<(), StoreError> {
+        let quota = self.quota.load_full();
+        if let Some(quota) = quota {
+            quota.fits(&batch)?;
+        }
+        self.store.batch(batch).await?.await
+    }
+
+    /// Sets the tenant quota that the route's writes count toward.
+    pub(crate) fn set_quota(&self, quota: Option<Arc<TenantQuota>>) {
+        self.quota.store(quota);
+    }
+
+    /// Checks the quota. A batch that only deletes is always admitted.
+    fn admit(&self, batch: &Batch) -> Result<(), StoreError> {
+        let quota = self.quota.load();
+        let grows = || {
+            batch
+                .writes()
+                .iter()
+                .any(|write| matches!(write, Write::Put(..)))
+        };
+        match &*quota {
+            Some(quota) if grows() => quota.admit(batch),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes a batch, retrying until it succeeds.
+    ///
+    /// # Errors
+    /// Fails only with [`StoreError::Closed`].
+    pub(crate) async fn write_with_retry(&self, batch: Batch) -> Result<(), StoreError> {
+        let mut backoff = Backoff::new();
+        loop {
+            match self.write(batch.clone()).await {
+                Err(error) if !matches!(error, StoreError::Closed) => backoff.wait().await,
+                written => return written,
+            }
+        }
+    }
+
+    /// Deletes rows, retrying until that succeeds or the store closes.
+    pub(crate) async fn remove(&self, keys: impl IntoIterator<Item = Bytes>) {
+        let mut batch = Batch::new();
+        for key in keys {
+            batch = batch.delete(key);
+        }
+        // `write` has already reported a closed store.
+        let _: Result<(), StoreError> = self.write_with_retry(batch).await;
+    }
+
+    /// Scans a range, retrying on errors. Returns `None` if the store is closed.
+    pub(crate) async fn read(&self, range: KeyRange, limit: usize) -> Option<Vec<(Bytes, Bytes)>> {
+        let mut backoff = Backoff::new();
+        loop {
+            match self.store.scan(range.clone(), limit).await {
+                Ok(rows) => return Some(rows),
+                Err(StoreError::Closed) => return None,
+                Err(error) => {
+                    warn!(code = "RTE004", route = %self.route, err = %error, "failed to read from the store");
+                }
+            }
+            backoff.wait().await;
+        }
+    }
+
+    /// Reads one row.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub(crate) async fn get(&self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
+        self.store.get(key).await
+    }
+
+    /// Moves an unreadable row to the quarantine table for later inspection. If the write fails,
+    /// the row stays until the next start.
+    pub(crate) async fn quarantine(&self, key: Bytes, value: Bytes) {
+        warn!(
+            code = "RTE005",
+            route = %self.route,
+            bytes = value.len(),
+            "quarantined unreadable route record"
+        );
+        let batch = Batch::new().put(quarantine_key(&key), value).delete(key);
+        let _: Result<(), StoreError> = self.write(batch).await;
+    }
+}

@@ -1,0 +1,102 @@
+//! The active configuration, and the expiry of the certificates that it names.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use weida_bridge::adapter::{AnyInstance, RoleKind};
+use weida_bridge::metrics::{MetricsScope, TLS_CERTIFICATE_EXPIRY, label};
+use weida_net::certificate_expiry;
+
+use super::GatewayState;
+use crate::config::Config;
+
+#[derive(Debug, Default)]
+pub(super) struct ActiveConfig {
+    /// `None` until the first configuration is set.
+    pub(super) config: Option<Arc<Config>>,
+    /// The expiry of each certificate, by the subject of its alarm.
+    pub(super) certificates: Vec<(Arc<str>, SystemTime)>,
+    /// The identity is read only at startup.
+    identity_expiry: Option<SystemTime>,
+    /// Owns the expiry gauges, so that those of removed listeners disappear.
+    _metrics: MetricsScope,
+}
+
+impl ActiveConfig {
+    fn instances(&self) -> &[AnyInstance] {
+        self.config.as_ref().map_or(&[], |config| &config.instances)
+    }
+
+    pub(super) fn position(&self, role: RoleKind, name: &str) -> Option<usize> {
+        let is_named =
+            |instance: &AnyInstance| instance.adapter.role == role && *instance.name == *name;
+        self.instances().iter().position(is_named)
+    }
+
+    pub(super) fn listener(&self, name: &str) -> Option<&AnyInstance> {
+        Some(&self.instances()[self.position(RoleKind::Listener, name)?])
+    }
+}
+
+impl GatewayState {
+    /// Adopts a configuration and reads the expiry of its certificates.
+    ///
+    /// Call this at startup, after a reload, and after certificate files have changed.
+    pub fn configure(&self, config: &Config) {
+        let previous = self.configured.load();
+        let mut identity_expiry = previous.identity_expiry;
+        if previous.config.is_none() {
+            let identity = &config.settings.identity;
+            identity_expiry =
+                certificate_expiry(identity.cert_file.as_ref().unwrap_or(&identity.key_file));
+            self.awaits_brokers
+                .store(config.gateway.strict_start, Ordering::Relaxed);
+        }
+        let metrics = self.metrics.child();
+        let mut certificates = Vec::new();
+        let mut add = |subject: &str, expiry: Option<SystemTime>| {
+            certificates.extend(expiry.map(|expiry| (subject.into(), expiry)));
+        };
+        for instance in config.instances.iter() {
+            let name = &*instance.name;
+            let server = instance
+                .listener()
+                .and_then(|listener| listener.tls.as_ref());
+            if let Some(expiry) = server.and_then(|tls| certificate_expiry(&tls.cert_file)) {
+                let seconds = expiry.duration_since(UNIX_EPOCH).unwrap_or_default();
+                let scope = metrics.with_label(label::LISTENER, name);
+                scope
+                    .float_gauge(&TLS_CERTIFICATE_EXPIRY)
+                    .set(seconds.as_secs_f64());
+                add(name, Some(expiry));
+            }
+            let client = instance.broker().and_then(|broker| broker.tls.as_ref());
+            let file = client.and_then(|tls| tls.cert_file.as_deref());
+            add(&format!("broker.{name}"), file.and_then(certificate_expiry));
+        }
+        let admin = config.admin.tls.as_ref();
+        add(
+            "admin",
+            admin.and_then(|tls| certificate_expiry(&tls.cert_file)),
+        );
+        add("identity", identity_expiry);
+        self.configured.store(Arc::new(ActiveConfig {
+            config: Some(Arc::new(config.clone())),
+            certificates,
+            identity_expiry,
+            _metrics: metrics,
+        }));
+    }
+
+    /// Returns the active configuration, once there is one.
+    #[must_use]
+    pub fn config(&self) -> Option<Arc<Config>> {
+        self.configured.load().config.clone()
+    }
+
+    /// Returns when the certificate of the gateway's weida identity expires.
+    pub(crate) fn identity_expiry(&self) -> Option<SystemTime> {
+        self.configured.load().identity_expiry
+    }
+}

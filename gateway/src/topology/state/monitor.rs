@@ -1,0 +1,256 @@
+//! Samples routes and brokers once a second, for rates, recent errors and alarms.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::Instant;
+use tracing::info;
+use utoipa::ToSchema;
+use weida_bridge::metrics::RouteState;
+use weida_bridge::status::NOT_CONNECTED;
+use weida_bridge::{Counters, RouteId};
+
+use super::GatewayState;
+use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};
+use super::history::{HistoryRange, TrafficHistory, TrafficSeries};
+
+/// How long a route that is healthy again shows the error that lost a message.
+const LOSS_ERROR_DURATION: Duration = Duration::from_secs(60);
+
+/// The traffic of a route, per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct TrafficRate {
+    /// Messages received.
+    pub received: f64,
+    /// Messages delivered.
+    pub delivered: f64,
+    /// Messages dropped.
+    pub dropped: f64,
+    /// Payload bytes received.
+    pub received_bytes: f64,
+    /// Payload bytes that were delivered.
+    pub delivered_bytes: f64,
+}
+
+/// The most recent error, which may since have been resolved.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct LastError {
+    /// When the error last occurred, to the second.
+    pub at: String,
+    /// Error message.
+    pub message: String,
+}
+
+impl LastError {
+    fn now(message: impl Into<String>) -> Self {
+        Self {
+            at: format_time(SystemTime::now()),
+            message: message.into(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct BrokerSample {
+    connects: u64,
+    was_running: bool,
+    last_error: Option<LastError>,
+}
+
+#[derive(Debug)]
+struct RouteSample {
+    state: RouteState,
+    since: Instant,
+    rate: TrafficRate,
+    history: TrafficHistory,
+    counters: Counters,
+    /// The most recent loss of a message, and until when it is shown.
+    last_loss: Option<(LastError, Instant)>,
+}
+
+/// The most recent samples of routes and brokers.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    routes: Mutex<HashMap<RouteId, RouteSample>>,
+    brokers: Mutex<HashMap<Arc<str>, BrokerSample>>,
+    alarms: Mutex<Alarms>,
+}
+
+impl Monitor {
+    /// Returns a route's traffic in the last second.
+    #[must_use]
+    pub fn rate(&self, route: &RouteId) -> TrafficRate {
+        self.routes()
+            .get(route)
+            .map_or_else(TrafficRate::default, |sample| sample.rate)
+    }
+
+    /// Returns a route's traffic history, which is empty before the first sample.
+    #[must_use]
+    pub fn series(&self, route: &RouteId, range: HistoryRange) -> TrafficSeries {
+        let routes = self.routes();
+        let sample = routes.get(route);
+        sample.map_or_else(TrafficSeries::default, |sample| {
+            sample.history.series(range)
+        })
+    }
+
+    /// Returns the number of messages that a route dropped in the last minute.
+    #[must_use]
+    pub fn dropped_last_minute(&self, route: &RouteId) -> u64 {
+        let routes = self.routes();
+        let sample = routes.get(route);
+        sample.map_or(0, |sample| sample.history.dropped_within(60))
+    }
+
+    /// Returns the active alarms.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<Alarm> {
+        lock(&self.alarms).active.clone()
+    }
+
+    /// Returns the most recent alarms, newest first, including cleared ones.
+    #[must_use]
+    pub fn recent_alarms(&self) -> Vec<RaisedAlarm> {
+        lock(&self.alarms).recent.iter().cloned().collect()
+    }
+
+    /// Returns the error that delays a route now, or that lost a message in the last minute.
+    #[must_use]
+    pub fn route_error(
+        &self,
+        route: &RouteId,
+        state: RouteState,
+        reason: Option<&str>,
+    ) -> Option<LastError> {
+        match reason {
+            Some(reason) if is_stuck(state) => Some(LastError::now(reason)),
+            _ => Some(self.routes().get(route)?.last_loss.clone()?.0),
+        }
+    }
+
+    /// Returns a broker's most recent connection error.
+    #[must_use]
+    pub fn broker_error(&self, broker: &str) -> Option<LastError> {
+        lock(&self.brokers).get(broker)?.last_error.clone()
+    }
+
+    /// Takes one sample, and publishes an event for each change.
+    pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
+        let all = state.routes();
+        let mut rates = Vec::new();
+        let mut routes = self.routes();
+        // A reload may have removed routes.
+        routes.retain(|id, _| all.iter().any(|route| route.id() == id));
+        for route in all.iter() {
+            let counters = route.engine().counters();
+            let (route_state, reason) = route.state(now);
+            let sample = routes
+                .entry(route.id().clone())
+                .or_insert_with(|| RouteSample {
+                    state: route_state,
+                    since: now,
+                    rate: TrafficRate::default(),
+                    history: TrafficHistory::new(counters, now),
+                    counters,
+                    last_loss: None,
+                });
+            sample.last_loss.take_if(|(_, until)| *until <= now);
+            if let Some(error) = loss(&sample.counters, &counters) {
+                sample.last_loss = Some((LastError::now(error), now + LOSS_ERROR_DURATION));
+            }
+            sample.counters = counters;
+            if sample.state != route_state {
+                // Changes between idle and flowing are too frequent to log.
+                let is_healthy = |state| matches!(state, RouteState::Idle | RouteState::Flowing);
+                if !(is_healthy(route_state) && is_healthy(sample.state)) {
+                    info!(code = "RTE014", route = %route.id(), state = route_state.as_str(), reason = reason.as_deref(), "route state changed");
+                }
+
+                (sample.state, sample.since) = (route_state, now);
+                let name = route.id().as_str();
+                let event =
+                    json!({ "route": name, "state": route_state.as_str(), "reason": reason });
+                state.events().push("state", event);
+            }
+            if let Some(rate) = sample.history.sample(counters, now) {
+                sample.rate = rate;
+                rates.push((route.id().clone(), rate, sample.history.latest_drops()));
+            }
+        }
+        let stuck: Vec<_> = routes
+            .iter()
+            .filter(|(_, sample)| is_stuck(sample.state) && now >= sample.since + ALARM_DELAY)
+            .map(|(id, sample)| (id.clone(), sample.state))
+            .collect();
+        drop(routes);
+        if state.events().has_subscribers() {
+            let entries = rates.iter().map(|(id, rate, drops)| {
+                json!({
+                    "route": id.as_str(),
+                    "received_per_second": rate.received,
+                    "delivered_per_second": rate.delivered,
+                    "dropped_per_second": rate.dropped,
+                    "received_bytes_per_second": rate.received_bytes,
+                    "delivered_bytes_per_second": rate.delivered_bytes,
+                    "lost": drops,
+                })
+            });
+            state.events().push("rates", entries.collect::<Vec<_>>());
+        }
+        self.sample_brokers(state);
+        lock(&self.alarms).evaluate(state, &stuck, now);
+    }
+
+    fn sample_brokers(&self, state: &GatewayState) {
+        let all = state.brokers();
+        let mut known = lock(&self.brokers);
+        known.retain(|name, _| all.iter().any(|broker| broker.name == *name));
+        for broker in all {
+            let sample = known.entry(Arc::clone(&broker.name)).or_default();
+            // The broker reconnected between two samples.
+            let has_reconnected = sample.was_running && broker.connects > sample.connects;
+            let brief_outage =
+                has_reconnected.then_some("connection lost and immediately re-established");
+            let reason = broker
+                .reason
+                .as_ref()
+                .filter(|reason| **reason != NOT_CONNECTED);
+            if let Some(error) = reason.map(|reason| &**reason).or(brief_outage) {
+                sample.last_error = Some(LastError::now(error));
+            }
+            (sample.connects, sample.was_running) = (broker.connects, broker.is_running());
+        }
+    }
+
+    fn routes(&self) -> MutexGuard<'_, HashMap<RouteId, RouteSample>> {
+        lock(&self.routes)
+    }
+}
+
+const fn is_stuck(state: RouteState) -> bool {
+    matches!(
+        state,
+        RouteState::Blocked | RouteState::Retrying | RouteState::Failing | RouteState::Broken
+    )
+}
+
+/// Describes a message that was dropped or dead-lettered between two samples.
+fn loss(before: &Counters, now: &Counters) -> Option<String> {
+    let ends = [
+        ("dead letter", &before.dead_lettered, &now.dead_lettered),
+        ("dropped", &before.dropped, &now.dropped),
+    ];
+    ends.into_iter().find_map(|(end, before, now)| {
+        let mut causes = now.iter().zip(before.iter());
+        let ((cause, _), _) = causes.find(|(now, before)| now.1 > before.1)?;
+        Some(format!("{end}: {}", cause.as_str()))
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

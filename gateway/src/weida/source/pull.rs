@@ -1,0 +1,370 @@
+//! Reads the messages that weida peers push to one path, and sends delivery reports to those that
+//! request them.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
+use weida_bridge::metrics::RefusedCause;
+use weida_bridge::{Ack, AckAction, AckTag, Envelope, SourceHandle};
+
+use super::super::errors::{NOT_AUTHORIZED, TOO_LARGE, rejection_code};
+use super::super::extension::{self, DecodedMessage};
+use super::super::fair_queue::{FairQueue, ReadPermit, SenderKey};
+use super::super::inbound::{self, PayloadReader, ReadError, ReceivedTransfer};
+use super::super::streamed;
+use super::sequences::Sequences;
+use super::{BATCH, has_capacity};
+use crate::topology::route::{RouteHandle, RouteShared};
+use crate::weida::acl::ListenerAcl;
+use crate::weida::report::{DeliveryReport, ReportQueue};
+
+/// Maximum number of unread transfers that a full route accepts from the runtime. Further ones stay
+/// with their connections, which then count against the listener's limits even after they have
+/// closed.
+const MAX_UNREAD_WHILE_FULL: usize = 1024;
+/// Interval between checks for unread transfers of lost connections.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A puller, and the transfers that have been accepted from it. It outlives reloads.
+pub(in crate::weida) struct PullEndpoint {
+    puller: Puller,
+    /// Locked by the source that reads the endpoint.
+    intake: tokio::sync::Mutex<Intake>,
+    /// Cancelled when another source is waiting for `intake`.
+    superseded: Mutex<CancellationToken>,
+}
+
+struct Intake {
+    unread: FairQueue<SenderKey, (IncomingTransfer, Instant)>,
+    reader: PayloadReader<ReadPermit>,
+    sequences: Sequences<(ConnectionId, u64)>,
+    /// The route that has the earlier messages of those sequences.
+    route: Weak<RouteShared>,
+}
+
+impl PullEndpoint {
+    pub(in crate::weida) fn new(puller: Puller) -> Self {
+        let intake = Intake {
+            unread: FairQueue::new(usize::MAX),
+            reader: PayloadReader::default(),
+            sequences: Sequences::default(),
+            route: Weak::new(),
+        };
+        Self {
+            puller,
+            intake: intake.into(),
+            superseded: Mutex::default(),
+        }
+    }
+
+    /// Signals the current source to hand over, and returns the token that signals the caller in
+    /// turn.
+    fn supersede(&self) -> CancellationToken {
+        let mut current = self
+            .superseded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *current).cancel();
+        current.clone()
+    }
+}
+
+impl fmt::Debug for PullEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.puller.fmt(f)
+    }
+}
+
+/// Feeds a route from one path of one listener.
+pub(in crate::weida) struct PullSource {
+    pub(in crate::weida) route: Arc<RouteHandle>,
+    pub(in crate::weida) puller: Arc<PullEndpoint>,
+    /// The largest payload.
+    pub(in crate::weida) max_bytes: usize,
+    pub(in crate::weida) acl: ListenerAcl,
+    pub(in crate::weida) source: SourceHandle,
+}
+
+impl PullSource {
+    /// Accepts transfers until `stop` is cancelled.
+    ///
+    /// Transfers that have arrived by then are still read, or left to the next source, and
+    /// reported. [`DeliveryReports::finished`](crate::topology::route::DeliveryReports::finished)
+    /// waits for that.
+    pub(in crate::weida) async fn run(self, stop: CancellationToken) {
+        let route = Arc::clone(&self.route);
+        let mut work = Box::pin(self.work(stop.clone()));
+        if stop.run_until_cancelled(&mut work).await.is_none() {
+            route.reports().spawn(work);
+        }
+    }
+
+    async fn work(self, stop: CancellationToken) {
+        let superseded = self.puller.supersede();
+        let mut source = PullReader {
+            route: &self.route,
+            acl: &self.acl,
+            puller: &self.puller.puller,
+            max_bytes: self.max_bytes,
+            handle: self.source,
+            reports: ReportQueue::new(self.route.reports()),
+            reporters: HashMap::new(),
+            next_tag: 0,
+        };
+        let mut intake = self.puller.intake.lock().await;
+        let route = Arc::downgrade(self.route.shared());
+        if !std::mem::replace(&mut intake.route, route).ptr_eq(&intake.route) {
+            // The previous route may still return messages, which later ones must not overtake.
+            intake.sequences.interrupt_all();
+        }
+        source.read(&mut intake, &stop, &superseded).await;
+        drop(intake);
+        let PullReader {
+            mut handle,
+            mut reports,
+            mut reporters,
+            ..
+        } = source;
+        // The path of a removed route is released before its last reports are sent.
+        drop(self.puller);
+        let mut acks = Vec::new();
+        while !reporters.is_empty() || !reports.is_empty() {
+            tokio::select! {
+                () = handle.acks(&mut acks) => report(&mut acks, &mut reporters, &mut reports),
+                Some(()) = reports.next() => {}
+            }
+        }
+    }
+}
+
+/// The reporter and payload size of each message that the route has not released.
+type Reporters = HashMap<AckTag, (Reporter, u64)>;
+
+fn report(acks: &mut Vec<Ack>, reporters: &mut Reporters, reports: &mut ReportQueue<'_>) {
+    for ack in acks.drain(..) {
+        let Some((reporter, bytes)) = reporters.remove(&ack.tag) else {
+            continue;
+        };
+        let report = match ack.action {
+            AckAction::Acknowledge => DeliveryReport::Released(ack.outcome.reached(), bytes),
+            AckAction::Reject => DeliveryReport::Refused(rejection_code(&ack.outcome)),
+            AckAction::Requeue => DeliveryReport::Refused(codes::CANCELED),
+        };
+        reports.send(reporter, report);
+    }
+}
+
+struct PullReader<'a, 'p> {
+    route: &'a RouteHandle,
+    acl: &'a ListenerAcl,
+    puller: &'p Puller,
+    max_bytes: usize,
+    handle: SourceHandle,
+    reports: ReportQueue<'a>,
+    reporters: Reporters,
+    next_tag: AckTag,
+}
+
+impl PullReader<'_, '_> {
+    /// Reads until the source is stopped and the route has admitted everything that was read.
+    /// Unread transfers remain only if the source is `superseded`.
+    async fn read(
+        &mut self,
+        intake: &mut Intake,
+        stop: &CancellationToken,
+        superseded: &CancellationToken,
+    ) {
+        let (mut stopped, mut superseded) = (pin!(stop.cancelled()), pin!(superseded.cancelled()));
+        let (mut is_stopped, mut is_superseded) = (false, false);
+        let mut sweep = interval(SWEEP_INTERVAL);
+        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut acks = Vec::new();
+        loop {
+            if !is_superseded {
+                self.start_reads(intake);
+            }
+            let is_drained = intake.unread.is_empty() && intake.reader.is_empty();
+            if is_stopped && (is_superseded || is_drained) && self.handle.backlog() == 0 {
+                return;
+            }
+            let accepts = !is_stopped && self.may_accept(intake);
+            tokio::select! {
+                biased;
+                () = &mut stopped, if !is_stopped => {
+                    is_stopped = true;
+                    // Their senders may have receipts for the transfers that are queued.
+                    self.accept_queued(intake, usize::MAX, Instant::now());
+                }
+                () = &mut superseded, if is_stopped && !is_superseded => is_superseded = true,
+                () = self.handle.acks(&mut acks) => {
+                    report(&mut acks, &mut self.reporters, &mut self.reports);
+                }
+                Some(()) = self.reports.next() => {}
+                Some(received) = intake.reader.next(), if !is_superseded => {
+                    self.push(intake, received);
+                }
+                _ = sweep.tick(), if !intake.unread.is_empty() => {
+                    intake.unread.retain(|_, (transfer, _)| !is_abandoned(transfer));
+                }
+                transfer = self.puller.recv(), if accepts => match transfer {
+                    Ok(transfer) => {
+                        let now = Instant::now();
+                        self.accept(intake, transfer, now);
+                        self.accept_queued(intake, BATCH - 1, now);
+                        tokio::task::coop::consume_budget().await;
+                    }
+                    Err(_closed) => is_stopped = true,
+                },
+            }
+        }
+    }
+
+    fn may_accept(&self, intake: &Intake) -> bool {
+        match has_capacity(&self.handle) {
+            true => !intake.unread.is_full(),
+            false => intake.unread.len() < MAX_UNREAD_WHILE_FULL,
+        }
+    }
+
+    fn accept_queued(&mut self, intake: &mut Intake, max: usize, now: Instant) {
+        for _ in 0..max {
+            if intake.unread.is_full() {
+                break;
+            }
+            let Some(Ok(transfer)) = self.puller.recv().now_or_never() else {
+                break;
+            };
+            self.accept(intake, transfer, now);
+        }
+    }
+
+    /// Queues a transfer for reading, unless the ACL denies its sender or it is out of sequence.
+    fn accept(&mut self, intake: &mut Intake, transfer: IncomingTransfer, now: Instant) {
+        let sequence = extension::sequence(transfer.meta());
+        let sequence = sequence.map(|s| ((transfer.connection(), s.id), s.number));
+        if !self.acl.may_publish(&transfer, self.puller.path()) {
+            if let Some((id, _)) = sequence {
+                intake.sequences.interrupt(id);
+            }
+            self.route
+                .stats()
+                .record_rejection(RefusedCause::NotAuthorized);
+            return self.refuse(&transfer, NOT_AUTHORIZED);
+        }
+        if sequence.is_some_and(|(id, number)| !intake.sequences.advance(id, number)) {
+            // An earlier message was rejected, and this one must not overtake its resend.
+            return self.refuse(&transfer, codes::CANCELED);
+        }
+        let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
+        intake.unread.push(sender, (transfer, now));
+    }
+
+    fn start_reads(&mut self, intake: &mut Intake) {
+        while has_capacity(&self.handle)
+            && !intake.reader.is_full()
+            && let Some((permit, (transfer, received_at))) = intake.unread.next()
+        {
+            if let Some((slot, bytes)) =
+                streamed::reserve_slot(self.route, &transfer, self.max_bytes)
+            {
+                let mut decoded = DecodedMessage::new(transfer.meta(), received_at);
+                inbound::record_stats(self.route, &decoded.envelope, decoded.reserved_names);
+                let reporter = transfer.reporter();
+                streamed::read(slot, bytes, transfer).into_envelope(&mut decoded.envelope);
+                self.offer(decoded.envelope, reporter, bytes as u64);
+                continue;
+            }
+            let key = extension::ordering_key(transfer.meta());
+            let reader = &mut intake.reader;
+            if let Some(received) = reader.start(transfer, key, self.max_bytes, received_at, permit)
+            {
+                self.push(intake, received);
+            }
+        }
+    }
+
+    fn push(&mut self, intake: &mut Intake, received: ReceivedTransfer<ReadPermit>) {
+        let ReceivedTransfer {
+            transfer,
+            decoded,
+            error,
+            bytes,
+            ..
+        } = received;
+        let sequence = extension::sequence(transfer.meta());
+        if let Some(id) = sequence.map(|sequence| (transfer.connection(), sequence.id)) {
+            if transfer.is_connection_lost() {
+                // The sender resends it on its next connection.
+                return;
+            }
+            if matches!(error, Some(ReadError::Incomplete | ReadError::Stalled)) {
+                intake.sequences.interrupt(id);
+            } else if intake.sequences.is_interrupted(id) {
+                return self.refuse(&transfer, codes::CANCELED);
+            }
+        }
+        let reporter = transfer.reporter();
+        let Some(error) = error else {
+            inbound::record_stats(self.route, &decoded.envelope, decoded.reserved_names);
+            return self.offer(decoded.envelope, reporter, bytes);
+        };
+        error.record(self.route, self.acl, &transfer);
+        let code = match error {
+            ReadError::TooLarge => TOO_LARGE,
+            ReadError::Malformed => codes::REJECTED,
+            ReadError::Incomplete | ReadError::Stalled => codes::CANCELED,
+        };
+        match reporter {
+            Some(reporter) => self.reports.send(reporter, DeliveryReport::Refused(code)),
+            // The sender may already have a receipt, so it cannot be informed of the rejection.
+            None if code != codes::CANCELED => {
+                let handle = &mut self.handle;
+                handle.reject(None, decoded.envelope, error.cause(), error.reason());
+            }
+            None => {}
+        }
+        if error == ReadError::Stalled && intake.unread.is_full() {
+            self.evict(intake, &transfer);
+        }
+    }
+
+    /// Rejects the unread transfers of a stalled sender, which would otherwise block other senders.
+    fn evict(&mut self, intake: &mut Intake, stalled: &IncomingTransfer) {
+        let stalled = SenderKey::new(stalled.meta().peer, stalled.connection());
+        intake.unread.retain(|sender, (transfer, _)| {
+            if *sender == stalled {
+                self.route.stats().record_rejection(RefusedCause::Limit);
+                self.refuse(transfer, codes::LIMIT_EXCEEDED);
+            }
+            *sender != stalled
+        });
+    }
+
+    fn offer(&mut self, mut envelope: Envelope, reporter: Option<Reporter>, bytes: u64) {
+        envelope.redeliverable = reporter.is_some();
+        let tag = reporter.map(|reporter| {
+            self.next_tag += 1;
+            self.reporters.insert(self.next_tag, (reporter, bytes));
+            self.next_tag
+        });
+        self.handle.push(tag, envelope);
+    }
+
+    fn refuse(&mut self, transfer: &IncomingTransfer, code: u64) {
+        if let Some(reporter) = transfer.reporter() {
+            self.reports.send(reporter, DeliveryReport::Refused(code));
+        }
+    }
+}
+
+/// Returns whether a transfer's connection has ended and its sender will send it again.
+fn is_abandoned(transfer: &IncomingTransfer) -> bool {
+    extension::sequence(transfer.meta()).is_some() && transfer.is_connection_lost()
+}

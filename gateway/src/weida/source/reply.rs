@@ -1,0 +1,205 @@
+//! Passes the requests of weida peers to a route, and sends its replies back.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+use weida::{Acknowledgement, ErrorCode, IncomingRequest, Replier, TransferMeta};
+use weida_bridge::metrics::RefusedCause;
+use weida_bridge::{AckTag, Level, Outcome, Refusal, RequestFailure, SourceHandle};
+
+use super::super::extension::{EncodedMetadata, encode_reply};
+use super::super::fair_queue::{FairQueue, ReadPermit, SenderKey};
+use super::super::inbound::{self, PayloadReader, ReceivedTransfer};
+use super::super::outbound::write_payload;
+use super::has_capacity;
+use crate::topology::route::RouteHandle;
+use crate::weida::acl::ListenerAcl;
+
+/// How long a requester may take to read its reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves the requests at one path of one listener.
+pub(in crate::weida) struct ReplySource {
+    pub(in crate::weida) route: Arc<RouteHandle>,
+    pub(in crate::weida) replier: Arc<Replier>,
+    /// The largest payload.
+    pub(in crate::weida) max_bytes: usize,
+    pub(in crate::weida) acl: ListenerAcl,
+    pub(in crate::weida) source: SourceHandle,
+}
+
+impl ReplySource {
+    /// Accepts requests until `stop` is cancelled, then replies to those that it has accepted.
+    pub(in crate::weida) async fn run(mut self, stop: CancellationToken) {
+        let route = Arc::clone(&self.route);
+        let config = route.config();
+        let max_pending = config.max_in_flight.min(config.max_pending_replies).max(1);
+        let mut unread = FairQueue::<SenderKey, IncomingRequest>::new(max_pending);
+        let mut reader = PayloadReader::default();
+        let mut pending = PendingRequests::default();
+        let mut replies = FuturesUnordered::new();
+        let mut acks = Vec::new();
+        let mut stopped = pin!(stop.cancelled());
+        let mut is_stopped = false;
+        loop {
+            while pending.requests.len() + replies.len() < max_pending
+                && has_capacity(&self.source)
+                && !reader.is_full()
+                && let Some((permit, mut request)) = unread.next()
+            {
+                let (body, now) = (request.take_body(), Instant::now());
+                let read = reader.start(body, None, self.max_bytes, now, (permit, request));
+                if let Some(received) = read {
+                    self.push(received, &mut pending).await;
+                }
+            }
+            let is_idle = unread.is_empty() && reader.is_empty() && pending.requests.is_empty();
+            if is_stopped && is_idle && replies.is_empty() {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = &mut stopped, if !is_stopped => is_stopped = true,
+                Some(()) = replies.next() => {}
+                () = self.source.acks(&mut acks) => {
+                    for ack in acks.drain(..) {
+                        let request = pending.requests.remove(&ack.tag);
+                        replies.extend(request.map(|request| send_reply(&route, request, ack.outcome)));
+                    }
+                }
+                Some(received) = reader.next() => self.push(received, &mut pending).await,
+                request = self.replier.accept(), if !is_stopped && !unread.is_full() => {
+                    match request {
+                        Ok(request) => self.accept(request, &mut unread).await,
+                        Err(_closed) => is_stopped = true,
+                    }
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+        }
+    }
+
+    /// Queues a request for reading, unless the ACL denies its sender or the sender has too many
+    /// queued.
+    async fn accept(
+        &self,
+        mut request: IncomingRequest,
+        unread: &mut FairQueue<SenderKey, IncomingRequest>,
+    ) {
+        let (cause, request) = if self.acl.may_publish(request.body(), self.replier.path()) {
+            let sender = SenderKey::new(request.meta().peer, request.connection());
+            let Err(request) = unread.try_push(sender, request) else {
+                return;
+            };
+            (RefusedCause::Limit, request)
+        } else {
+            (RefusedCause::NotAuthorized, request)
+        };
+        self.route.stats().record_rejection(cause);
+        request.refuse(ErrorCode::Rejected).await;
+    }
+
+    async fn push(
+        &mut self,
+        received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
+        pending: &mut PendingRequests,
+    ) {
+        let ((_permit, request), decoded) = (received.context, received.decoded);
+        if let Some(error) = received.error {
+            error.record(&self.route, &self.acl, &received.transfer);
+            return request.refuse(ErrorCode::Rejected).await;
+        }
+        inbound::record_stats(&self.route, &decoded.envelope, decoded.reserved_names);
+        pending.last_tag += 1;
+        pending.requests.insert(pending.last_tag, request);
+        self.source.push(Some(pending.last_tag), decoded.envelope);
+    }
+}
+
+/// The requests that are in the route.
+#[derive(Default)]
+struct PendingRequests {
+    requests: HashMap<AckTag, IncomingRequest>,
+    last_tag: AckTag,
+}
+
+async fn send_reply(route: &RouteHandle, request: IncomingRequest, outcome: Outcome) {
+    let (EncodedMetadata { meta, prefix }, payload) = match reply(outcome) {
+        Ok(reply) => reply,
+        Err(code) => return request.refuse(code).await,
+    };
+    let send = async {
+        let mut transfer = request.reply(meta).await?;
+        write_payload(&mut transfer, prefix, payload).await?;
+        transfer.finish().map(drop)
+    };
+    let sent = timeout(REPLY_TIMEOUT, send).await;
+    if let Err(error) = sent.unwrap_or(Err(weida::Error::Expired)) {
+        debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
+    }
+}
+
+/// Returns the reply for an outcome. A one-way destination yields an empty reply with its level.
+fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
+    if let Outcome::Reply(reply) = outcome {
+        return Ok((encode_reply(&reply), reply.payload));
+    }
+    if let Some(level) = outcome.reached() {
+        let meta = TransferMeta::default().with_achieved(achieved(level));
+        return Ok((EncodedMetadata { meta, prefix: None }, Bytes::new()));
+    }
+    Err(match RequestFailure::of(&outcome) {
+        _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
+        RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
+        RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
+        RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
+    })
+}
+
+const fn achieved(level: Level) -> Acknowledgement {
+    match level {
+        Level::Sent | Level::Receipt => Acknowledgement::TransportReceipt,
+        Level::Accepted => Acknowledgement::Accepted,
+        Level::Stored => Acknowledgement::Stored,
+        Level::Processed => Acknowledgement::Processed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::DropCause;
+
+    use super::*;
+
+    #[test]
+    fn failed_request_gets_the_matching_error_code() {
+        for (outcome, code) in [
+            (
+                Outcome::Dropped(DropCause::NoSubscriber),
+                ErrorCode::UnknownEndpoint,
+            ),
+            (
+                Outcome::Refused(Refusal::Unsupported),
+                ErrorCode::Unsupported,
+            ),
+            (
+                Outcome::Refused(Refusal::NotAuthorized),
+                ErrorCode::Rejected,
+            ),
+            (Outcome::Dropped(DropCause::QueueFull), ErrorCode::Rejected),
+            (Outcome::Indeterminate, ErrorCode::NoReply),
+            (Outcome::Expired, ErrorCode::NoReply),
+            (Outcome::Unavailable, ErrorCode::NoReply),
+        ] {
+            assert_eq!(reply(outcome).err(), Some(code));
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Routes that subscribe at a remote weida publisher.
+
+use std::future::poll_fn;
+use std::hash::{BuildHasher as _, RandomState};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use weida::{IncomingTransfer, Subscriber};
+use weida_bridge::{Backoff, SourceHandle};
+use weida_core::Filter;
+
+use super::super::dial::LinkState;
+use super::super::extension;
+use super::super::inbound::{self, PayloadReader, ReceivedTransfer};
+use super::{BATCH, has_capacity};
+use crate::topology::route::RouteHandle;
+
+/// The most copies that wait for a full route while other routes read from the same publisher.
+const MAX_WAITING: usize = 16;
+
+/// One route that a shared subscriber feeds.
+pub(in crate::weida) struct SubscribedRoute {
+    pub(in crate::weida) route: Arc<RouteHandle>,
+    pub(in crate::weida) filters: Vec<Filter>,
+    /// Each [`SubscribeSource`] forks this handle.
+    source: SourceHandle,
+}
+
+impl SubscribedRoute {
+    pub(in crate::weida) fn new(route: Arc<RouteHandle>, filters: Vec<Filter>) -> Self {
+        Self {
+            source: route.ends().source(),
+            route,
+            filters,
+        }
+    }
+}
+
+/// Reads the copies of one remote publisher for every route that subscribes there.
+///
+/// The routes share a subscriber, which holds all their filters, so each copy is matched again
+/// here. A single route that is full stops the reading. One of several loses its copies instead.
+pub(in crate::weida) struct SubscribeSource {
+    pub(in crate::weida) subscriber: Arc<Subscriber>,
+    pub(in crate::weida) routes: Vec<Arc<SubscribedRoute>>,
+    pub(in crate::weida) link: LinkState,
+}
+
+impl SubscribeSource {
+    /// Accepts copies until `stop` is cancelled, then finishes those that it is reading.
+    pub(in crate::weida) async fn run(self, stop: CancellationToken) {
+        let mut sources: Vec<_> = self
+            .routes
+            .iter()
+            .map(|subscribed| subscribed.source.fork())
+            .collect();
+        // Each route rejects what exceeds its own limit.
+        let limits = self
+            .routes
+            .iter()
+            .map(|subscribed| subscribed.route.max_message_bytes());
+        let max_bytes = limits.max().unwrap_or(0);
+        let hasher = RandomState::new();
+        let mut reader = PayloadReader::default();
+        let mut link_states = self.link.subscribe();
+        let mut backoff = Backoff::default();
+        let mut stopped = pin!(stop.cancelled());
+        let mut is_stopped = false;
+        let is_shared = sources.len() > 1;
+        let may_read = |reader: &PayloadReader<()>, sources: &[SourceHandle]| {
+            !reader.is_full() && (is_shared || sources.iter().all(has_capacity))
+        };
+        while !is_stopped || !reader.is_empty() {
+            let accepts = !is_stopped && may_read(&reader, &sources);
+            tokio::select! {
+                biased;
+                () = &mut stopped, if !is_stopped => is_stopped = true,
+                () = admit(&mut sources) => {}
+                Ok(()) = link_states.changed(), if !is_stopped => {
+                    let state = link_states.borrow_and_update().clone();
+                    sources.iter().for_each(|source| source.set_state(state.clone()));
+                }
+                Some(received) = reader.next() => self.push(&mut sources, &received),
+                first = next_copy(&self.subscriber, &mut backoff), if accepts => {
+                    let Some(first) = first else { continue };
+                    let queued = || self.subscriber.recv().now_or_never()?.ok();
+                    let now = Instant::now();
+                    for copy in std::iter::once(first).chain(std::iter::from_fn(queued)).take(BATCH) {
+                        let key = extension::ordering_key(copy.meta());
+                        let key = key.unwrap_or_else(|| hasher.hash_one(&copy.meta().topic));
+                        if let Some(received) = reader.start(copy, Some(key), max_bytes, now, ()) {
+                            self.push(&mut sources, &received);
+                        }
+                        if !may_read(&reader, &sources) {
+                            break;
+                        }
+                    }
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// Pushes a copy into every route with a matching filter.
+    fn push(&self, sources: &mut [SourceHandle], received: &ReceivedTransfer<()>) {
+        let envelope = &received.decoded.envelope;
+        for (subscribed, source) in self.routes.iter().zip(sources) {
+            let topic = envelope.topic.as_str();
+            if !subscribed
+                .filters
+                .iter()
+                .any(|filter| filter.matches(topic))
+            {
+                continue;
+            }
+            inbound::record_stats(&subscribed.route, envelope, received.decoded.reserved_names);
+            match received.error {
+                None => source.push(None, envelope.clone()),
+                Some(error) => source.reject(None, envelope.clone(), error.cause(), error.reason()),
+            }
+        }
+    }
+}
+
+/// Moves the backlogs into their routes, and waits until one has shrunk.
+async fn admit(sources: &mut [SourceHandle]) {
+    let is_shared = sources.len() > 1;
+    poll_fn(|cx| {
+        let mut progress = Poll::Pending;
+        for source in sources.iter_mut().filter(|source| source.backlog() > 0) {
+            if source.poll_acks(cx, &mut Vec::new()).is_ready() {
+                progress = Poll::Ready(());
+            }
+            if is_shared && source.backlog() > MAX_WAITING {
+                source.shed(MAX_WAITING);
+            }
+        }
+        progress
+    })
+    .await;
+}
+
+/// Returns the next copy, or `None` after a backoff if the subscription has failed.
+async fn next_copy(subscriber: &Subscriber, backoff: &mut Backoff) -> Option<IncomingTransfer> {
+    match subscriber.recv().await {
+        Ok(transfer) => {
+            backoff.reset();
+            Some(transfer)
+        }
+        Err(error) => {
+            warn!(code = "WEI003", err = %error, "subscription to weida publisher lost");
+            let wait = backoff.next(&mut rand::rng());
+            tokio::time::sleep(wait).await;
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After a publisher closes the connection over its filter limit, the source backs off and can
+    /// receive from another one.
+    #[tokio::test]
+    async fn source_continues_after_a_failed_subscription() {
+        let publisher = async |max_subscriptions| {
+            let mut config = weida::RuntimeConfig::default();
+            config.limits.max_subscriptions = max_subscriptions;
+            let runtime = weida::Runtime::new(config).unwrap();
+            let listener = runtime.listener();
+            let publisher = listener.publisher("/md").unwrap();
+            let identity = weida::Identity::generate().unwrap();
+            let key = identity.fingerprint().unwrap();
+            let any = ([127, 0, 0, 1], 0).into();
+            let binding = listener.bind_quic(any, identity).await.unwrap();
+            let url = format!("weida://{key}@{}/md", binding.local_addr());
+            (publisher, binding, url)
+        };
+        let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
+        let subscriber = runtime.subscriber(weida::Trust::by_address());
+        let (_strict, _binding, url) = publisher(1).await;
+        subscriber.subscribe("t.a").await.unwrap();
+        subscriber.connect(&url).await.unwrap();
+        let mut backoff = Backoff::default();
+        // This exceeds the publisher's limit, so it closes the connection whether or not the call
+        // succeeds.
+        let _written: Result<(), weida::Error> = subscriber.subscribe("t.b").await;
+        assert!(next_copy(&subscriber, &mut backoff).await.is_none());
+        assert!(subscriber.disconnect(&url));
+
+        let (lenient, _binding, url) = publisher(2).await;
+        let _known: Result<(), weida::Error> = subscriber.subscribe("t.b").await;
+        subscriber.connect(&url).await.unwrap();
+        while lenient.filter_count() < 2 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(lenient.publish("t.b", "again").unwrap(), 1);
+        let copy = next_copy(&subscriber, &mut backoff).await.unwrap();
+        assert_eq!(copy.collect(16).await.unwrap(), b"again");
+    }
+}

@@ -1,0 +1,186 @@
+//! Routes without a weida end: which pairs are valid, and what they guarantee.
+
+use weida_bridge::engine::Overflow;
+use weida_bridge::{AckOn, DeliveryClass};
+
+use super::{codes, load_with};
+
+const ENDS: &str = r##"
+[gateway]
+data_dir = "data"
+[[listen]]
+name = "clients"
+protocol = "mqtt"
+bind = "127.0.0.1:1883"
+auth = ["anonymous"]
+[[broker]]
+name = "mosquitto"
+protocol = "mqtt"
+url = "mqtt://localhost"
+mqtt = { version = "5" }
+[[broker]]
+name = "old"
+protocol = "mqtt"
+url = "mqtt://localhost:1884"
+mqtt = { version = "3.1.1" }
+[[grant]]
+who = ["anonymous"]
+publish = ["#"]
+subscribe = ["#"]
+"##;
+
+const SOCKETS: [&str; 7] = ["sub", "pull", "router", "pub", "push", "dealer", "xpub"];
+
+fn with(route: &str) -> String {
+    let mut text = ENDS.to_owned();
+    for (index, pattern) in SOCKETS.iter().enumerate() {
+        text += &format!(
+            "[[broker]]\nname = \"{pattern}\"\nprotocol = \"zmq\"\nurl = \"tcp://localhost:{}\"\npattern = \"{pattern}\"\n",
+            6000 + index
+        );
+    }
+    format!("{text}[[route]]\nname = \"r\"\n{route}\n")
+}
+
+fn end(name: &str, is_source: bool) -> String {
+    match (name, is_source) {
+        ("clients", true) => "{ listen = \"clients\", filter = \"a/#\" }".to_owned(),
+        ("clients", false) => "{ listen = \"clients\", topic = \"b/{topic}\" }".to_owned(),
+        ("mosquitto", true) => "{ broker = \"mosquitto\", filter = \"a/#\" }".to_owned(),
+        ("mosquitto", false) => "{ broker = \"mosquitto\", topic = \"b/{topic}\" }".to_owned(),
+        _ => format!("{{ socket = \"{name}\" }}"),
+    }
+}
+
+#[test]
+fn every_pair_of_ends_is_a_route_or_an_error() {
+    let all = ["clients", "mosquitto"].into_iter().chain(SOCKETS);
+    let (mut valid_routes, mut request_routes) = (0, 0);
+    for from in all.clone() {
+        for to in all.clone() {
+            let text = with(&format!(
+                "from = {}\nto = {}\ndelivery = \"at-most-once\"\noverflow = \"drop-newest\"",
+                end(from, true),
+                end(to, false)
+            ));
+            let is_mqtt = |name| matches!(name, "clients" | "mosquitto");
+            let can_be_source = is_mqtt(from) || matches!(from, "sub" | "pull" | "router");
+            let can_be_sink = is_mqtt(to) || !matches!(to, "sub" | "pull" | "router");
+            let fits = match (from, to) {
+                ("router", "dealer") => true,
+                ("router", to) => is_mqtt(to),
+                (from, "dealer") => is_mqtt(from),
+                _ => true,
+            };
+            let loaded = load_with(&text, &[]);
+            assert_eq!(
+                loaded.is_ok(),
+                can_be_source && can_be_sink && fits,
+                "{from} to {to}: {:?}",
+                loaded.map(drop).map_err(|report| report.to_text(false))
+            );
+            if let Ok((config, _)) = load_with(&text, &[]) {
+                let route = &config.routes[0];
+                valid_routes += 1;
+                request_routes += usize::from(route.route.is_request);
+            }
+        }
+    }
+    assert_eq!((valid_routes, request_routes), (25, 5));
+}
+
+#[test]
+fn at_least_once_needs_both_ends() {
+    for (from, to, is_valid) in [
+        ("mosquitto", "clients", true),
+        ("clients", "mosquitto", true),
+        ("clients", "push", false),
+        ("pull", "mosquitto", false),
+    ] {
+        let text = with(&format!(
+            "from = {}\nto = {}\ndelivery = \"at-least-once\"",
+            end(from, true),
+            end(to, false)
+        ));
+        match load_with(&text, &[]) {
+            Ok((config, _)) => {
+                let route = &config.routes[0].route;
+                assert!(is_valid, "{from} to {to}");
+                assert_eq!(
+                    (route.delivery, route.ack_on),
+                    (DeliveryClass::AtLeastOnce, AckOn::Receipt)
+                );
+            }
+            Err(report) => {
+                assert!(!is_valid, "{}", report.to_text(false));
+                assert_eq!(codes(Err(report)), ["E038"], "{from} to {to}");
+            }
+        }
+    }
+    let above = with(&format!(
+        "from = {}\nto = {}\nack_on = \"accepted\"",
+        end("clients", true),
+        end("mosquitto", false)
+    ));
+    assert_eq!(codes(load_with(&above, &[])), ["E037"]);
+}
+
+#[test]
+fn route_from_a_sub_socket_drops_instead_of_blocking() {
+    let route = |rest: &str| {
+        let ends = (end("sub", true), end("mosquitto", false));
+        with(&format!(
+            "from = {}\nto = {}\ndelivery = \"at-most-once\"\n{rest}",
+            ends.0, ends.1
+        ))
+    };
+    let (config, _) = load_with(&route(""), &[]).unwrap();
+    assert_eq!(config.routes[0].overflow, Overflow::DropNewest);
+    let blocks = route("overflow = \"block\"");
+    assert_eq!(codes(load_with(&blocks, &[])), ["E040"]);
+    assert_eq!(
+        codes(load_with(&route("overflow = \"drop-oldest\""), &[])),
+        [""; 0]
+    );
+}
+
+/// In a two-way bridge, loop marks come back from brokers of both MQTT versions.
+#[test]
+fn two_way_mqtt_bridge_is_not_a_cycle() {
+    let both = |broker: &str, names: &str| {
+        let route = format!(
+            r##"from = {{ broker = "{broker}", filter = "x/#" }}
+to = {{ listen = "clients" }}
+[[route]]
+name = "back"
+from = {{ listen = "clients", filter = "{names}/#" }}
+to = {{ broker = "{broker}" }}"##
+        );
+        codes(load_with(&with(&route), &[]))
+    };
+    assert_eq!(both("mosquitto", "x"), [""; 0]);
+    assert_eq!(both("old", "x"), [""; 0]);
+    assert_eq!(both("old", "y"), [""; 0]);
+}
+
+#[test]
+fn one_typo_is_one_error() {
+    let text = super::BASE.replacen("bind = ", "bnd = ", 1);
+    let (text, _grant_at_that_listener) = text.rsplit_once("[[grant]]").unwrap();
+    let report = load_with(text, &[]).expect_err("the listener has no address");
+    assert_eq!(report.error_count(), 1, "{}", report.to_text(false));
+    assert_eq!(report.entries()[0].help, "did you mean `bind`?");
+}
+
+#[test]
+fn bridge_between_two_brokers_needs_no_listener() {
+    let broker = |name: &str| {
+        format!("[[broker]]\nname = \"{name}\"\nprotocol = \"mqtt\"\nurl = \"mqtt://localhost\"\n")
+    };
+    let gateway = "[gateway]\ndata_dir = \"data\"\n";
+    let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", filter = \"a/#\" }\nto = { broker = \"far\", topic = \"b/{rest}\" }\n";
+    let text = format!("{gateway}{}{}{route}", broker("near"), broker("far"));
+    let config = load_with(&text, &[]).expect("the configuration is valid").0;
+    assert!(config.listeners().next().is_none());
+    assert_eq!(codes(load_with(gateway, &[])), ["E009"]);
+}

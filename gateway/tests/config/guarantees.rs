@@ -1,0 +1,142 @@
+//! The guarantees that a route can be configured with, and the losses that it reports.
+
+use crate::{BASE, load_with};
+
+/// Returns [`BASE`] with other ends and guarantees for its route.
+fn with_route(ends: &str, guarantees: &str) -> String {
+    let (head, rest) = BASE.split_once("from = ").expect("the base has one route");
+    let (_, acl) = rest
+        .split_once("delivery = \"at-most-once\"\n")
+        .expect("the route ends with its delivery key");
+    format!("{head}{ends}\n{guarantees}\n{acl}")
+}
+
+const PUSH: &str = r#"from = { listen = "mqtt-tls", filter = "plant/#" }
+to = { weida = "weida://sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub/in", pattern = "push" }"#;
+
+/// Each end must name its source or destination. Only the weida pattern can be derived.
+#[test]
+fn route_requires_both_ends() {
+    let whole = with_route(PUSH, "");
+    assert!(load_with(&whole, &[]).is_ok());
+    let (from, to) = PUSH.split_once('\n').expect("two ends");
+    let address = &to[to.find("weida = ").unwrap()..to.find("pattern").unwrap()];
+    for missing in [
+        "name = \"in\"\n",
+        from,
+        to,
+        "listen = \"mqtt-tls\", ",
+        ", filter = \"plant/#\"",
+        address,
+    ] {
+        let incomplete = whole.replacen(missing, "", 1);
+        assert_ne!(incomplete, whole, "{missing}");
+        assert!(load_with(&incomplete, &[]).is_err(), "without {missing}");
+    }
+}
+
+/// Tries every `ack_on` level with every weida pattern. A route that can lose messages must be
+/// configured as `at-most-once`, and a message held in memory never counts as `stored`.
+#[test]
+fn unsupported_ack_levels_are_rejected() {
+    const LEVELS: [&str; 6] = [
+        "sent",
+        "receipt",
+        "accepted",
+        "stored",
+        "processed",
+        "reply",
+    ];
+    let from_mqtt = |to: &str| {
+        let from = PUSH.split_once('\n').expect("two ends").0;
+        format!("{from}\nto = {{ {to} }}")
+    };
+    let remote = &PUSH[PUSH.find("weida = ").unwrap()..PUSH.find(", pattern").unwrap()];
+    let to_mqtt = |from: &str| format!("from = {{ {from} }}\nto = {{ listen = \"mqtt-tls\" }}");
+    let once = "at-most-once";
+    let least = "at-least-once";
+    let rows: [(&str, String, &str, &[&str]); 9] = [
+        (
+            "publish",
+            from_mqtt("weida = \"/x\", pattern = \"publish\""),
+            once,
+            &["sent"],
+        ),
+        (
+            "publish",
+            from_mqtt("weida = \"/x\", pattern = \"publish\""),
+            least,
+            &[],
+        ),
+        (
+            "push",
+            PUSH.to_owned(),
+            once,
+            &["sent", "receipt", "accepted", "stored", "processed"],
+        ),
+        (
+            "push",
+            PUSH.to_owned(),
+            least,
+            &["receipt", "accepted", "stored", "processed"],
+        ),
+        (
+            "request",
+            from_mqtt(&format!("{remote}, pattern = \"request\"")),
+            once,
+            &["sent", "receipt", "reply"],
+        ),
+        (
+            "subscribe",
+            to_mqtt(&format!("{remote}, pattern = \"subscribe\"")),
+            once,
+            &["sent"],
+        ),
+        (
+            "subscribe",
+            to_mqtt(&format!("{remote}, pattern = \"subscribe\"")),
+            least,
+            &[],
+        ),
+        (
+            "pull",
+            to_mqtt("weida = \"/x\", pattern = \"pull\""),
+            least,
+            &["receipt", "accepted", "stored"],
+        ),
+        (
+            "reply",
+            to_mqtt("weida = \"/x\", pattern = \"reply\""),
+            once,
+            &["reply"],
+        ),
+    ];
+    for (pattern, ends, delivery, expected) in rows {
+        let accepted: Vec<&str> = LEVELS
+            .into_iter()
+            .filter(|level| {
+                let guarantees = format!("delivery = \"{delivery}\"\nack_on = \"{level}\"");
+                load_with(&with_route(&ends, &guarantees), &[]).is_ok()
+            })
+            .collect();
+        assert_eq!(accepted, expected, "{pattern}, {delivery}");
+    }
+}
+
+#[test]
+fn route_reports_the_losses_of_its_configuration() {
+    let losses = |guarantees: &str| -> Vec<String> {
+        let (config, _) = load_with(&with_route(PUSH, guarantees), &[]).unwrap();
+        let losses = config.routes[0].route.loss.iter();
+        losses.map(|loss| loss.name.to_owned()).collect()
+    };
+    assert_eq!(losses("ack_on = \"processed\""), [""; 0]);
+    assert_eq!(losses(""), [""; 0]);
+    assert_eq!(losses("ack_on = \"receipt\""), ["N3"]);
+    assert_eq!(
+        losses("delivery = \"at-most-once\"\noverflow = \"drop-oldest\""),
+        ["at-most-once", "drop-oldest"]
+    );
+    let (config, _) = load_with(BASE, &[]).unwrap();
+    assert_eq!(config.routes[0].route.loss[0].name, "fan-out");
+}

@@ -1,0 +1,147 @@
+//! ACL enforcement at the weida listener, over real connections.
+
+use weida::TransferMeta;
+use weida_bridge::Outcome;
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+
+use crate::harness::{Peer, TestGateway, message, within};
+
+fn routes(acl: &str) -> String {
+    format!(
+        r##"
+[[route]]
+name = "up"
+from = {{ listen = "mqtt", filter = "plant/#" }}
+to = {{ weida = "/mqtt", pattern = "publish" }}
+delivery = "at-most-once"
+[[route]]
+name = "down"
+from = {{ weida = "/to-mqtt", pattern = "pull" }}
+to = {{ listen = "mqtt", topic = "{{topic}}" }}
+[[route]]
+name = "ask"
+from = {{ weida = "/devices", pattern = "reply" }}
+to = {{ listen = "mqtt", topic = "rpc/{{topic}}", reply = "response-topic" }}
+delivery = "at-most-once"
+timeout = "5s"
+{acl}
+"##
+    )
+}
+
+fn acl_rule(peer: &Peer, publish: &str, subscribe: &str) -> String {
+    format!(
+        r#"
+[[grant]]
+who = ["peer:{}"]
+listen = "weida"
+publish = [{publish}]
+subscribe = [{subscribe}]
+"#,
+        peer.key()
+    )
+}
+
+fn refused(gateway: &TestGateway, op: RefusedOp) -> u64 {
+    gateway.refused(0, op, RefusedCause::NotAuthorized)
+}
+
+/// A denied subscription is recorded, and its copies are dropped and counted. The connection and
+/// other peers' subscriptions are not affected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_subscription_receives_no_copies() {
+    let (allowed, denied) = (Peer::new(), Peer::new());
+    let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "", "\"/mqtt\""))).await;
+    let mut readers = Vec::new();
+    for peer in [&allowed, &denied] {
+        let reader = peer.runtime.subscriber(peer.client(&gateway));
+        reader.subscribe("#").await.unwrap();
+        within("connect", reader.connect(&gateway.url("/mqtt")))
+            .await
+            .unwrap();
+        readers.push(reader);
+    }
+    gateway.wait_for_subscriptions(2).await;
+    for number in 0..10_u8 {
+        let sent = gateway.send("up", message("plant.1", vec![number])).await;
+        assert_eq!(
+            sent,
+            Outcome::Published {
+                copies: 1,
+                dropped: 1
+            }
+        );
+    }
+    for number in 0..10 {
+        let copy = within("a copy", readers[0].recv()).await.unwrap();
+        assert_eq!(copy.collect(9).await.unwrap(), [number]);
+    }
+    assert_eq!(gateway.route("up").topic_drops()[0].declined, 10);
+    assert_eq!(refused(&gateway, RefusedOp::Subscribe), 1);
+    // The denied peer stays connected and receives nothing.
+    assert_eq!(readers[1].peer_count(), 1);
+    let silence = tokio::time::timeout(std::time::Duration::from_millis(100), readers[1].recv());
+    assert!(silence.await.is_err());
+    let counters = gateway.counters("up");
+    assert_eq!((counters.delivered, counters.difference()), (10, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_push_is_rejected() {
+    let (allowed, denied) = (Peer::new(), Peer::new());
+    let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/to-mqtt\"", ""))).await;
+    let mut sink = gateway.sink("down");
+    let pusher = denied.runtime.pusher(denied.client(&gateway));
+    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+        .await
+        .unwrap();
+    let mut transfer = pusher
+        .open(TransferMeta::default().with_topic("a"))
+        .await
+        .unwrap();
+    let error = within("the refusal", async {
+        loop {
+            if let Err(error) = transfer.write_all(&[0; 64 << 10]).await {
+                return error;
+            }
+        }
+    })
+    .await;
+    assert!(matches!(error, weida::Error::Rejected), "{error:?}");
+    assert_eq!(refused(&gateway, RefusedOp::Publish), 1);
+    assert_eq!(pusher.peer_count(), 1, "the connection stays open");
+
+    let pusher = allowed.runtime.pusher(allowed.client(&gateway));
+    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+        .await
+        .unwrap();
+    pusher
+        .send_with(TransferMeta::default().with_topic("a"), b"x")
+        .await
+        .unwrap();
+    let delivery = within("the delivery", sink.next()).await;
+    assert_eq!(
+        delivery.envelope.peer.and_then(|peer| peer.key()),
+        Some(allowed.key())
+    );
+    delivery.settle(Outcome::Receipt);
+    assert_eq!(gateway.counters("down").received, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_request_is_rejected() {
+    let (allowed, denied) = (Peer::new(), Peer::new());
+    let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/devices\"", ""))).await;
+    let _sink = gateway.sink("ask");
+    let requester = denied.runtime.requester(denied.client(&gateway));
+    within("connect", requester.connect(&gateway.url("/devices")))
+        .await
+        .unwrap();
+    let meta = TransferMeta::default().with_topic("7");
+    let error = within("the answer", requester.request_with(meta, b"?"))
+        .await
+        .unwrap_err();
+    assert!(matches!(error, weida::Error::Rejected), "{error:?}");
+    assert_eq!(refused(&gateway, RefusedOp::Publish), 1);
+    assert_eq!(gateway.counters("ask").received, 0);
+}

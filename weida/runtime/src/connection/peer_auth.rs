@@ -1,0 +1,30 @@
+//! The result of peer authentication.
+
+use weida_core::identity::TransportProof;
+use weida_core::{LocalPrincipal, PeerIdentity};
+
+use crate::tls::PeerChain;
+
+/// The peer's identity as established by the transport handshake.
+#[derive(Debug)]
+pub(crate) struct PeerAuth {
+    /// The authenticated peer, or `None` if it is anonymous.
+    pub(crate) peer: Option<PeerIdentity>,
+    /// The peer's certificate chain, unless it exceeds the size limit.
+    pub(crate) chain: Option<PeerChain>,
+}
+
+impl PeerAuth {
+    /// Creates the identity of a Unix socket peer from its kernel-provided credentials.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the principal comes from SO_PEERCRED"
+    )]
+    pub(crate) fn from_peer_credentials(principal: LocalPrincipal) -> Self {
+        let proof = TransportProof::KernelPrincipal(principal);
+        Self {
+            peer: Some(PeerIdentity::__from_proof_verified_by_the_transport(proof)),
+            chain: None,
+        }
+    }
+}

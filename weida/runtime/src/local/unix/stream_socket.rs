@@ -1,0 +1,142 @@
+//! The socket that carries one stream of a group.
+
+use std::fmt;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Notify, OwnedSemaphorePermit};
+
+use super::group::SocketGroup;
+use super::socket::LazyUnixSocket;
+use crate::connection::{CloseCause, SendError};
+
+/// A socket shared by the two halves of one stream. Dropping the last half closes it and releases
+/// its permit.
+pub(crate) struct StreamSocket {
+    pub(super) socket: LazyUnixSocket,
+    group: SocketGroup,
+    /// State of the local send half.
+    send_state: AtomicU8,
+    changed: Notify,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+const OPEN: u8 = 0;
+const FINISHED: u8 = 1;
+const ABANDONED: u8 = 2;
+const BROKEN: u8 = 3;
+
+impl StreamSocket {
+    /// Wraps `socket` and registers it with `group`, which shuts it down on close.
+    pub(super) fn new(
+        socket: LazyUnixSocket,
+        group: &SocketGroup,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Arc<Self> {
+        let stream = Arc::new(Self {
+            socket,
+            group: group.clone(),
+            send_state: AtomicU8::new(OPEN),
+            changed: Notify::new(),
+            _permit: permit,
+        });
+        group.adopt(&stream);
+        stream
+    }
+
+    pub(super) fn group(&self) -> &SocketGroup {
+        &self.group
+    }
+
+    /// Shuts the socket down, which wakes all readers and writers.
+    pub(super) fn shut_down(&self) {
+        self.socket.shut_down();
+    }
+
+    pub(super) fn finished(&self) {
+        self.end(FINISHED);
+    }
+
+    pub(super) fn abandoned(&self) {
+        self.end(ABANDONED);
+    }
+
+    pub(super) fn broken(&self) {
+        self.end(BROKEN);
+    }
+
+    fn end(&self, state: u8) {
+        self.send_state.store(state, Ordering::Release);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until the kernel has accepted all data of the send half, or the stream has failed.
+    pub(super) async fn acknowledged(self: Arc<Self>) -> Result<(), SendError> {
+        let mut hung_up = pin!(hung_up(&self));
+        loop {
+            let mut changed = pin!(self.changed.notified());
+            changed.as_mut().enable();
+            match self.send_state.load(Ordering::Acquire) {
+                FINISHED => return Ok(()),
+                ABANDONED => return Err(SendError::Closed),
+                BROKEN => return Err(self.write_error()),
+                _ => {}
+            }
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = hung_up.as_mut() => return Err(self.write_error()),
+            }
+        }
+    }
+
+    /// Returns the error for a failed write. A client closes a socket to stop the stream, whereas a
+    /// server closing it means that the connection is lost.
+    pub(super) fn write_error(&self) -> SendError {
+        match self.group.close_cause() {
+            Some(cause) => SendError::Lost(cause),
+            None if self.group.is_server() => SendError::Stopped(weida_core::codes::CANCELED),
+            None => SendError::Lost(CloseCause::Peer(None)),
+        }
+    }
+
+    /// Returns the close cause for a failed read.
+    pub(super) fn read_close_cause(&self) -> CloseCause {
+        self.group.close_cause().unwrap_or(CloseCause::Peer(None))
+    }
+}
+
+impl fmt::Debug for StreamSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Wire").finish_non_exhaustive()
+    }
+}
+
+/// Waits until the peer has closed both directions. A half-close is ignored.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe.
+async fn hung_up(stream: &StreamSocket) {
+    let socket = &stream.socket;
+    loop {
+        let Ok(()) = socket.readable().await else {
+            return; // the Tokio runtime has shut down
+        };
+        if socket.is_hung_up() {
+            return;
+        }
+        // Peeking clears the readiness if no data is available.
+        match socket.try_peek() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            // With unread data or after a half-close the socket stays ready, so poll with a timer.
+            _ => stream.group.shared().exec.sleep(HANGUP_POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Interval for checking whether the peer has closed a socket that stays readable.
+const HANGUP_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,0 +1,95 @@
+//! Counts dropped segment copies per topic and per dish.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use weida_core::PeerIdentity;
+
+use crate::pubsub::{DropCause, DropTable};
+
+/// Numbers of copies that a radio dropped for one dish connection, summed over all topics.
+///
+/// Drops caused by a missing parked connection are counted only per topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DishDrops {
+    /// The authenticated dish, or `None` if it is anonymous.
+    pub peer: Option<PeerIdentity>,
+    /// Copies dropped because the byte budget was exhausted.
+    pub subscriber_budget: u64,
+    /// Copies dropped because a queue was full.
+    pub subscriber_queue: u64,
+    /// Copies reset because a newer segment opened on their topic.
+    pub superseded: u64,
+    /// Copies reset because they exceeded their maximum age.
+    pub expired: u64,
+    /// Copies dropped because the datagram or header exceeded the dish's size limit.
+    pub too_large: u64,
+    /// Datagrams dropped because the dish does not accept datagrams.
+    pub no_datagrams: u64,
+    /// Copies that lost higher layers but kept layer 0.
+    pub layers_cut: u64,
+}
+
+/// The drop counters of one dish connection.
+pub(super) struct DishCounters(Mutex<DishDrops>);
+
+impl DishCounters {
+    pub(super) fn new(peer: Option<PeerIdentity>) -> Self {
+        Self(Mutex::new(DishDrops {
+            peer,
+            subscriber_budget: 0,
+            subscriber_queue: 0,
+            superseded: 0,
+            expired: 0,
+            too_large: 0,
+            no_datagrams: 0,
+            layers_cut: 0,
+        }))
+    }
+
+    pub(super) fn counts(&self) -> DishDrops {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    fn count(&self, cause: DropCause) {
+        let mut drops = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match cause {
+            DropCause::Budget => drops.subscriber_budget += 1,
+            DropCause::Queue => drops.subscriber_queue += 1,
+            DropCause::Superseded => drops.superseded += 1,
+            DropCause::Expired => drops.expired += 1,
+            DropCause::TooLarge => drops.too_large += 1,
+            DropCause::NoDatagrams => drops.no_datagrams += 1,
+            DropCause::LayersCut => drops.layers_cut += 1,
+            DropCause::NoParkedConnection | DropCause::Declined => {}
+        }
+    }
+}
+
+impl fmt::Debug for DishCounters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DishTally").finish_non_exhaustive()
+    }
+}
+
+/// Records drops for one topic and receiver.
+#[derive(Clone, Debug)]
+pub(super) struct DropRecorder {
+    pub(super) topic: Arc<str>,
+    pub(super) drops: Arc<DropTable>,
+    /// The per-dish counters. `None` for a dialing peer.
+    pub(super) dish: Option<Arc<DishCounters>>,
+}
+
+impl DropRecorder {
+    pub(super) fn count(&self, cause: DropCause) {
+        self.drops.count(&self.topic, cause);
+        if let Some(dish) = &self.dish {
+            dish.count(cause);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! A macro for the methods that all dialing endpoints share.
+
+/// Generates `connect`, `disconnect`, `connection_stats`, `events` and optionally `peer_count` for
+/// an endpoint with a private `fn dialer(&self) -> &Dialer`. The caller supplies the docs of the
+/// first two.
+macro_rules! dialing {
+    (
+        $(#[$connect:meta])* connect;
+        $(#[$disconnect:meta])* disconnect;
+        $($peer_count:ident;)?
+    ) => {
+        $(#[$connect])*
+        /// # Cancel safety
+        ///
+        /// Dropping the future aborts the connection attempt and does not store the address.
+        pub async fn connect(&self, url: &str) -> ::weida_core::Result<()> {
+            self.dialer().connect(url).await
+        }
+
+        $(#[$disconnect])*
+        pub fn disconnect(&self, url: &str) -> bool {
+            self.dialer().disconnect(url)
+        }
+
+        $(
+            /// Returns the number of addresses with an open connection.
+            pub fn $peer_count(&self) -> usize {
+                self.dialer().peer_count()
+            }
+        )?
+
+        /// Returns statistics for each open connection.
+        pub fn connection_stats(&self) -> Vec<$crate::stats::ConnectionStats> {
+            self.dialer().stats()
+        }
+
+        /// Subscribes to this endpoint's connection events.
+        pub fn events(&self) -> $crate::reconnect::PeerEvents {
+            self.dialer().events()
+        }
+    };
+}
+
+pub(crate) use dialing;

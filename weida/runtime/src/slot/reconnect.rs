@@ -1,0 +1,213 @@
+//! The task that reconnects one slot.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use weida_core::{Error, Fingerprint, LossCause, codes};
+
+use super::{AddressSlot, SlotFailure, SlotSet, SlotState, peer_key};
+use crate::dial::DialFailure;
+use crate::pool::ConnectionPool;
+use crate::reconnect::{GiveUp, PeerEvent, ReconnectPolicy};
+
+/// Waits for the slot's connection to close and reconnects, until the slot gives up or is removed.
+pub(super) async fn run(set: Arc<SlotSet>, slot: Arc<AddressSlot>, pinned: Option<Fingerprint>) {
+    let mut attempt = 0;
+    loop {
+        let Some(connection) = slot.live() else {
+            return;
+        };
+        let cause = tokio::select! {
+            biased;
+            () = slot.stop.cancelled() => return,
+            cause = connection.closed() => cause,
+        };
+        let before = std::mem::replace(&mut *slot.lock(), SlotState::Reconnecting(cause.clone()));
+        if let SlotState::Live(lease) = before {
+            // The party that removes the lease calls the hook: either this task or `retire`.
+            set.uninstall(&connection, slot.path(), false);
+            drop(lease);
+        }
+        if slot.stop.is_cancelled() {
+            return;
+        }
+        set.notify_changed();
+        let uptime = set.shared.exec.now() - connection.established();
+        let policy = &set.shared.config.reconnect;
+        if uptime >= policy.max {
+            // Only a stable connection resets the backoff, so a crash loop is retried ever more
+            // slowly.
+            attempt = 0;
+        }
+        set.events.emit(PeerEvent::Lost {
+            url: Arc::clone(&slot.url),
+            cause: cause.clone(),
+        });
+        if let Some(failure) = set.terminal_failure(policy, &cause) {
+            set.give_up(&slot, failure.0, failure.1);
+            return;
+        }
+        if !reconnect(&set, &slot, pinned, &cause, &mut attempt).await {
+            return;
+        }
+    }
+}
+
+impl SlotSet {
+    /// Returns the reason, if any, why `cause` must not be followed by a reconnect.
+    fn terminal_failure(
+        &self,
+        policy: &ReconnectPolicy,
+        cause: &LossCause,
+    ) -> Option<(SlotFailure, GiveUp)> {
+        let by_policy = || {
+            Some((
+                SlotFailure::Lost(cause.clone()),
+                GiveUp::Policy { attempts: 0 },
+            ))
+        };
+        match cause {
+            LossCause::LocallyClosed => by_policy(),
+            LossCause::PeerClosed(Some(reason))
+                if reason.code() == codes::LIMIT_EXCEEDED
+                    && self
+                        .hook
+                        .as_ref()
+                        .is_some_and(|hook| hook.carries_filters()) =>
+            {
+                // The same filters would exceed the limit on every attempt.
+                Some((
+                    SlotFailure::Limit(reason.clone()),
+                    GiveUp::Failed(reason.to_string()),
+                ))
+            }
+            LossCause::PeerClosed(_) if policy.stop_on_peer_closed => by_policy(),
+            _ if !policy.redials() => by_policy(),
+            _ => None,
+        }
+    }
+}
+
+/// Reconnects until the slot is live. Returns `false` if it gave up or was removed.
+async fn reconnect(
+    set: &Arc<SlotSet>,
+    slot: &AddressSlot,
+    pinned: Option<Fingerprint>,
+    cause: &LossCause,
+    attempt: &mut u32,
+) -> bool {
+    let policy = set.shared.config.reconnect.clone();
+    let mut tried = 0;
+    // After a RESTARTING close, the successor is ready, so skip the first delay. Repeated restarts
+    // back off as usual.
+    let mut immediate = *cause == LossCause::PeerRestarting && *attempt == 0;
+    loop {
+        if policy.max_attempts.is_some_and(|max| *attempt >= max) {
+            let reason = GiveUp::Policy { attempts: tried };
+            set.give_up(slot, SlotFailure::Lost(cause.clone()), reason);
+            return false;
+        }
+        *attempt = attempt.saturating_add(1);
+        tried += 1;
+        // An in-process dial waits until the bus is bound, so its first attempt needs no delay.
+        let waits_for_listener = slot.target.can_wait_for_listener() && *attempt == 1;
+        let delay = if std::mem::take(&mut immediate) || waits_for_listener {
+            Duration::ZERO
+        } else {
+            policy.delay(*attempt)
+        };
+        set.events.emit(PeerEvent::Retrying {
+            url: Arc::clone(&slot.url),
+            attempt: *attempt,
+            delay,
+        });
+        let dial = async {
+            set.shared.exec.sleep(delay).await;
+            slot.target.wait_for_listener().await;
+            let lease = ConnectionPool::lease(&set.shared, &slot.target, pinned).await?;
+            if peer_key(&lease) != pinned {
+                return Err(ReconnectError::PeerChanged(peer_key(&lease)));
+            }
+            set.install(&lease).await.map_err(ReconnectError::Install)?;
+            Ok::<_, ReconnectError>(lease)
+        };
+        let result = tokio::select! {
+            biased;
+            () = slot.stop.cancelled() => return false,
+            () = set.shared.stop.cancelled() => {
+                let reason = GiveUp::Policy { attempts: tried - 1 };
+                set.give_up(slot, SlotFailure::Lost(LossCause::LocallyClosed), reason);
+                return false;
+            }
+            result = dial => result,
+        };
+        let (failure, reason) = match result {
+            Ok(lease) => {
+                slot.redials.fetch_add(1, Ordering::Relaxed);
+                return set.set_live(slot, lease);
+            }
+            Err(
+                ReconnectError::PeerChanged(presented)
+                | ReconnectError::Dial(DialError::Untrusted(presented)),
+            ) => (
+                SlotFailure::PeerChanged(presented),
+                GiveUp::PeerChanged { presented },
+            ),
+            Err(ReconnectError::Dial(DialError::Permanent(error))) => (
+                SlotFailure::Lost(cause.clone()),
+                GiveUp::Failed(error.to_string()),
+            ),
+            Err(ReconnectError::Install(error)) => match error {
+                // The connection was lost during setup, so retry.
+                Error::ConnectionLost(_) | Error::Indeterminate | Error::Transport(_) => continue,
+                Error::LimitExceeded(Some(reason)) => {
+                    let text = reason.to_string();
+                    (SlotFailure::Limit(reason), GiveUp::Failed(text))
+                }
+                error => (
+                    SlotFailure::Lost(cause.clone()),
+                    GiveUp::Failed(error.to_string()),
+                ),
+            },
+            Err(ReconnectError::Dial(DialError::Transient(error))) => {
+                tracing::debug!(url = %slot.url, %error, "reconnect failed");
+                continue;
+            }
+        };
+        set.give_up(slot, failure, reason);
+        return false;
+    }
+}
+
+/// Error from one reconnect attempt.
+enum ReconnectError {
+    PeerChanged(Option<Fingerprint>),
+    Install(Error),
+    Dial(DialError),
+}
+
+enum DialError {
+    Untrusted(Option<Fingerprint>),
+    /// A permanent error.
+    Permanent(Error),
+    Transient(Error),
+}
+
+impl From<DialFailure> for ReconnectError {
+    fn from(failure: DialFailure) -> Self {
+        let error = match failure {
+            DialFailure::CredentialsUnavailable(error) => {
+                return Self::Dial(DialError::Transient(error));
+            }
+            DialFailure::Failed(error) => error,
+        };
+        Self::Dial(match error {
+            Error::Untrusted(presented) => DialError::Untrusted(Some(presented)),
+            Error::Tls(_) | Error::Negotiation(_) | Error::Unsupported | Error::Protocol(_) => {
+                DialError::Permanent(error)
+            }
+            error => DialError::Transient(error),
+        })
+    }
+}
