@@ -1,5 +1,6 @@
-// Looks at the dashboard as a person would, in Chromium: dashboard.js URL TOKEN DEMO_URL. Says what it saw; the first thing that is wrong ends it.
-// With WEIDA_SCREENSHOTS=FOLDER it leaves pictures there.
+// Browser test of the dashboard, in Chromium. Usage: dashboard.js URL TOKEN DEMO_URL
+// Prints each check that passed, and exits at the first failure. With WEIDA_SCREENSHOTS=DIR, it
+// also saves screenshots there.
 "use strict";
 
 const assert = require("node:assert/strict");
@@ -10,38 +11,38 @@ const { chromium } = require("playwright-core");
 const [base, token, demo] = process.argv.slice(2);
 const axe = fs.readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
 const browserPath = process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium || command -v chromium-browser || command -v google-chrome"], { encoding: "utf8" }).trim();
-const pictures = process.env.WEIDA_SCREENSHOTS;
-const PATIENCE = 20_000;
+const screenshotDir = process.env.WEIDA_SCREENSHOTS;
+const TIMEOUT_MS = 20_000;
 
-const seen = (what) => console.log(`seen: ${what}`);
+const passed = (label) => console.log(`passed: ${label}`);
 
-/** Texts, sizes, names and order: what a person with a screen reader, a keyboard or weak eyes needs. */
-async function isOpenToAll(page, what) {
-  const found = await page.evaluate(`${axe}; axe.run().then((it) => it.violations.map((one) => one.id + ": " + one.help + " " + one.nodes.slice(0, 3).map((node) => node.html.slice(0, 200)).join(" | ")))`);
-  assert.deepEqual(found, [], what);
+/** Runs the axe accessibility checks. */
+async function assertAccessible(page, label) {
+  const violations = await page.evaluate(`${axe}; axe.run().then((result) => result.violations.map((rule) => rule.id + ": " + rule.help + " " + rule.nodes.slice(0, 3).map((node) => node.html.slice(0, 200)).join(" | ")))`);
+  assert.deepEqual(violations, [], label);
 }
 
-async function fits(page, what) {
-  const beyond = await page.evaluate("document.documentElement.scrollWidth - innerWidth");
-  assert.ok(beyond <= 0, `${what} is ${beyond} px too wide`);
+async function assertNoOverflow(page, label) {
+  const overflow = await page.evaluate("document.documentElement.scrollWidth - innerWidth");
+  assert.ok(overflow <= 0, `${label} is ${overflow} px too wide`);
 }
 
 async function main() {
-  // Every other host is unknown to this browser, as on a machine without a network.
+  // Block all other hosts, as on a machine without a network.
   const args = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"];
   const browser = await chromium.launch({ executablePath: browserPath, args });
-  const troubles = [];
+  const errors = [];
   const open = async (theme, width, height, scale = 1) => {
     const context = await browser.newContext({ viewport: { width, height }, colorScheme: theme, deviceScaleFactor: scale, reducedMotion: "reduce" });
     const page = await context.newPage();
-    page.setDefaultTimeout(PATIENCE);
-    page.on("pageerror", (error) => troubles.push(String(error)));
+    page.setDefaultTimeout(TIMEOUT_MS);
+    page.on("pageerror", (error) => errors.push(String(error)));
     page.on("console", (message) => {
-      // The browser itself writes a line for each 401, and that answer is wanted: the page asks for the token then.
-      if (["error", "warning"].includes(message.type()) && !message.text().includes("401")) troubles.push(message.text());
+      // The browser logs each 401, which is expected: it makes the page prompt for the token.
+      if (["error", "warning"].includes(message.type()) && !message.text().includes("401")) errors.push(message.text());
     });
     page.on("request", (request) => {
-      if (!request.url().startsWith(`${base}/`) && !request.url().startsWith("data:")) troubles.push(`asked for ${request.url()}`);
+      if (!request.url().startsWith(`${base}/`) && !request.url().startsWith("data:")) errors.push(`external request: ${request.url()}`);
     });
     await page.goto(`${base}/`);
     await page.getByLabel("Admin token").fill(token);
@@ -51,106 +52,106 @@ async function main() {
   };
 
   const page = await open("light", 1280, 900);
-  seen("a token is asked for, and opens the page");
+  passed("sign-in with a token");
 
-  const answer = await page.request.get(`${base}/api/v1/topology`, { headers: { authorization: `Bearer ${token}` } });
-  const { nodes, edges } = await answer.json();
+  const response = await page.request.get(`${base}/api/v1/topology`, { headers: { authorization: `Bearer ${token}` } });
+  const { nodes, edges } = await response.json();
   assert.deepEqual(nodes.map((node) => node.id).sort(), ["broker:market-feed", "broker:mosquitto", "listen:devices", "weida:/archive", "weida:/commands", "weida:/readings", "weida:/ticks"]);
   for (const node of nodes) assert.ok(await page.locator(`[data-node="${node.id}"]`).first().isVisible(), node.id);
   for (const edge of edges) assert.ok(await page.locator(`[data-route="${edge.route}"]`).isVisible(), edge.route);
-  assert.equal(await page.locator(".lines .way").count(), 2 * edges.length);
-  seen(`${nodes.length} ends and ${edges.length} routes`);
+  assert.equal(await page.locator(".lines .wire").count(), 2 * edges.length);
+  passed(`${nodes.length} nodes and ${edges.length} routes`);
 
   await page.locator("[data-route=readings] small", { hasText: /^[1-9].*\/s$/ }).waitFor();
-  const delivered = () => page.locator("table.law tr", { hasText: "readings" }).locator("td").nth(1).innerText().then((text) => Number(text.replaceAll(",", "")));
+  const delivered = () => page.locator("table.totals tr", { hasText: "readings" }).locator("td").nth(1).innerText().then((text) => Number(text.replaceAll(",", "")));
   const before = await delivered();
-  await page.waitForFunction((least) => Number([...document.querySelectorAll("table.law tr")].find((row) => row.textContent.startsWith("readings")).cells[2].textContent.replaceAll(",", "")) > least, before);
-  seen("rates move");
+  await page.waitForFunction((previous) => Number([...document.querySelectorAll("table.totals tr")].find((row) => row.textContent.startsWith("readings")).cells[2].textContent.replaceAll(",", "")) > previous, before);
+  passed("rates update");
 
   await page.locator("[data-drops=to-archive]").waitFor();
-  await page.locator("[data-route=to-archive] .notch").waitFor();
+  await page.locator("[data-route=to-archive] .drop-badge").waitFor();
   assert.match(await page.locator(".legend", { hasText: "no subscriber" }).innerText(), /no subscriber/);
-  const difference = await page.locator("table.law tbody tr td:last-child").allInnerTexts();
+  const difference = await page.locator("table.totals tbody tr td:last-child").allInnerTexts();
   assert.ok(difference.every((text) => Math.abs(Number(text)) <= 1), `every message is accounted for: ${difference}`);
-  seen("what is lost, with its cause");
+  passed("drops are shown with their cause");
 
-  const keep = async (name, of) => {
-    if (pictures) await of.screenshot({ path: `${pictures}/dashboard-${name}.png` });
+  const screenshot = async (name, target) => {
+    if (screenshotDir) await target.screenshot({ path: `${screenshotDir}/dashboard-${name}.png` });
   };
-  if (pictures) {
-    fs.mkdirSync(pictures, { recursive: true });
-    await keep("light", page);
-    await keep("dark", await open("dark", 1280, 900));
+  if (screenshotDir) {
+    fs.mkdirSync(screenshotDir, { recursive: true });
+    await screenshot("light", page);
+    await screenshot("dark", await open("dark", 1280, 900));
   }
 
   for (const [key, title] of [["2", "Routes"], ["3", "Brokers"], ["4", "Sessions"], ["5", "Rejections"], ["6", "Dead letters"], ["1", "Topology"]]) {
     await page.keyboard.press(key);
     await page.getByRole("heading", { name: title, exact: true }).waitFor();
-    await isOpenToAll(page, title);
-    await fits(page, title);
+    await assertAccessible(page, title);
+    await assertNoOverflow(page, title);
   }
-  seen("every view by its key");
+  passed("keyboard shortcuts open every view");
 
-  // The reader is known by the key that it proved.
+  // The subscriber is listed under its key fingerprint.
   await page.keyboard.press("3");
   const peers = page.getByRole("region", { name: "weida peers" });
   await peers.locator("tr", { hasText: /sha256:[0-9a-f]{12}…/ }).first().waitFor();
   await page.keyboard.press("1");
-  seen("a weida peer");
+  passed("weida peers are listed");
 
   await page.locator("[data-route=to-devices]").click();
   await page.getByRole("button", { name: "Pause" }).click();
   await page.getByRole("button", { name: "Resume" }).click();
   await page.getByRole("button", { name: "Pause" }).waitFor();
-  await isOpenToAll(page, "one route");
-  seen("a route is paused and goes on");
+  await assertAccessible(page, "one route");
+  passed("pause and resume");
 
   await page.keyboard.press("4");
   await page.getByRole("heading", { name: "Sessions", exact: true }).waitFor();
   await page.locator("tr", { hasText: "press-7" }).waitFor();
   await page.keyboard.press("5");
   await page.locator("tr", { hasText: "secret/#" }).filter({ hasText: "press-7" }).waitFor();
-  seen("a session, and what it was refused");
+  passed("sessions and rejections are listed");
 
   await page.keyboard.press("6");
-  const letter = page.locator("tr", { hasText: /locked.7/ });
-  await letter.getByRole("button", { name: "View" }).click();
+  const deadLetter = page.locator("tr", { hasText: /locked.7/ });
+  await deadLetter.getByRole("button", { name: "View" }).click();
   await page.locator("pre", { hasText: "jammed" }).waitFor();
   await page.keyboard.press("Escape");
-  await letter.getByRole("button", { name: "Replay" }).click();
+  await deadLetter.getByRole("button", { name: "Replay" }).click();
   await page.getByText("Message queued for replay.").waitFor();
-  seen("a dead letter is read and sent again");
+  passed("a dead letter is viewed and replayed");
 
-  const small = await open("dark", 360, 780, 2);
-  await fits(small, "the overview on a telephone");
-  await isOpenToAll(small, "on a telephone, dark");
-  await keep("small", small);
+  const phone = await open("dark", 360, 780, 2);
+  await assertNoOverflow(phone, "the overview on a phone");
+  await assertAccessible(phone, "on a phone, dark");
+  await screenshot("small", phone);
   for (const key of ["2", "3", "4", "5", "6"]) {
-    await small.keyboard.press(key);
-    await small.waitForTimeout(100);
-    await fits(small, `view ${key} on a telephone`);
+    await phone.keyboard.press(key);
+    await phone.waitForTimeout(100);
+    await assertNoOverflow(phone, `view ${key} on a phone`);
   }
-  seen("nothing is cut off at 360 px");
-  const wall = await open("dark", 3840, 2160);
-  await fits(wall, "the overview on a wall");
-  await keep("wall", wall);
+  passed("nothing is cut off at 360 px");
+  const large = await open("dark", 3840, 2160);
+  await assertNoOverflow(large, "the overview on a 4K screen");
+  await screenshot("wall", large);
 
-  // As when the gateway is stopped: the page says so, and keeps what it knew.
-  assert.deepEqual(troubles, []);
+  // While the gateway is unreachable, the page shows a notice and keeps its last state.
+  assert.deepEqual(errors, []);
   await page.context().setOffline(true);
   await page.getByText("Cannot reach the gateway").waitFor();
   await page.context().setOffline(false);
   await page.getByText("Cannot reach the gateway").waitFor({ state: "hidden" });
-  seen("a cut, and its end");
+  passed("the offline notice appears and clears");
 
-  const visitor = await browser.newPage();
-  visitor.setDefaultTimeout(PATIENCE);
-  await visitor.goto(demo);
-  await visitor.locator("[data-route=mqtt-to-amqp]").click();
-  await visitor.getByRole("button", { name: "Pause" }).click();
-  await visitor.getByRole("button", { name: "Resume" }).click();
-  await visitor.getByText("Resumed route mqtt-to-amqp.").waitFor();
-  seen("the demo's buttons work without a token");
+  const demoPage = await browser.newPage();
+  demoPage.setDefaultTimeout(TIMEOUT_MS);
+  await demoPage.goto(demo);
+  await demoPage.locator("[data-route=mqtt-to-amqp]").click();
+  await demoPage.getByRole("button", { name: "Pause" }).click();
+  await demoPage.getByRole("button", { name: "Resume" }).click();
+  await demoPage.getByText("Resumed route mqtt-to-amqp.").waitFor();
+  passed("the demo's buttons work without a token");
   await browser.close();
 }
 

@@ -1,89 +1,95 @@
-// Asking the gateway. The token stays in this tab, and is asked for when an answer wants one.
+// Client for the admin API. The token is stored per browser tab, and is requested from the user
+// after a 401 response.
 
-const KEY = "weida-gateway-token";
-let asking = null;
-let askForToken = async () => null;
+const TOKEN_KEY = "weida-gateway-token";
+let pendingPrompt = null;
+let promptForToken = async () => null;
 
-/** Who asks a person for the token; gets the reason, gives the token or null. */
-export function onTokenWanted(ask) {
-  askForToken = ask;
+/** Sets the function that prompts for a token. It gets a reason and returns a token or null. */
+export function onTokenRequired(prompt) {
+  promptForToken = prompt;
 }
 
-export const hasToken = () => sessionStorage.getItem(KEY) !== null;
+export const hasToken = () => sessionStorage.getItem(TOKEN_KEY) !== null;
 
 export function forgetToken() {
-  sessionStorage.removeItem(KEY);
+  sessionStorage.removeItem(TOKEN_KEY);
 }
 
-function headers(more = {}) {
-  const token = sessionStorage.getItem(KEY);
-  return token ? { ...more, authorization: `Bearer ${token}` } : more;
+function headers(extra = {}) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  return token ? { ...extra, authorization: `Bearer ${token}` } : extra;
 }
 
-/** What the gateway did not do, in its own words. */
-export class Problem extends Error {
+/** An error response of the admin API. */
+export class ApiError extends Error {
   constructor(status, body) {
     super(body?.detail ?? body?.title ?? `The gateway returned HTTP ${status}.`);
     this.status = status;
   }
 }
 
-/** One question at a time, however many answers want a token. */
-async function token(reason) {
-  asking ??= askForToken(reason).finally(() => (asking = null));
-  const given = await asking;
-  if (given) sessionStorage.setItem(KEY, given);
-  return given;
+/** Prompts for the token. Concurrent requests share one prompt. */
+async function requestToken(reason) {
+  pendingPrompt ??= promptForToken(reason).finally(() => (pendingPrompt = null));
+  const entered = await pendingPrompt;
+  if (entered) sessionStorage.setItem(TOKEN_KEY, entered);
+  return entered;
 }
 
-export async function ask(path, method = "GET", signal = undefined) {
+/** Sends a request and returns its JSON body. Throws an `ApiError` for an error status. */
+export async function request(path, method = "GET", signal = undefined) {
   for (;;) {
-    const sent = sessionStorage.getItem(KEY);
-    // With the page's `no-referrer` policy, some browsers send `Origin: null`, which the gateway treats as another site.
+    const sent = sessionStorage.getItem(TOKEN_KEY);
+    // With the page's `no-referrer` policy, some browsers send `Origin: null`, which the gateway
+    // rejects as cross-site.
     const response = await fetch(path, { method, headers: headers(), signal, cache: "no-store", referrerPolicy: "same-origin" });
     if (response.status === 401) {
-      // Another answer may have brought the token meanwhile.
-      if (sent !== sessionStorage.getItem(KEY)) continue;
+      // Another request may have obtained a token in the meantime.
+      if (sent !== sessionStorage.getItem(TOKEN_KEY)) continue;
       forgetToken();
-      if (await token(sent ? "The gateway rejected that token." : "This gateway requires an admin token.")) continue;
+      if (await requestToken(sent ? "The gateway rejected that token." : "This gateway requires an admin token.")) continue;
     }
     if (response.ok) return response.json();
-    throw new Problem(response.status, await response.json().catch(() => null));
+    throw new ApiError(response.status, await response.json().catch(() => null));
   }
 }
 
-const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
+const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
-/** Hears events for ever; after a cut it goes on where it was. `EventSource` could not send the token. */
-export async function listen(hear, onLine) {
-  let last = null;
-  let wait = 500;
+/**
+ * Reads the event stream forever, and resumes it after a disconnect.
+ * `EventSource` is not used because it cannot send the token.
+ */
+export async function streamEvents(onEvent, onConnectionChange) {
+  let lastEventId = null;
+  let delay = 500;
   for (;;) {
     try {
-      const response = await fetch("/api/v1/events", { headers: headers(last ? { "last-event-id": last } : {}), cache: "no-store" });
-      if (!response.ok) throw new Problem(response.status, null);
-      onLine(true);
-      wait = 500;
+      const response = await fetch("/api/v1/events", { headers: headers(lastEventId ? { "last-event-id": lastEventId } : {}), cache: "no-store" });
+      if (!response.ok) throw new ApiError(response.status, null);
+      onConnectionChange(true);
+      delay = 500;
       const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-      let rest = "";
+      let buffered = "";
       for (;;) {
         const { done, value } = await reader.read();
         if (done) break;
-        const parts = (rest + value).split("\n\n");
-        rest = parts.pop();
+        const parts = (buffered + value).split("\n\n");
+        buffered = parts.pop();
         for (const part of parts) {
           const fields = Object.fromEntries(part.split("\n").map((line) => {
             const colon = line.indexOf(":");
             return [line.slice(0, colon), line.slice(colon + 1).trimStart()];
           }));
-          if (fields.id) last = fields.id;
-          if (fields.data) hear(fields.event, JSON.parse(fields.data));
+          if (fields.id) lastEventId = fields.id;
+          if (fields.data) onEvent(fields.event, JSON.parse(fields.data));
         }
       }
     } catch {
-      onLine(false);
+      onConnectionChange(false);
     }
-    await pause(wait);
-    wait = Math.min(wait * 2, 5000);
+    await sleep(delay);
+    delay = Math.min(delay * 2, 5000);
   }
 }

@@ -1,55 +1,55 @@
-// Charts in plain SVG: what comes in above the line, what goes out below it, and small lines beside numbers.
+// SVG charts: a mirrored area chart of received and delivered traffic, sparklines and stacked bars.
 
-import { h, s, rate, bytes, words } from "./dom.js";
+import { h, s, rate, bytes, humanize } from "./dom.js";
 import { protocolClass } from "./store.js";
 
-const sum = (numbers) => numbers.reduce((all, one) => all + one, 0);
+const sum = (numbers) => numbers.reduce((all, number) => all + number, 0);
 
-/** One point for each `size`, their mean. Groups begin at fixed points of time, so that the picture moves and does not flicker. */
-function fewer(values, size, beats) {
+/** Averages groups of `size` points. Groups are aligned to fixed times to avoid flicker. */
+function downsample(values, size, sampleCount) {
   if (size <= 1) return values;
-  const first = (size - ((beats - values.length) % size)) % size;
+  const first = (size - ((sampleCount - values.length) % size)) % size;
   const groups = first > 0 ? [values.slice(0, first)] : [];
-  for (let at = first; at < values.length; at += size) groups.push(values.slice(at, at + size));
+  for (let index = first; index < values.length; index += size) groups.push(values.slice(index, index + size));
   return groups.map((group) => sum(group) / group.length);
 }
 
-/** The next number that is easy to read. */
-function round(value) {
+/** Rounds up to a round number for the axis. */
+function niceCeiling(value) {
   if (value <= 0) return 1;
-  const ten = 10 ** Math.floor(Math.log10(value));
-  return [1, 1.5, 2, 3, 4, 5, 6, 8, 10].map((step) => step * ten).find((step) => step >= value);
+  const magnitude = 10 ** Math.floor(Math.log10(value));
+  return [1, 1.5, 2, 3, 4, 5, 6, 8, 10].map((step) => step * magnitude).find((step) => step >= value);
 }
 
-/** A line without axes. */
-export function spark(values, beats, kind = "") {
-  const few = fewer(values, Math.ceil(values.length / 90), beats);
-  const most = Math.max(...few, 0.001);
-  const at = (value, index) => `${((index / Math.max(1, few.length - 1)) * 100).toFixed(2)} ${(23 - (value / most) * 21).toFixed(2)}`;
-  const line = few.length > 1 ? few.map(at).join("L") : "0 23L100 23";
+/** Draws a small line chart without axes. */
+export function sparkline(values, sampleCount, kind = "") {
+  const samples = downsample(values, Math.ceil(values.length / 90), sampleCount);
+  const max = Math.max(...samples, 0.001);
+  const point = (value, index) => `${((index / Math.max(1, samples.length - 1)) * 100).toFixed(2)} ${(23 - (value / max) * 21).toFixed(2)}`;
+  const line = samples.length > 1 ? samples.map(point).join("L") : "0 23L100 23";
   return s("svg", { class: `spark ${kind}`, viewBox: "0 0 100 24", preserveAspectRatio: "none", "aria-hidden": "true" },
-    s("path", { class: "under", d: `M${line}L100 24L0 24Z` }), s("path", { class: "over", d: `M${line}` }));
+    s("path", { class: "spark-area", d: `M${line}L100 24L0 24Z` }), s("path", { class: "spark-line", d: `M${line}` }));
 }
 
-/** How many points a chart has room for: a gateway that has just begun has not much to show yet. */
-export const roomFor = (series, isDay) => {
+/** Returns the number of points on the time axis, which grows with the available history. */
+export const chartPoints = (series, isDay) => {
   const longest = Math.max(0, ...series.map(({ values }) => values.length));
   return (isDay ? [60, 360, 1440] : [120, 360, 900]).find((points) => points >= longest) ?? longest;
 };
 
-/** Areas on top of each other, `up` above the line and `down` below it. */
-export function mirror({ up, down, width, height, beats, unit, isBytes, step, points, label }) {
+/** Draws stacked areas, with the `up` series above the axis and the `down` series below it. */
+export function mirroredChart({ up, down, width, height, sampleCount, unit, isBytes, step, points, label }) {
   const [left, right, bottom] = [3.6 * unit, 0.3 * unit, 1.5 * unit];
   const size = Math.ceil(points / Math.max(30, Math.floor((width - left) / 2)));
-  const part = (series) => series.map((it) => ({ ...it, values: fewer(it.values, size, beats) }));
-  const sides = [part(up), part(down)];
+  const reduce = (series) => series.map((entry) => ({ ...entry, values: downsample(entry.values, size, sampleCount) }));
+  const sides = [reduce(up), reduce(down)];
   const length = Math.ceil(points / size);
   const tops = sides.map((series) => {
-    const totals = Array.from({ length }, (_, at) => sum(series.map(({ values }) => values[values.length - length + at] ?? 0)));
+    const totals = Array.from({ length }, (_, index) => sum(series.map(({ values }) => values[values.length - length + index] ?? 0)));
     return Math.max(0, ...totals);
   });
   // Headroom for the labels inside the chart.
-  const top = round(Math.max(...tops) * 1.3);
+  const top = niceCeiling(Math.max(...tops) * 1.3);
   const middle = (height - bottom) / 2;
   const x = (index) => left + ((width - left - right) * index) / Math.max(1, length - 1);
   const y = (value, side) => middle + (side === 0 ? -1 : 1) * (value / top) * (middle - 0.6 * unit);
@@ -62,12 +62,12 @@ export function mirror({ up, down, width, height, beats, unit, isBytes, step, po
       return s("path", { class: `area ${protocolClass(name)}`, "data-key": `${side} ${name}`, d: `M${over.join("L")}L${under.join("L")}Z` });
     });
   });
-  const say = (value) => (isBytes ? bytes(value) : rate(value));
+  const format = (value) => (isBytes ? bytes(value) : rate(value));
   const ticks = [[top, 0], [0, 0], [top, 1]].flatMap(([value, side]) => {
-    const at = y(value, side);
+    const level = y(value, side);
     return [
-      s("path", { class: value === 0 ? "axis" : "grid", d: `M${left} ${at.toFixed(1)}H${(width - right).toFixed(1)}` }),
-      s("text", { class: "tick", x: left - 0.4 * unit, y: at + 0.3 * unit, "text-anchor": "end" }, say(value)),
+      s("path", { class: value === 0 ? "axis" : "grid", d: `M${left} ${level.toFixed(1)}H${(width - right).toFixed(1)}` }),
+      s("text", { class: "tick", x: left - 0.4 * unit, y: level + 0.3 * unit, "text-anchor": "end" }, format(value)),
     ];
   });
   const span = points * step;
@@ -82,11 +82,11 @@ export function mirror({ up, down, width, height, beats, unit, isBytes, step, po
     s("text", { class: "side", x: left + 0.5 * unit, y: height - bottom - 0.8 * unit }, "delivered"));
 }
 
-/** One bar of parts, as long as its sum beside the longest one. */
+/** Draws a stacked bar whose length is its total relative to `longest`. */
 export function bar(parts, longest) {
   const all = sum(parts.map(([, value]) => value));
   return h("div", { class: "bar", style: { width: `${Math.max(1.5, (all / Math.max(1, longest)) * 100).toFixed(2)}%` } },
     parts.map(([name, value]) => h("span", { class: `part ${name}`, "data-key": name, title: `${name.replaceAll("_", " ")}: ${value}`, style: { "flex-grow": value } })));
 }
 
-export const legend = (names, label = words) => h("ul", { class: "legend" }, names.map((name) => h("li", { "data-key": name }, h("i", { class: protocolClass(name) }), label(name))));
+export const legend = (names, label = humanize) => h("ul", { class: "legend" }, names.map((name) => h("li", { "data-key": name }, h("i", { class: protocolClass(name) }), label(name))));

@@ -1,85 +1,86 @@
-// Making elements, and bringing what is on the page to what it should be: an element that stays keeps its focus, its selection and
-// its running animation.
+// DOM helpers and number formatting. The page is updated by patching existing elements, so they
+// keep their focus, selection and running animations.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-function make(node, attributes, children) {
+function build(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value === null || value === undefined || value === false) continue;
-    // The policy of the page forbids style attributes; the object model is allowed.
-    if (name === "style") for (const [key, to] of Object.entries(value)) node.style.setProperty(key, to);
+    // The content security policy forbids style attributes, but allows the CSSOM.
+    if (name === "style") for (const [property, setting] of Object.entries(value)) node.style.setProperty(property, setting);
     else node.setAttribute(name, value === true ? "" : String(value));
   }
   node.append(...children.flat(3).filter((child) => child !== null && child !== undefined && child !== false));
   return node;
 }
 
-export const h = (tag, attributes, ...children) => make(document.createElement(tag), attributes, children);
-export const s = (tag, attributes, ...children) => make(document.createElementNS(SVG, tag), attributes, children);
+/** `h` creates an HTML element, and `s` an SVG element. */
+export const h = (tag, attributes, ...children) => build(document.createElement(tag), attributes, children);
+export const s = (tag, attributes, ...children) => build(document.createElementNS(SVG, tag), attributes, children);
 
 const keyOf = (node) => node.nodeType === Node.ELEMENT_NODE ? node.getAttribute("data-key") : null;
-const isLike = (old, wanted) => old.nodeName === wanted.nodeName && keyOf(old) === keyOf(wanted);
+const isSameElement = (old, next) => old.nodeName === next.nodeName && keyOf(old) === keyOf(next);
 
-function morph(old, wanted) {
+function morph(old, next) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
-    if (old.data !== wanted.data) old.data = wanted.data;
+    if (old.data !== next.data) old.data = next.data;
     return;
   }
   for (const { name } of [...old.attributes]) {
-    if (name !== "style" && !wanted.hasAttribute(name)) old.removeAttribute(name);
+    if (name !== "style" && !next.hasAttribute(name)) old.removeAttribute(name);
   }
-  for (const { name, value } of wanted.attributes) {
+  for (const { name, value } of next.attributes) {
     if (name !== "style" && old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  if (old.style.cssText !== wanted.style.cssText) old.style.cssText = wanted.style.cssText;
-  // What somebody is typing is theirs.
-  if (old.nodeName !== "INPUT" && old.nodeName !== "TEXTAREA") fill(old, [...wanted.childNodes]);
+  if (old.style.cssText !== next.style.cssText) old.style.cssText = next.style.cssText;
+  // Do not overwrite user input.
+  if (old.nodeName !== "INPUT" && old.nodeName !== "TEXTAREA") patchChildren(old, [...next.childNodes]);
 }
 
-/** Brings the children of `parent` to what `wanted` says. */
-export function fill(parent, wanted) {
-  const nodes = wanted.flat(3).filter(Boolean).map((it) => (it instanceof Node ? it : document.createTextNode(it)));
+/** Updates the children of `parent` to match `next`, reusing elements by `data-key`. */
+export function patchChildren(parent, next) {
+  const nodes = next.flat(3).filter(Boolean).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
   const keyed = new Map([...parent.childNodes].map((node) => [keyOf(node), node]).filter(([key]) => key));
-  let at = parent.firstChild;
+  let cursor = parent.firstChild;
   for (const node of nodes) {
     const key = keyOf(node);
-    const known = key ? keyed.get(key) : at;
-    if (known && isLike(known, node)) {
-      if (known === at) at = at.nextSibling;
-      else parent.insertBefore(known, at);
-      morph(known, node);
+    const existing = key ? keyed.get(key) : cursor;
+    if (existing && isSameElement(existing, node)) {
+      if (existing === cursor) cursor = cursor.nextSibling;
+      else parent.insertBefore(existing, cursor);
+      morph(existing, node);
     } else {
-      parent.insertBefore(node, at);
+      parent.insertBefore(node, cursor);
     }
   }
-  while (at) {
-    const next = at.nextSibling;
-    at.remove();
-    at = next;
+  while (cursor) {
+    const sibling = cursor.nextSibling;
+    cursor.remove();
+    cursor = sibling;
   }
 }
 
-// --- numbers as people read them ---
+// --- Number formatting ---
 
-const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const integerFormat = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 
-export const count = (value) => whole.format(value ?? 0);
-export const brief = (value) => (Math.abs(value) < 10_000 ? whole.format(value ?? 0) : short.format(value));
+export const count = (value) => integerFormat.format(value ?? 0);
+export const compact = (value) => (Math.abs(value) < 10_000 ? integerFormat.format(value ?? 0) : compactFormat.format(value));
 
-/** A rate: one decimal while it is small, because 0.4 a second is not nothing. */
+/** Formats a rate, with one decimal below 10 so that a low rate does not show as 0. */
 export function rate(value) {
   if (!value) return "0";
   if (value < 0.05) return "<0.1";
-  return value < 10 ? value.toFixed(1).replace(/\.0$/, "") : brief(value);
+  return value < 10 ? value.toFixed(1).replace(/\.0$/, "") : compact(value);
 }
 
 export function bytes(value) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
-  let left = value ?? 0;
-  while (left >= 1024 && unit < units.length - 1) [left, unit] = [left / 1024, unit + 1];
-  return `${left < 10 && unit > 0 ? left.toFixed(1) : Math.round(left)} ${units[unit]}`;
+  let scaled = value ?? 0;
+  while (scaled >= 1024 && unit < units.length - 1) [scaled, unit] = [scaled / 1024, unit + 1];
+  return `${scaled < 10 && unit > 0 ? scaled.toFixed(1) : Math.round(scaled)} ${units[unit]}`;
 }
 
 export function time(seconds) {
@@ -91,4 +92,4 @@ export function time(seconds) {
   return `${Math.round(seconds / 86_400)} days`;
 }
 
-export const words = (text) => String(text ?? "").replaceAll("_", " ");
+export const humanize = (text) => String(text ?? "").replaceAll("_", " ");

@@ -1,88 +1,88 @@
-// The first view: is everything well, what moves, what is lost, and does the sum agree.
+// The overview: alarms, throughput, topology, drops and message totals.
 
-import { h, brief, bytes, count, rate, time, words } from "./dom.js";
-import { bar, legend, mirror, roomFor, spark } from "./chart.js";
-import { picture, sign } from "./picture.js";
-import { byProtocol, known, lostOf, protocolName, routes, sum } from "./store.js";
+import { h, compact, bytes, count, rate, time, humanize } from "./dom.js";
+import { bar, legend, mirroredChart, chartPoints, sparkline } from "./chart.js";
+import { topologyDiagram, stateIcon } from "./picture.js";
+import { ratesByProtocol, store, droppedTotal, protocolName, routes, sum } from "./store.js";
 
-/** What the person chose: seconds or minutes, messages or bytes. */
-export const chosen = { past: "quarter", unit: "messages" };
+/** The selected time range and unit of the charts. */
+export const chartOptions = { past: "recent", unit: "messages" };
 
 const total = (name) => {
-  const all = [...known.tracks.values()].map((track) => track[name]);
+  const all = [...store.histories.values()].map((track) => track[name]);
   const length = Math.max(0, ...all.map((values) => values.length));
-  return Array.from({ length }, (_, at) => sum(all.map((values) => values[at - length + values.length] ?? 0)));
+  return Array.from({ length }, (_, index) => sum(all.map((values) => values[index - length + values.length] ?? 0)));
 };
 
-const card = (name, value, unit, more, line) =>
-  h("div", { class: "card", "data-key": name }, h("dt", {}, name), h("dd", {}, h("b", {}, value), unit && h("span", {}, ` ${unit}`), more && h("small", {}, more), line));
+const card = (name, value, unit, detail, line) =>
+  h("div", { class: "card", "data-key": name }, h("dt", {}, name), h("dd", {}, h("b", {}, value), unit && h("span", {}, ` ${unit}`), detail && h("small", {}, detail), line));
 
 function cards() {
   const all = routes();
   const [received, delivered, dropped] = ["received", "delivered", "dropped"].map(total);
-  const minute = [...known.tracks.values()].flatMap((track) => track.lost).filter((lost) => lost.ago < 60);
-  const lost = sum(minute.map((it) => it.messages));
-  const waiting = sum(all.map((route) => route.queued + route.in_flight));
+  const minute = [...store.histories.values()].flatMap((track) => track.lost).filter((lost) => lost.ago < 60);
+  const lost = sum(minute.map((drop) => drop.messages));
+  const pending = sum(all.map((route) => route.queued + route.in_flight));
   const oldest = Math.max(0, ...all.map((route) => route.oldest_age_seconds));
-  const dead = sum(all.map((route) => route.dead_letters));
+  const deadLetters = sum(all.map((route) => route.dead_letters));
   const now = (name) => bytes(total(name).at(-1) ?? 0);
   return h("dl", { class: "cards" },
-    card("Received", rate(received.at(-1)), "msg/s", `${now("received_bytes")}/s`, spark(received, known.beats)),
-    card("Delivered", rate(delivered.at(-1)), "msg/s", `${now("delivered_bytes")}/s`, spark(delivered, known.beats)),
-    card("Dropped in the last minute", brief(lost), "", `${brief(sum(all.map(lostOf)))} since startup`, dropped.some(Boolean) && spark(dropped, known.beats, "bad")),
-    card("Pending", brief(waiting), "", waiting > 0 ? `oldest: ${time(oldest)}` : "no backlog"),
-    card("Dead letters", brief(dead), "", dead > 0 ? h("a", { href: "#deadletters" }, "View dead letters") : "none"));
+    card("Received", rate(received.at(-1)), "msg/s", `${now("received_bytes")}/s`, sparkline(received, store.sampleCount)),
+    card("Delivered", rate(delivered.at(-1)), "msg/s", `${now("delivered_bytes")}/s`, sparkline(delivered, store.sampleCount)),
+    card("Dropped in the last minute", compact(lost), "", `${compact(sum(all.map(droppedTotal)))} since startup`, dropped.some(Boolean) && sparkline(dropped, store.sampleCount, "bad")),
+    card("Pending", compact(pending), "", pending > 0 ? `oldest: ${time(oldest)}` : "no backlog"),
+    card("Dead letters", compact(deadLetters), "", deadLetters > 0 ? h("a", { href: "#deadletters" }, "View dead letters") : "none"));
 }
 
 function alarms() {
-  const all = known.status.alarms;
+  const all = store.status.alarms;
   if (all.length === 0) return null;
   return h("section", { class: "alarms", "data-key": "alarms", "aria-label": "Alarms" }, h("ul", {},
-    all.map((alarm) => h("li", { "data-key": `${alarm.code} ${alarm.subject}` }, sign("blocked"), h("b", {}, alarm.subject), ` ${alarm.message}`, h("small", {}, words(alarm.code))))));
+    all.map((alarm) => h("li", { "data-key": `${alarm.code} ${alarm.subject}` }, stateIcon("blocked"), h("b", {}, alarm.subject), ` ${alarm.message}`, h("small", {}, humanize(alarm.code))))));
 }
 
 const choice = (name, value, text) =>
-  h("button", { type: "button", "data-act": "choose", "data-name": name, "data-value": value, "aria-pressed": String(chosen[name] === value) }, text);
+  h("button", { type: "button", "data-action": "choose", "data-name": name, "data-value": value, "aria-pressed": String(chartOptions[name] === value) }, text);
 
 function rates(width, unit) {
-  const isDay = chosen.past === "day";
-  const isBytes = chosen.unit === "bytes";
-  const tracks = isDay ? known.day ?? new Map() : known.tracks;
+  const isDay = chartOptions.past === "day";
+  const isBytes = chartOptions.unit === "bytes";
+  const histories = isDay ? store.day ?? new Map() : store.histories;
   const suffix = isBytes ? "_bytes" : "";
-  const [up, down] = [byProtocol(tracks, `received${suffix}`), byProtocol(tracks, `delivered${suffix}`)];
+  const [up, down] = [ratesByProtocol(histories, `received${suffix}`), ratesByProtocol(histories, `delivered${suffix}`)];
   const now = (series) => series.map(({ name, values }) => `${protocolName(name)} ${isBytes ? bytes(values.at(-1)) : rate(values.at(-1))}`).join(", ") || "none";
   const label = `${isBytes ? "Bytes" : "Messages"} per second by protocol. Received: ${now(up)}. Delivered: ${now(down)}.`;
   const names = [...new Set([...up, ...down].map(({ name }) => name))];
   return h("section", { class: "panel", "data-key": "rates" },
     h("header", {}, h("h2", {}, "Throughput by protocol"), h("div", { class: "choices", role: "group", "aria-label": "Chart options" },
-      choice("unit", "messages", "msg/s"), choice("unit", "bytes", "bytes/s"), choice("past", "quarter", "15 min"), choice("past", "day", "24 h"))),
-    mirror({ up, down, width, height: 13 * unit, beats: isDay ? 0 : known.beats, unit, isBytes, step: isDay ? 60 : 1, points: roomFor([...up, ...down], isDay), label }),
+      choice("unit", "messages", "msg/s"), choice("unit", "bytes", "bytes/s"), choice("past", "recent", "15 min"), choice("past", "day", "24 h"))),
+    mirroredChart({ up, down, width, height: 13 * unit, sampleCount: isDay ? 0 : store.sampleCount, unit, isBytes, step: isDay ? 60 : 1, points: chartPoints([...up, ...down], isDay), label }),
     legend(names, protocolName));
 }
 
 function drops() {
-  const tracks = chosen.past === "day" ? known.day ?? new Map() : known.tracks;
+  const histories = chartOptions.past === "day" ? store.day ?? new Map() : store.histories;
   const rows = routes().map((route) => {
     const causes = new Map();
-    for (const { cause, messages } of tracks.get(route.name)?.lost ?? []) causes.set(cause, (causes.get(cause) ?? 0) + messages);
+    for (const { cause, messages } of histories.get(route.name)?.lost ?? []) causes.set(cause, (causes.get(cause) ?? 0) + messages);
     return { name: route.name, causes: [...causes].sort((a, b) => b[1] - a[1]) };
   }).filter((row) => row.causes.length > 0);
   if (rows.length === 0) return null;
-  const of = (row) => sum(row.causes.map(([, messages]) => messages));
-  const longest = Math.max(...rows.map(of));
+  const rowTotal = (row) => sum(row.causes.map(([, messages]) => messages));
+  const longest = Math.max(...rows.map(rowTotal));
   const causes = [...new Set(rows.flatMap((row) => row.causes.map(([cause]) => cause)))];
   return h("section", { class: "panel", "data-key": "drops" },
-    h("header", {}, h("h2", {}, "Dropped messages by cause"), h("small", {}, chosen.past === "day" ? "last 24 hours" : "last 15 minutes")),
-    h("ul", { class: "bars" }, rows.sort((a, b) => of(b) - of(a)).map((row) => h("li", { "data-key": row.name, "data-drops": row.name },
-      h("a", { href: `#routes/${encodeURIComponent(row.name)}` }, row.name), bar(row.causes, longest), h("span", { class: "number" }, count(of(row)))))), legend(causes));
+    h("header", {}, h("h2", {}, "Dropped messages by cause"), h("small", {}, chartOptions.past === "day" ? "last 24 hours" : "last 15 minutes")),
+    h("ul", { class: "bars" }, rows.sort((a, b) => rowTotal(b) - rowTotal(a)).map((row) => h("li", { "data-key": row.name, "data-drops": row.name },
+      h("a", { href: `#routes/${encodeURIComponent(row.name)}` }, row.name), bar(row.causes, longest), h("span", { class: "number" }, count(rowTotal(row)))))), legend(causes));
 }
 
 const COLUMNS = [["received", "Received"], ["delivered", "Delivered"], ["filtered", "Filtered"], ["dropped", "Dropped"], ["dead_lettered", "Dead-lettered"], ["expired", "Expired"], ["requeued", "Requeued"], ["waiting", "Pending"]];
 
-/** The law that every message ends in one place: since startup; Unaccounted should be 0. */
-export function conservation(all) {
-  const value = (route, name) => (name === "dropped" ? lostOf(route) : name === "waiting" ? route.in_flight + route.queued : route[name]);
-  return h("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": "Message totals by route" }, h("table", { class: "law" },
+/** Shows each route's message totals since startup. Unaccounted should be 0. */
+export function totalsTable(all) {
+  const value = (route, name) => (name === "dropped" ? droppedTotal(route) : name === "waiting" ? route.in_flight + route.queued : route[name]);
+  return h("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": "Message totals by route" }, h("table", { class: "totals" },
     h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Route"), COLUMNS.map(([, title]) => h("th", { scope: "col", class: "number" }, title)), h("th", { scope: "col", class: "number" }, "Unaccounted"))),
     h("tbody", {}, all.map((route) => h("tr", { "data-key": route.name },
       h("th", { scope: "row" }, h("a", { href: `#routes/${encodeURIComponent(route.name)}` }, route.name)),
@@ -91,17 +91,18 @@ export function conservation(all) {
 }
 
 export function overview(width, unit) {
-  // One column on a telephone, two below the picture on a desk, and beside it on a wall.
-  const isWall = width > 120 * unit;
-  const inner = (isWall ? width * 0.58 : width) - 2 * unit;
+  // One column on a phone. On a desktop the charts are below the diagram, and on a very wide
+  // screen beside it.
+  const isWide = width > 120 * unit;
+  const inner = (isWide ? width * 0.58 : width) - 2 * unit;
   const dropped = drops();
-  const half = isWall ? width * 0.42 - 3 * unit : dropped && width > 70 * unit ? (width - unit) / 2 - 2 * unit : inner;
-  const drawn = h("section", { class: "panel", "data-key": "picture" }, h("header", {}, h("h2", {}, "Topology"), h("small", {}, "source → route → destination; line width shows the message rate")), picture(inner, unit));
+  const half = isWide ? width * 0.42 - 3 * unit : dropped && width > 70 * unit ? (width - unit) / 2 - 2 * unit : inner;
+  const topologyPanel = h("section", { class: "panel", "data-key": "topology" }, h("header", {}, h("h2", {}, "Topology"), h("small", {}, "source → route → destination; line width shows the message rate")), topologyDiagram(inner, unit));
   const pair = h("div", { class: "pair", "data-key": "pair" }, rates(half, unit), dropped);
   return [
     alarms(),
     cards(),
-    isWall ? h("div", { class: "wall", "data-key": "wall" }, drawn, pair) : [drawn, pair],
-    h("section", { class: "panel", "data-key": "law" }, h("header", {}, h("h2", {}, "Message totals"), h("small", {}, "since startup; Unaccounted should be 0")), conservation(routes())),
+    isWide ? h("div", { class: "wide", "data-key": "wide" }, topologyPanel, pair) : [topologyPanel, pair],
+    h("section", { class: "panel", "data-key": "totals" }, h("header", {}, h("h2", {}, "Message totals"), h("small", {}, "since startup; Unaccounted should be 0")), totalsTable(routes())),
   ];
 }

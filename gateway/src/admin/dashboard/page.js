@@ -1,117 +1,118 @@
-// The page: its head, its views, its keys, and what its buttons do.
+// Entry point of the dashboard: header, navigation, dialogs, actions and keyboard shortcuts.
 
-import { ask, forgetToken, hasToken, onTokenWanted } from "./api.js";
-import { fill, h, time } from "./dom.js";
-import { connections, deadLetters, filter, oneRoute, refusals, routeList, sessions } from "./lists.js";
-import { chosen, overview } from "./overview.js";
+import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
+import { patchChildren, h, time } from "./dom.js";
+import { connections, deadLetters, filter, routeDetail, rejections, routeList, sessions } from "./lists.js";
+import { chartOptions, overview } from "./overview.js";
 import { toggleGroup } from "./picture.js";
-import { begin, known, loadDay, look, want } from "./store.js";
+import { start, store, loadDay, refresh, setActiveLists } from "./store.js";
 
 const VIEWS = [
   { id: "", title: "Overview", lists: [], draw: overview },
   { id: "routes", title: "Routes", lists: [], draw: routeList },
   { id: "connections", title: "Connections", lists: ["listeners", "peers"], draw: connections },
   { id: "sessions", title: "Sessions", lists: ["sessions"], draw: sessions },
-  { id: "refusals", title: "Rejections", lists: ["refusals"], draw: refusals },
+  { id: "refusals", title: "Rejections", lists: ["refusals"], draw: rejections },
   { id: "deadletters", title: "Dead letters", lists: ["deadletters"], draw: deadLetters },
 ];
 
 const $ = (id) => document.getElementById(id);
-const place = () => {
+const currentView = () => {
   const [id, ...rest] = location.hash.slice(1).split("/");
   return { view: VIEWS.find((view) => view.id === id) ?? VIEWS[0], name: rest.length > 0 ? decodeURIComponent(rest.join("/")) : null };
 };
 
-// --- drawing ---
+// --- Rendering ---
 
 function header() {
-  const it = known.status;
-  const finger = it.fingerprint.replace("sha256:", "");
+  const status = store.status;
+  const fingerprint = status.fingerprint.replace("sha256:", "");
   return [
-    h("a", { class: "brand", href: "#" }, h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }), h("h1", {}, it.name)),
-    h("span", { class: `ready ${it.state}`, "data-key": "state" }, it.state),
-    h("dl", {}, [["Uptime", time(it.uptime_seconds)], ["Version", it.version], ["Config generation", String(it.generation)]].map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value))),
-      h("div", { "data-key": "key" }, h("dt", {}, "Fingerprint"), h("dd", {}, h("button", { type: "button", class: "quiet", "data-act": "key", "data-name": it.fingerprint, title: "Show the full fingerprint" }, `${finger.slice(0, 8)}…`)))),
-    h("div", { class: "tools" }, hasToken() && h("button", { type: "button", class: "quiet", "data-act": "forget" }, "Sign out"),
-      h("button", { type: "button", class: "quiet", "data-act": "theme", "aria-label": "Toggle dark mode" }, "◐"), h("button", { type: "button", class: "quiet", "data-act": "help", "aria-label": "Keyboard shortcuts" }, "?")),
+    h("a", { class: "brand", href: "#" }, h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }), h("h1", {}, status.name)),
+    h("span", { class: `ready ${status.state}`, "data-key": "state" }, status.state),
+    h("dl", {}, [["Uptime", time(status.uptime_seconds)], ["Version", status.version], ["Config generation", String(status.generation)]].map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value))),
+      h("div", { "data-key": "key" }, h("dt", {}, "Fingerprint"), h("dd", {}, h("button", { type: "button", class: "quiet", "data-action": "key", "data-name": status.fingerprint, title: "Show the full fingerprint" }, `${fingerprint.slice(0, 8)}…`)))),
+    h("div", { class: "tools" }, hasToken() && h("button", { type: "button", class: "quiet", "data-action": "forget" }, "Sign out"),
+      h("button", { type: "button", class: "quiet", "data-action": "theme", "aria-label": "Toggle dark mode" }, "◐"), h("button", { type: "button", class: "quiet", "data-action": "help", "aria-label": "Keyboard shortcuts" }, "?")),
   ];
 }
 
-let drawing = 0;
+let frameRequest = 0;
 
 function draw() {
-  cancelAnimationFrame(drawing);
-  drawing = requestAnimationFrame(() => {
-    const off = known.onLine ? "" : "Cannot reach the gateway. Showing the last known state while reconnecting.";
-    $("offline").hidden = off === "";
-    if ($("offline").textContent !== off) $("offline").textContent = off;
-    if (!known.status) return;
-    const { view, name } = place();
-    document.title = `${known.status.alarms.length > 0 ? `(${known.status.alarms.length}) ` : ""}${known.status.name} · weida gateway`;
-    fill($("header"), header());
-    fill($("tabs"), VIEWS.map((it) => h("a", { href: `#${it.id}`, "data-key": it.title, "aria-current": it === view ? "page" : null }, it.title)));
+  cancelAnimationFrame(frameRequest);
+  frameRequest = requestAnimationFrame(() => {
+    const notice = store.online ? "" : "Cannot reach the gateway. Showing the last known state while reconnecting.";
+    $("offline").hidden = notice === "";
+    if ($("offline").textContent !== notice) $("offline").textContent = notice;
+    if (!store.status) return;
+    const { view, name } = currentView();
+    document.title = `${store.status.alarms.length > 0 ? `(${store.status.alarms.length}) ` : ""}${store.status.name} · weida gateway`;
+    patchChildren($("header"), header());
+    patchChildren($("tabs"), VIEWS.map((tab) => h("a", { href: `#${tab.id}`, "data-key": tab.title, "aria-current": tab === view ? "page" : null }, tab.title)));
     const main = $("main");
     const unit = parseFloat(getComputedStyle(document.documentElement).fontSize);
     const width = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft);
-    // A page that is not shown yet has no width; its first one draws it.
+    // A hidden page has no width. The resize observer redraws it once it is shown.
     if (width < 10 * unit) return;
-    fill(main, [name && view.id === "routes" ? oneRoute(name, width, unit) : view.draw(width, unit)].flat(2).filter(Boolean));
+    patchChildren(main, [name && view.id === "routes" ? routeDetail(name, width, unit) : view.draw(width, unit)].flat(2).filter(Boolean));
   });
 }
 
-function go() {
-  want(place().view.lists);
+function navigate() {
+  setActiveLists(currentView().view.lists);
   draw();
   scrollTo(0, 0);
 }
 
-// --- dialogs: one place, and it gives back what was answered ---
+// --- Dialogs and actions ---
 
+/** Shows a modal dialog, and resolves to the value of the button that closed it. */
 function dialog(title, content, buttons) {
-  const box = $("dialog");
-  box.replaceChildren(h("form", { method: "dialog" }, h("h2", { id: "dialog-title" }, title), content, h("p", { class: "acts" }, buttons.map(([value, text, kind]) => h("button", { value, class: kind }, text)))));
-  box.returnValue = "";
-  box.showModal();
-  return new Promise((resolve) => box.addEventListener("close", () => resolve(box.returnValue), { once: true }));
+  const element = $("dialog");
+  element.replaceChildren(h("form", { method: "dialog" }, h("h2", { id: "dialog-title" }, title), content, h("p", { class: "actions" }, buttons.map(([value, text, kind]) => h("button", { value, class: kind }, text)))));
+  element.returnValue = "";
+  element.showModal();
+  return new Promise((resolve) => element.addEventListener("close", () => resolve(element.returnValue), { once: true }));
 }
 
-onTokenWanted(async (reason) => {
+onTokenRequired(async (reason) => {
   const input = h("input", { type: "password", id: "token", autocomplete: "off", autofocus: true });
   const answer = await dialog("Authentication required", [h("p", {}, `${reason} The token is stored only in this browser tab.`), h("label", { for: "token" }, "Admin token"), input], [["ok", "Sign in", "main"], ["", "Cancel", ""]]);
   return answer === "ok" && input.value !== "" ? input.value : null;
 });
 
-function say(text, isBad = false) {
-  const line = h("p", { class: isBad ? "bad" : "" }, text);
-  $("said").replaceChildren(line);
+function toast(text, isError = false) {
+  const line = h("p", { class: isError ? "bad" : "" }, text);
+  $("toast").replaceChildren(line);
   setTimeout(() => line.remove(), 8000);
 }
 
-const part = encodeURIComponent;
-const sure = async (title, text, yes) => (await dialog(title, h("p", {}, text), [["yes", yes, "danger"], ["", "Cancel", ""]])) === "yes";
+const encode = encodeURIComponent;
+const confirmAction = async (title, text, confirmLabel) => (await dialog(title, h("p", {}, text), [["yes", confirmLabel, "danger"], ["", "Cancel", ""]])) === "yes";
 
-const ACTS = {
-  pause: (name) => ask(`/api/v1/routes/${part(name)}:pause`, "POST").then(() => `Paused route ${name}.`),
-  resume: (name) => ask(`/api/v1/routes/${part(name)}:resume`, "POST").then(() => `Resumed route ${name}.`),
-  reconnect: (name) => ask(`/api/v1/brokers/${part(name)}:reconnect`, "POST").then(() => `Reconnecting to ${name}.`),
-  end: async (name) => (await sure("Disconnect this client?", "The client can reconnect immediately. A persistent session is kept.", "Disconnect")) && ask(`/api/v1/sessions/${part(name)}`, "DELETE").then((it) => (it.ended > 0 ? "Client disconnected." : "The client was already disconnected.")),
-  replay: (id) => ask(`/api/v1/deadletters/${part(id)}:replay`, "POST").then(() => "Message queued for replay."),
-  "replay-all": (name) => ask(`/api/v1/deadletters:replay?route=${part(name)}`, "POST").then((it) => `Messages queued for replay: ${it.messages}.`),
-  discard: async (id) => (await sure("Discard this message?", "This cannot be undone.", "Discard")) && ask(`/api/v1/deadletters/${part(id)}`, "DELETE").then(() => "Message discarded."),
+const ACTIONS = {
+  pause: (name) => request(`/api/v1/routes/${encode(name)}:pause`, "POST").then(() => `Paused route ${name}.`),
+  resume: (name) => request(`/api/v1/routes/${encode(name)}:resume`, "POST").then(() => `Resumed route ${name}.`),
+  reconnect: (name) => request(`/api/v1/brokers/${encode(name)}:reconnect`, "POST").then(() => `Reconnecting to ${name}.`),
+  end: async (name) => (await confirmAction("Disconnect this client?", "The client can reconnect immediately. A persistent session is kept.", "Disconnect")) && request(`/api/v1/sessions/${encode(name)}`, "DELETE").then((result) => (result.ended > 0 ? "Client disconnected." : "The client was already disconnected.")),
+  replay: (id) => request(`/api/v1/deadletters/${encode(id)}:replay`, "POST").then(() => "Message queued for replay."),
+  "replay-all": (name) => request(`/api/v1/deadletters:replay?route=${encode(name)}`, "POST").then((result) => `Messages queued for replay: ${result.messages}.`),
+  discard: async (id) => (await confirmAction("Discard this message?", "This cannot be undone.", "Discard")) && request(`/api/v1/deadletters/${encode(id)}`, "DELETE").then(() => "Message discarded."),
   payload: async (id) => {
-    const it = await ask(`/api/v1/deadletters/${part(id)}?payload=1`);
-    const text = it.payload ?? it.payload_hex ?? "";
-    await dialog(it.topic, [h("pre", { tabindex: "0" }, text.slice(0, 65_536)), it.meta.length > 0 && h("dl", { class: "facts" }, it.meta.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))], [["", "Close", "main"]]);
+    const deadLetter = await request(`/api/v1/deadletters/${encode(id)}?payload=1`);
+    const text = deadLetter.payload ?? deadLetter.payload_hex ?? "";
+    await dialog(status.topic, [h("pre", { tabindex: "0" }, text.slice(0, 65_536)), status.meta.length > 0 && h("dl", { class: "details" }, status.meta.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))], [["", "Close", "main"]]);
   },
   key: (key) => dialog("Gateway fingerprint", [h("p", {}, "weida peers identify this gateway by the fingerprint of its public key. Add it to their trust list."), h("pre", { tabindex: "0" }, key)], [["", "Close", "main"]]),
-  help: () => dialog("Keyboard shortcuts", h("dl", { class: "facts" }, [...VIEWS.map((view, at) => [String(at + 1), view.title]), ["/", "Filter the list"], ["t", "Toggle dark mode"], ["?", "Show keyboard shortcuts"], ["Esc", "Close the dialog"]].map(([key, what]) => h("div", {}, h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)))), [["", "Close", "main"]]),
+  help: () => dialog("Keyboard shortcuts", h("dl", { class: "details" }, [...VIEWS.map((view, index) => [String(index + 1), view.title]), ["/", "Filter the list"], ["t", "Toggle dark mode"], ["?", "Show keyboard shortcuts"], ["Esc", "Close the dialog"]].map(([key, description]) => h("div", {}, h("dt", {}, h("kbd", {}, key)), h("dd", {}, description)))), [["", "Close", "main"]]),
   theme: () => setTheme(isDark() ? "light" : "dark"),
   forget: forgetToken,
   group: toggleGroup,
   sort: (name) => void (filter.sort = name),
   choose: (name, value) => {
-    chosen[name] = value;
-    if (chosen.past === "day") loadDay().catch((error) => say(error.message, true));
+    chartOptions[name] = value;
+    if (chartOptions.past === "day") loadDay().catch((error) => toast(error.message, true));
   },
 };
 
@@ -123,16 +124,16 @@ function setTheme(theme) {
 }
 
 document.addEventListener("click", async (event) => {
-  const button = event.target.closest("[data-act]");
+  const button = event.target.closest("[data-action]");
   if (!button) return;
   try {
-    const said = await ACTS[button.dataset.act](button.dataset.name, button.dataset.value);
-    if (typeof said === "string") {
-      say(said);
-      await look();
+    const message = await ACTIONS[button.dataset.action](button.dataset.name, button.dataset.value);
+    if (typeof message === "string") {
+      toast(message);
+      await refresh();
     }
   } catch (error) {
-    say(error.message, true);
+    toast(error.message, true);
   }
   draw();
 });
@@ -148,8 +149,8 @@ document.addEventListener("keydown", (event) => {
   const view = VIEWS[Number(event.key) - 1];
   if (view) location.hash = view.id;
   else if (event.key === "/") $("filter")?.focus();
-  else if (event.key === "t") ACTS.theme();
-  else if (event.key === "?") ACTS.help();
+  else if (event.key === "t") ACTIONS.theme();
+  else if (event.key === "?") ACTIONS.help();
   else return;
   event.preventDefault();
 });
@@ -160,8 +161,8 @@ addEventListener("hashchange", () => {
   filter.text = "";
   const input = $("filter");
   if (input) input.value = "";
-  go();
+  navigate();
 });
 new ResizeObserver(draw).observe($("main"));
-setInterval(() => chosen.past === "day" && loadDay().catch(() => {}), 60_000);
-begin(draw).then(go);
+setInterval(() => chartOptions.past === "day" && loadDay().catch(() => {}), 60_000);
+start(draw).then(navigate);

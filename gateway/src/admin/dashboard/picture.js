@@ -1,14 +1,15 @@
-// The picture: who is joined to whom, how much moves, and where something is lost. Lines are drawn, boxes are links.
+// The topology diagram: sources, routes and destinations, with message rates and drops.
+// The lines are SVG, and the boxes are links.
 
-import { h, s, rate, brief, words } from "./dom.js";
-import { layout, middle } from "./layout.js";
-import { known, protocolClass, protocolName, routes } from "./store.js";
+import { h, s, rate, compact, humanize } from "./dom.js";
+import { layout, routeBoxes } from "./layout.js";
+import { store, protocolClass, protocolName, routes } from "./store.js";
 
-/** Groups that were opened. */
-const open = new Set();
+/** The names of the expanded route groups. */
+const expandedGroups = new Set();
 
 export function toggleGroup(name) {
-  if (!open.delete(name)) open.add(name);
+  if (!expandedGroups.delete(name)) expandedGroups.add(name);
 }
 
 const SHAPES = {
@@ -22,58 +23,58 @@ const SHAPES = {
   broken: "M4 4l8 8M12 4l-8 8",
 };
 
-/** A state is told by its shape and its word; the colour only helps. */
-export const sign = (state) =>
-  s("svg", { class: `sign ${state}`, viewBox: "0 0 16 16", "aria-hidden": "true" }, s("path", { d: SHAPES[state] ?? SHAPES.idle }));
+/** Draws a state's icon. Each state has its own shape, so color is not the only cue. */
+export const stateIcon = (state) =>
+  s("svg", { class: `state-icon ${state}`, viewBox: "0 0 16 16", "aria-hidden": "true" }, s("path", { d: SHAPES[state] ?? SHAPES.idle }));
 
 export const brokerState = (state) => (state === "running" ? "connected" : state);
 
-const stateOfNode = { running: "flowing", connecting: "retrying", blocked: "blocked", broken: "broken" };
+const BROKER_ICONS = { running: "flowing", connecting: "retrying", blocked: "blocked", broken: "broken" };
 
-export function picture(width, unit) {
-  const { nodes } = known.picture;
+export function topologyDiagram(width, unit) {
+  const { nodes } = store.topology;
   const received = new Map(routes().map((route) => [route.name, route.received_per_second]));
-  const edges = known.picture.edges.map((edge) => ({ ...edge, received: received.get(edge.route) }));
+  const edges = store.topology.edges.map((edge) => ({ ...edge, received: received.get(edge.route) }));
   if (nodes.length === 0) return h("p", { class: "empty" }, "No listeners, brokers or routes are configured.");
-  const boxes = middle({ nodes, edges }, open);
+  const boxes = routeBoxes({ nodes, edges }, expandedGroups);
   const { height, narrow, placed, slots, lines } = layout(nodes, boxes, width, unit);
-  const place = (key, extra = {}) => {
-    const { x, y, w, h: tall } = placed.get(key);
-    return { left: `${x.toFixed(1)}px`, top: `${y.toFixed(1)}px`, width: `${w.toFixed(1)}px`, height: `${tall.toFixed(1)}px`, ...extra };
+  const position = (key, extra = {}) => {
+    const { x, y, w, h: boxHeight } = placed.get(key);
+    return { left: `${x.toFixed(1)}px`, top: `${y.toFixed(1)}px`, width: `${w.toFixed(1)}px`, height: `${boxHeight.toFixed(1)}px`, ...extra };
   };
-  const drawn = s("svg", { class: "lines", width, height: Math.ceil(height), "aria-hidden": "true" },
+  const wires = s("svg", { class: "lines", width, height: Math.ceil(height), "aria-hidden": "true" },
     lines.map((line) => s("g", { "data-key": line.key, class: `line ${line.box.state}${line.rate > 0 ? " moving" : ""}` },
-      s("path", { class: "way", d: line.d, "stroke-width": line.thick.toFixed(2) }),
-      line.rate > 0 && s("path", { class: "flow", d: line.d, "stroke-width": Math.max(1.2, line.thick * 0.45).toFixed(2) }),
+      s("path", { class: "wire", d: line.d, "stroke-width": line.thickness.toFixed(2) }),
+      line.rate > 0 && s("path", { class: "flow", d: line.d, "stroke-width": Math.max(1.2, line.thickness * 0.45).toFixed(2) }),
       s("path", { class: "tip", d: line.tip }))));
   const ends = slots.map(({ key, node }) => {
     const isWeida = node.kind === "weida";
     const isPath = node.label.startsWith("/");
-    const what = isWeida ? (narrow ? (isPath ? "endpoint" : "peer") : isPath ? "weida endpoint" : "weida peer")
+    const description = isWeida ? (narrow ? (isPath ? "endpoint" : "peer") : isPath ? "weida endpoint" : "weida peer")
       : node.kind === "route" ? "dead letters" : node.kind === "broker" ? `${protocolName(node.protocol)} · ${brokerState(node.state) ?? "broker"}` : `${protocolName(node.protocol)} listener`;
     const name = isWeida ? node.label.replace(/^weida:\/\/sha256:(.{6}).*@/, "$1…@") : node.label;
-    const state = node.kind === "broker" ? stateOfNode[node.state] ?? "idle" : null;
-    return h("a", { class: `node ${protocolClass(node.protocol)}`, href: isWeida ? "#routes" : "#connections", "data-key": key, "data-node": node.id, title: `${node.label}: ${what}`, style: place(key) },
-      h("strong", {}, name), h("small", {}, state && state !== "flowing" && sign(state), what));
+    const state = node.kind === "broker" ? BROKER_ICONS[node.state] ?? "idle" : null;
+    return h("a", { class: `node ${protocolClass(node.protocol)}`, href: isWeida ? "#routes" : "#connections", "data-key": key, "data-node": node.id, title: `${node.label}: ${description}`, style: position(key) },
+      h("strong", {}, name), h("small", {}, state && state !== "flowing" && stateIcon(state), description));
   });
-  const inner = boxes.map((box) => {
-    const lost = box.lost_lately > 0 ? `${brief(box.lost_lately)} dropped in the last minute` : "";
-    const said = box.rate > 0 ? `${rate(box.rate)} msg/s` : box.drop_rate > 0 ? `${rate(box.drop_rate)} dropped/s` : words(box.state);
+  const routeElements = boxes.map((box) => {
+    const lost = box.lost_lately > 0 ? `${compact(box.lost_lately)} dropped in the last minute` : "";
+    const subtitle = box.rate > 0 ? `${rate(box.rate)} msg/s` : box.drop_rate > 0 ? `${rate(box.drop_rate)} dropped/s` : humanize(box.state);
     const name = box.closed ? `${box.route}: ${box.routes} routes` : box.route;
-    const attributes = { class: `route ${box.state}`, "data-key": `route ${box.key}`, "data-route": box.route, title: [name, words(box.state), lost].filter(Boolean).join(", "), style: place(box.key) };
+    const attributes = { class: `route ${box.state}`, "data-key": `route ${box.key}`, "data-route": box.route, title: [name, humanize(box.state), lost].filter(Boolean).join(", "), style: position(box.key) };
     const content = [
-      h("strong", {}, sign(box.state), h("span", {}, name)),
-      h("small", {}, said),
-      lost && h("span", { class: "notch", "aria-label": lost }, `−${brief(box.lost_lately)}`),
+      h("strong", {}, stateIcon(box.state), h("span", {}, name)),
+      h("small", {}, subtitle),
+      lost && h("span", { class: "drop-badge", "aria-label": lost }, `−${compact(box.lost_lately)}`),
     ];
     return box.closed
-      ? h("button", { type: "button", ...attributes, "data-act": "group", "data-name": box.group }, content)
+      ? h("button", { type: "button", ...attributes, "data-action": "group", "data-name": box.group }, content)
       : h("a", { href: `#routes/${encodeURIComponent(box.route)}`, ...attributes }, content);
   });
-  const close = [...open].map((name) => h("button", { type: "button", class: "quiet", "data-act": "group", "data-name": name }, `Collapse ${name}`));
+  const collapseButtons = [...expandedGroups].map((name) => h("button", { type: "button", class: "quiet", "data-action": "group", "data-name": name }, `Collapse ${name}`));
   return [
-    h("div", { class: narrow ? "picture narrow" : "picture", style: { height: `${Math.ceil(height)}px` } }, drawn, ends, inner),
+    h("div", { class: narrow ? "diagram narrow" : "diagram", style: { height: `${Math.ceil(height)}px` } }, wires, ends, routeElements),
     edges.length === 0 && h("p", { class: "empty" }, "No routes are configured."),
-    close.length > 0 && h("p", {}, close),
+    collapseButtons.length > 0 && h("p", {}, collapseButtons),
   ];
 }

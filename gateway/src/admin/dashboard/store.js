@@ -1,129 +1,130 @@
-// What is known of the gateway now, and of its last quarter of an hour. Events bring what moves; the rest is looked at every two
-// seconds, and only while somebody sees the page.
+// The dashboard's copy of the gateway's state and of its last 15 minutes of traffic. Rates arrive
+// as events. Everything else is polled every two seconds while the page is visible.
 
-import { ask, listen } from "./api.js";
+import { request, streamEvents } from "./api.js";
 
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes"];
-const POINTS = 900;
-const LOOK = 2000;
+const MAX_POINTS = 900;
+const POLL_INTERVAL_MS = 2000;
 
-export const known = {
+export const store = {
   status: null,
-  picture: { nodes: [], edges: [] },
-  /** Route name to its series, newest last. */
-  tracks: new Map(),
-  /** Points so far: says where groups of points begin, so that they do not change as the picture moves. */
-  beats: 0,
+  topology: { nodes: [], edges: [] },
+  /** The traffic series of each route by name, with the newest point last. */
+  histories: new Map(),
+  /** Number of samples received. Anchors the downsampling groups, so that charts scroll smoothly. */
+  sampleCount: 0,
   day: null,
   lists: { sessions: null, refusals: null, deadletters: null, listeners: null, peers: null },
-  onLine: true,
+  online: true,
 };
 
-let changed = () => {};
-/** Lists that the shown view needs. */
-let wanted = [];
+let notify = () => {};
+/** The lists that the current view needs. */
+let activeLists = [];
 
-const empty = () => ({ ...Object.fromEntries(SERIES.map((name) => [name, []])), lost: [] });
+const emptyHistory = () => ({ ...Object.fromEntries(SERIES.map((name) => [name, []])), lost: [] });
 
-function remember(rates) {
-  known.beats += 1;
-  for (const track of known.tracks.values()) {
+function addRates(rates) {
+  store.sampleCount += 1;
+  for (const track of store.histories.values()) {
     for (const lost of track.lost) lost.ago += 1;
-    while (track.lost.length > 0 && track.lost[0].ago >= POINTS) track.lost.shift();
+    while (track.lost.length > 0 && track.lost[0].ago >= MAX_POINTS) track.lost.shift();
   }
-  for (const it of rates) {
-    if (!known.tracks.has(it.route)) known.tracks.set(it.route, empty());
-    const track = known.tracks.get(it.route);
+  for (const sample of rates) {
+    if (!store.histories.has(sample.route)) store.histories.set(sample.route, emptyHistory());
+    const track = store.histories.get(sample.route);
     for (const name of SERIES) {
-      track[name].push(it[name.replace("_bytes", "_bytes_per_second").replace(/^(received|delivered|dropped)$/, "$1_per_second")] ?? 0);
-      if (track[name].length > POINTS) track[name].shift();
+      track[name].push(sample[name.replace("_bytes", "_bytes_per_second").replace(/^(received|delivered|dropped)$/, "$1_per_second")] ?? 0);
+      if (track[name].length > MAX_POINTS) track[name].shift();
     }
-    for (const [cause, messages] of Object.entries(it.lost ?? {})) track.lost.push({ ago: 0, cause, messages });
+    for (const [cause, messages] of Object.entries(sample.lost ?? {})) track.lost.push({ ago: 0, cause, messages });
   }
 }
 
-async function loadPast() {
-  const { routes } = await ask("/api/v1/history");
-  known.tracks = new Map(routes.map(({ route, track }) => [route, track]));
-  known.beats = Math.max(0, ...routes.map(({ track }) => track.received.length));
+async function loadHistory() {
+  const { routes } = await request("/api/v1/history");
+  store.histories = new Map(routes.map(({ route, track }) => [route, track]));
+  store.sampleCount = Math.max(0, ...routes.map(({ track }) => track.received.length));
 }
 
 export async function loadDay() {
-  const { routes } = await ask("/api/v1/history?past=day");
-  known.day = new Map(routes.map(({ route, track }) => [route, track]));
-  changed();
+  const { routes } = await request("/api/v1/history?past=day");
+  store.day = new Map(routes.map(({ route, track }) => [route, track]));
+  notify();
 }
 
-export async function look() {
-  const lists = wanted.map(async (name) => {
-    known.lists[name] = (await ask(`/api/v1/${name}?limit=500`)).items;
+export async function refresh() {
+  const lists = activeLists.map(async (name) => {
+    store.lists[name] = (await request(`/api/v1/${name}?limit=500`)).items;
   });
-  const [status, picture] = await Promise.all([ask("/api/v1/status"), ask("/api/v1/topology"), ...lists]);
-  known.status = status;
-  known.picture = picture;
-  changed();
+  const [status, topology] = await Promise.all([request("/api/v1/status"), request("/api/v1/topology"), ...lists]);
+  store.status = status;
+  store.topology = topology;
+  notify();
 }
 
-/** Looks now, and once more a second later if that is asked for meanwhile: whoever is refused a thousand times a second makes as many events. */
-let resting = false;
-let again = false;
-function lookSoon() {
-  if (resting) {
-    again = true;
+let isThrottled = false;
+let isRefreshPending = false;
+
+/** Refreshes at most once a second, because each rejected operation can cause an event. */
+function refreshThrottled() {
+  if (isThrottled) {
+    isRefreshPending = true;
     return;
   }
-  resting = true;
-  look().catch(() => {});
+  isThrottled = true;
+  refresh().catch(() => {});
   setTimeout(() => {
-    resting = false;
-    if (again) {
-      again = false;
-      lookSoon();
+    isThrottled = false;
+    if (isRefreshPending) {
+      isRefreshPending = false;
+      refreshThrottled();
     }
   }, 1000);
 }
 
-/** The view that is shown needs these lists. */
-export function want(lists) {
-  wanted = lists;
-  look().catch(() => {});
+/** Sets the lists that the current view needs, and loads them. */
+export function setActiveLists(lists) {
+  activeLists = lists;
+  refresh().catch(() => {});
 }
 
-export async function begin(onChange) {
-  changed = onChange;
-  const tryToLook = async () => {
+export async function start(onChange) {
+  notify = onChange;
+  const poll = async () => {
     if (document.hidden) return;
     try {
-      await look();
-      known.onLine = true;
+      await refresh();
+      store.online = true;
     } catch {
-      known.onLine = false;
-      changed();
+      store.online = false;
+      notify();
     }
   };
-  await tryToLook();
-  listen(
+  await poll();
+  streamEvents(
     (kind, data) => {
-      if (kind === "rates") remember(data);
-      else lookSoon();
-      changed();
+      if (kind === "rates") addRates(data);
+      else refreshThrottled();
+      notify();
     },
-    (onLine) => {
-      // After a cut seconds may be missing: the gateway has them.
-      if (onLine) loadPast().then(changed, () => {});
+    (online) => {
+      // Samples may have been missed while disconnected, so reload the history.
+      if (online) loadHistory().then(notify, () => {});
       else {
-        known.onLine = false;
-        changed();
+        store.online = false;
+        notify();
       }
     },
   );
-  setInterval(tryToLook, LOOK);
-  document.addEventListener("visibilitychange", tryToLook);
+  setInterval(poll, POLL_INTERVAL_MS);
+  document.addEventListener("visibilitychange", poll);
 }
 
-// --- questions that several views ask ---
+// --- Queries shared by several views ---
 
-const protocols = () => known.picture?.protocols ?? [];
+const protocols = () => store.topology?.protocols ?? [];
 export const protocolName = (id) => protocols().find((protocol) => protocol.id === id)?.title ?? id;
 
 /** The CSS classes of a series. A protocol other than weida gets one of five hues by its position. */
@@ -132,22 +133,22 @@ export function protocolClass(id) {
   return position < 0 || id === "weida" ? id : `${id} hue-${position % 5}`;
 }
 
-export const routes = () => known.status?.routes ?? [];
-export const nodeOf = (id) => known.picture.nodes.find((node) => node.id === id);
-export const sum = (numbers) => numbers.reduce((all, one) => all + one, 0);
-export const lostOf = (route) => sum(Object.values(route.dropped));
+export const routes = () => store.status?.routes ?? [];
+export const findNode = (id) => store.topology.nodes.find((node) => node.id === id);
+export const sum = (numbers) => numbers.reduce((all, number) => all + number, 0);
+export const droppedTotal = (route) => sum(Object.values(route.dropped));
 
-/** Rates of one kind by protocol: what comes in counts for the source, what goes out for the destination. */
-export function byProtocol(tracks, name) {
+/** Sums a series by protocol: the source's for received, the destination's for delivered. */
+export function ratesByProtocol(histories, name) {
   const end = name.startsWith("received") ? "from" : "to";
   const all = new Map();
-  for (const edge of known.picture.edges) {
-    const points = tracks.get(edge.route)?.[name] ?? [];
-    const protocol = nodeOf(edge[end])?.protocol ?? "weida";
-    const so = all.get(protocol) ?? [];
-    // Newest last, so they are added from the end.
-    const length = Math.max(so.length, points.length);
-    all.set(protocol, Array.from({ length }, (_, at) => (so[at - length + so.length] ?? 0) + (points[at - length + points.length] ?? 0)));
+  for (const edge of store.topology.edges) {
+    const points = histories.get(edge.route)?.[name] ?? [];
+    const protocol = findNode(edge[end])?.protocol ?? "weida";
+    const totals = all.get(protocol) ?? [];
+    // Series can differ in length, so align them at their newest point.
+    const length = Math.max(totals.length, points.length);
+    all.set(protocol, Array.from({ length }, (_, index) => (totals[index - length + totals.length] ?? 0) + (points[index - length + points.length] ?? 0)));
   }
   return [...all].sort().map(([protocol, values]) => ({ name: protocol, values }));
 }
