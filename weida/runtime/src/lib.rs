@@ -160,6 +160,4 @@ mod chapters {
     struct Limits;
     #[doc = include_str!("../../../docs/runtime/tuning.md")]
     struct Tuning;
-    #[doc = include_str!("../../../docs/runtime/wire.md")]
-    struct Wire;
 }
