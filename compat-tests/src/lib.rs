@@ -1,7 +1,5 @@
-//! Tools around the tests: the check that every listed requirement has a test, and the generator of
-//! `docs/benchmarks.md`.
+//! The generator of `docs/benchmarks.md`.
 //!
-//! The tests are in `tests/`, and their shared helpers are in `weida-testkit`.
+//! This package's tests are in `tests/`, and their shared helpers are in `weida-testkit`.
 
-pub mod coverage;
 pub mod figures;

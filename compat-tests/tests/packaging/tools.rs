@@ -110,7 +110,7 @@ fn book_builds_and_lists_every_page() {
         for entry in std::fs::read_dir(docs.join(part)).unwrap() {
             let path = entry.unwrap().path();
             let name = path.strip_prefix(&docs).unwrap().to_str().unwrap();
-            let is_page = name.ends_with(".md") && !["SUMMARY.md", "progress.md"].contains(&name);
+            let is_page = name.ends_with(".md") && name != "SUMMARY.md";
             assert!(
                 !is_page || linked.contains(&name),
                 "{name} is not in the book"

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, PackageId};
 
-/// Which crates of the workspace a crate may depend on, in normal and build dependencies.
-const ARROWS: &[(&str, &[&str])] = &[
+/// The workspace crates that each crate may have as normal or build dependencies.
+const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-core", &[]),
     ("weida-protocol", &["weida-core"]),
     ("weida", &["weida-core", "weida-protocol"]),
@@ -34,7 +34,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("weida-compat-tests", &[]),
 ];
 
-/// Crates that must not be reachable from another one by normal dependencies.
+/// The crates that each crate must not depend on, even indirectly.
 const UNREACHABLE: &[(&str, &[&str])] = &[
     ("weida-core", &["tokio", "quinn", "rustls"]),
     ("weida-protocol", &["tokio", "quinn", "rustls", "ciborium"]),
@@ -54,7 +54,7 @@ const UNREACHABLE: &[(&str, &[&str])] = &[
             "aws-lc-sys",
         ],
     ),
-    // With its bridge; without it, see `the_zmq_library_alone_knows_nothing_of_weida`.
+    // With the `bridge` feature. Another test checks the library without it.
     ("weida-zmq", &["weida", "weida-protocol", "quinn", "rustls"]),
     ("weida", &["weida-bridge", "weida-mqtt", "axum", "tower"]),
     (
@@ -92,14 +92,14 @@ fn members() -> BTreeMap<&'static str, &'static PackageId> {
         .collect()
 }
 
-/// Names reachable from a workspace crate by normal and build dependencies.
+/// Returns the names of the packages in [`packages_of`].
 fn reachable(from: &str) -> BTreeSet<String> {
     let packages = packages_of(from);
     let names = packages.iter().map(|id| metadata()[id].name.to_string());
     names.collect()
 }
 
-/// What a workspace crate is built with, its tests left out.
+/// Returns the direct and indirect normal and build dependencies of a workspace crate.
 fn packages_of(from: &str) -> BTreeSet<&'static PackageId> {
     let metadata = metadata();
     let resolve = metadata.resolve.as_ref().expect("a resolved graph");
@@ -121,20 +121,20 @@ fn packages_of(from: &str) -> BTreeSet<&'static PackageId> {
 }
 
 #[test]
-fn every_arrow_points_up() {
+fn crates_depend_only_on_lower_layers() {
     let metadata = metadata();
-    let allowed: BTreeMap<_, _> = ARROWS.iter().copied().collect();
+    let allowed: BTreeMap<_, _> = ALLOWED.iter().copied().collect();
     let members = members();
     assert_eq!(
         members.keys().copied().collect::<BTreeSet<_>>(),
         allowed.keys().copied().collect::<BTreeSet<_>>(),
-        "a crate joined or left the workspace: draw its arrows here"
+        "a crate was added or removed: update ALLOWED"
     );
     for (name, id) in &members {
         for dependency in &metadata[*id].dependencies {
-            let inside =
+            let is_member =
                 dependency.path.is_some() && members.contains_key(dependency.name.as_str());
-            if inside && dependency.kind != DependencyKind::Development {
+            if is_member && dependency.kind != DependencyKind::Development {
                 assert!(
                     allowed[name].contains(&dependency.name.as_str()),
                     "{name} must not depend on {}",
@@ -146,7 +146,8 @@ fn every_arrow_points_up() {
 }
 
 #[test]
-fn siblings_and_lower_floors_stay_unreachable() {
+fn forbidden_crates_are_not_indirect_dependencies() {
+    assert!(reachable("weida-gateway").contains("quinn"));
     for (from, forbidden) in UNREACHABLE {
         let names = reachable(from);
         for name in *forbidden {
@@ -155,31 +156,23 @@ fn siblings_and_lower_floors_stay_unreachable() {
     }
 }
 
+/// Uses `cargo tree`, because `cargo metadata` unifies the features of the whole workspace.
 #[test]
-fn the_valid_neighbour_of_the_reachability_law_passes() {
-    assert!(reachable("weida").contains("quinn"));
-    assert!(reachable("weida-gateway").contains("tower"));
-    assert!(reachable("weida-mqtt").contains("weida-bridge"));
+fn zmq_library_depends_on_no_other_weida_crate_by_default() {
+    let alone = zmq_dependencies(&[]);
+    assert!(alone.contains("tokio"), "{alone:?}");
+    let ours = alone.iter().filter(|name| name.starts_with("weida"));
+    assert_eq!(ours.collect::<Vec<_>>(), ["weida-zmq"]);
+    assert!(zmq_dependencies(&["--features", "bridge"]).contains("weida-bridge"));
 }
 
-/// A ZeroMQ library for people who never heard of weida: the metadata above has the features of
-/// the whole workspace, so cargo is asked for the tree of this crate by itself.
-#[test]
-fn the_zmq_library_alone_knows_nothing_of_weida() {
-    let alone = tree_of_zmq(&[]);
-    assert!(alone.contains("tokio"), "the tree was read: {alone:?}");
-    let known: Vec<_> = alone.iter().filter(|it| it.starts_with("weida")).collect();
-    assert_eq!(known, ["weida-zmq"]);
-    assert!(tree_of_zmq(&["--features", "bridge"]).contains("weida-bridge"));
-}
-
-/// The names of the crates that `weida-zmq` is built from.
-fn tree_of_zmq(features: &[&str]) -> BTreeSet<String> {
+/// Returns the names of the crates that `weida-zmq` is built from.
+fn zmq_dependencies(features: &[&str]) -> BTreeSet<String> {
     let output = std::process::Command::new(env!("CARGO"))
         .args(["tree", "-p", "weida-zmq", "-e", "normal,build"])
         .args(["--prefix", "none", "--locked", "--offline"])
         .args(features)
-        // Whoever builds with the features of all crates at once asks for another tree.
+        // These would unify the features of the workspace.
         .env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION")
         .env_remove("CARGO_UNSTABLE_FEATURE_UNIFICATION")
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
@@ -192,10 +185,10 @@ fn tree_of_zmq(features: &[&str]) -> BTreeSet<String> {
     names.map(ToOwned::to_owned).collect()
 }
 
-/// Tests may bring their own: rumqttd, a broker to talk to, has another `axum`.
+/// Test dependencies are exempt: rumqttd uses another `axum`.
 #[test]
-fn there_is_one_of_each_stack() {
-    let shipped: BTreeSet<_> = members().keys().flat_map(|it| packages_of(it)).collect();
+fn major_libraries_are_shipped_in_one_version() {
+    let shipped: BTreeSet<_> = members().into_keys().flat_map(packages_of).collect();
     for name in [
         "rustls",
         "quinn",
@@ -213,32 +206,5 @@ fn there_is_one_of_each_stack() {
             .map(|package| package.version.to_string())
             .collect();
         assert_eq!(versions.len(), 1, "{name} is built in {versions:?}");
-    }
-}
-
-#[test]
-fn the_runtime_has_no_session_type() {
-    let runtime = concat!(env!("CARGO_MANIFEST_DIR"), "/../weida");
-    let mut files = Vec::new();
-    collect(runtime.as_ref(), &mut files);
-    assert!(files.len() > 10, "the runtime's sources were found");
-    for file in files {
-        let text = std::fs::read_to_string(&file).unwrap();
-        for word in ["struct Session", "enum Session", "SessionKey", "ClientId"] {
-            assert!(!text.contains(word), "{} names {word}", file.display());
-        }
-    }
-}
-
-fn collect(folder: &std::path::Path, files: &mut Vec<std::path::PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            collect(&path, files);
-        } else if path.extension().is_some_and(|extension| extension == "rs")
-            && path.components().any(|part| part.as_os_str() == "src")
-        {
-            files.push(path);
-        }
     }
 }

@@ -1,117 +1,99 @@
-//! The structure of the gateway: no cycles between its modules, and no protocol outside the
-//! registry.
+//! The top-level modules of a crate form layers, and the gateway's core names no protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
-/// The top-level modules of a crate and which of them each one names.
-fn arrows(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
-    let mut arrows: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let is_code = |file: &PathBuf| {
-        file.extension().is_some_and(|extension| extension == "rs") && !file.ends_with("tests.rs")
+use regex::Regex;
+
+use crate::{files, read};
+
+/// Maps each top-level module to the modules that it uses.
+type ModuleGraph = BTreeMap<String, BTreeSet<String>>;
+
+/// Returns the first segment of each path in `paths`, which is `a::b` or `{a::b, c::{d, e}}`.
+fn first_segments(paths: &str) -> Vec<&str> {
+    let mut depth = 0;
+    let is_separator = |c: char| {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        depth == 1 && (c == ',' || c == '{')
     };
-    for file in files(source).into_iter().filter(is_code) {
-        let inside = file.strip_prefix(source).unwrap();
-        let first = inside.components().next().unwrap();
-        let module = Path::new(first.as_os_str()).file_stem().unwrap();
-        let module = module.to_str().unwrap().to_owned();
-        let text = std::fs::read_to_string(&file).unwrap();
-        let named = arrows.entry(module.clone()).or_default();
-        let code = text
-            .lines()
-            // What stands in the tests of a module binds nobody.
-            .take_while(|line| line.trim() != "#[cfg(test)]")
-            .filter(|line| !line.trim_start().starts_with("//"));
-        for line in code {
-            for rest in line.split("crate::").skip(1) {
-                let group = rest
-                    .strip_prefix('{')
-                    .map(|rest| rest.trim_end_matches("};"));
-                let names = group.map_or_else(|| vec![rest], |group| group.split(", ").collect());
-                for name in names {
-                    let end = name.find(|c: char| !(c.is_alphanumeric() || c == '_'));
-                    let name = &name[..end.unwrap_or(name.len())];
-                    if name != module {
-                        named.insert(name.to_owned());
-                    }
-                }
+    let identifiers = paths.split(is_separator).filter_map(|path| {
+        let mut words = path.split(|c: char| !c.is_alphanumeric() && c != '_');
+        words.find(|word| !word.is_empty())
+    });
+    identifiers.collect()
+}
+
+/// Returns the code of a file without its comments and its test module.
+fn product_code(path: &str) -> String {
+    let text = read(path);
+    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let is_code = |line: &&str| !line.trim_start().starts_with("//");
+    code.lines().filter(is_code).collect::<Vec<_>>().join("\n")
+}
+
+/// Builds the module graph of the library in `directory` from its `crate::` paths.
+fn module_graph(directory: &str) -> ModuleGraph {
+    // `crate::Name` uses the module that the crate root re-exports `Name` from.
+    let mut origins = BTreeMap::new();
+    let crate_root = product_code(&format!("{directory}/lib.rs"));
+    let reexport = Regex::new(r"pub use (?:crate::|self::)?(\w+)::([^;]+);").unwrap();
+    for captures in reexport.captures_iter(&crate_root) {
+        for name in captures[2].split(|c: char| !c.is_alphanumeric() && c != '_') {
+            if name.starts_with(char::is_uppercase) {
+                origins.insert(name.to_owned(), captures[1].to_owned());
             }
         }
     }
-    arrows
-}
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else {
-            found.push(path);
+    let crate_path = Regex::new(r"\bcrate::(\w+|\{[^;]+)").unwrap();
+    let mut graph = ModuleGraph::new();
+    for path in files(directory) {
+        let relative = &path[directory.len() + 1..];
+        let module = relative.split(['/', '.']).next().unwrap();
+        if !path.ends_with(".rs") || relative.contains("test") || ["lib", "bin"].contains(&module) {
+            continue;
         }
-    }
-    found
-}
-
-/// Where one gets to from `module`.
-fn reach(arrows: &BTreeMap<String, BTreeSet<String>>, module: &str) -> BTreeSet<String> {
-    let mut seen = BTreeSet::new();
-    let mut left = vec![module];
-    while let Some(next) = left.pop() {
-        for named in arrows.get(next).into_iter().flatten() {
-            if seen.insert(named.clone()) {
-                left.push(named);
+        let used = graph.entry(module.to_owned()).or_default();
+        for captures in crate_path.captures_iter(&product_code(&path)) {
+            for name in first_segments(&captures[1]) {
+                used.insert(origins.get(name).map_or(name, String::as_str).to_owned());
             }
         }
+        used.remove(module);
     }
-    seen
+    graph
 }
 
-#[test]
-fn no_two_modules_of_the_gateway_need_each_other() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/src");
-    let arrows = arrows(&source);
-    assert!(arrows.len() >= 10, "{arrows:?}");
-    for (module, needs) in &arrows {
-        assert!(
-            !reach(&arrows, module).contains(module),
-            "{module} comes back to itself through one of {needs:?}"
-        );
+/// Removes modules until only those on or between cycles remain.
+fn cycles(mut graph: ModuleGraph) -> ModuleGraph {
+    loop {
+        let previous = graph.clone();
+        graph.retain(|module, used| {
+            used.retain(|other| previous.contains_key(other));
+            !used.is_empty() && previous.values().any(|used| used.contains(module))
+        });
+        if graph == previous {
+            return graph;
+        }
     }
 }
 
 #[test]
-fn only_the_registry_the_weida_end_and_the_demo_name_a_protocol() {
-    const NAMES: [&str; 8] = [
-        "mqtt",
-        "amqp",
-        "nats",
-        "zmq",
-        "zeromq",
-        "jetstream",
-        "rabbit",
-        "mosquitto",
-    ];
-    const ALLOWED: [&str; 4] = ["registry.rs", "weida", "cli/demo", "cli/demo.rs"];
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/src");
-    let mentions = |file: &Path| {
-        let text = std::fs::read_to_string(file).unwrap().to_lowercase();
-        let lines = text.lines().zip(1..);
-        let lines = lines.filter(|(line, _)| NAMES.iter().any(|name| line.contains(name)));
-        lines
-            .map(|(_, number)| format!("{}:{number}", file.display()))
-            .collect::<Vec<_>>()
-    };
-    assert!(!mentions(&source.join("registry.rs")).is_empty());
-    let is_allowed = |file: &PathBuf| {
-        ALLOWED
-            .iter()
-            .any(|path| file.starts_with(source.join(path)))
-    };
-    let others = files(&source).into_iter().filter(|file| !is_allowed(file));
-    assert_eq!(
-        others.flat_map(|file| mentions(&file)).collect::<Vec<_>>(),
-        [""; 0]
-    );
+fn top_level_modules_have_no_import_cycles() {
+    for directory in ["gateway/src", "adapters/bridge/src", "weida/runtime/src"] {
+        let graph = module_graph(directory);
+        assert!(graph.len() >= 10, "{graph:?}");
+        assert_eq!(cycles(graph), ModuleGraph::new(), "in {directory}");
+    }
+}
+
+#[test]
+fn only_the_registry_the_weida_adapter_and_the_demo_name_a_protocol() {
+    let protocol = Regex::new("(?i)mqtt|amqp|nats|zmq|zeromq|jetstream|rabbit|mosquitto").unwrap();
+    let allowed = Regex::new("^gateway/src/(registry.rs|weida/|cli/demo)").unwrap();
+    let mut paths = files("gateway/src");
+    paths.retain(|path| protocol.is_match(&read(path)));
+    assert!(!paths.is_empty());
+    paths.retain(|path| !allowed.is_match(path));
+    assert_eq!(paths, [""; 0]);
 }
